@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -78,11 +79,11 @@ class ModelCard:
     labels_said: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
-        sixth: object = self.heads
-        if isinstance(sixth, bool):  # release 0.1 took labels_said in this position
-            object.__setattr__(self, "labels_said", sixth)
+        heads: object = self.heads
+        if isinstance(heads, bool):  # release 0.1 took labels_said in this position
+            object.__setattr__(self, "labels_said", heads)
             object.__setattr__(self, "heads", {})
-        if isinstance(sixth, bool) or not self.labels_said:
+        if isinstance(heads, bool) or not self.labels_said:
             deprecated.warn("ModelCard.labels_said")
 
     @property
@@ -153,13 +154,13 @@ class ModelCard:
             (self.sha256_of(v), v.precision, self.inputs_of(v), self.outputs_of(v))
             for v in doc.variants
         ]
-        extra = ""
+        anchors_digest = ""
         if isinstance(self.decode, SsdAnchors) and self.decode.anchors_file:
-            extra = fingerprint(self.directory / self.decode.anchors_file)
+            anchors_digest = fingerprint(self.directory / self.decode.anchors_file)
         labels: object = sorted(self.labels.items()) if self.labels_said else []
         if self.heads:
             labels = [(name, sorted(table.items())) for name, table in sorted(self.heads.items())]
-        hashed_fields = [doc.name, doc.task, variants, self.decode, labels, extra]
+        hashed_fields = [doc.name, doc.task, variants, self.decode, labels, anchors_digest]
         return hashlib.sha256(
             msgspec.msgpack.encode(hashed_fields, order="deterministic")
         ).hexdigest()
@@ -176,14 +177,15 @@ class ModelCard:
 
     @property
     def custom_thresholds(self) -> Thresholds | None:
-        """Returns the card's thresholds, unless the catalogue has the same for this model.
+        """Returns the card's thresholds; None if it has none, or the catalogue has the same ones
+        for this model.
 
-        Only these are pinned and sent to peers: earlier releases know a built-in card without any.
+        Only these are pinned and sent to peers, since a node finds the others in its catalogue.
         """
         thresholds = self.document.thresholds
-        return (
-            None if thresholds is None or thresholds == self._catalogue_thresholds else thresholds
-        )
+        if thresholds is None or thresholds == self._catalogue_thresholds:
+            return None
+        return thresholds
 
     @cached_property
     def _catalogue_thresholds(self) -> Thresholds | None:
@@ -194,8 +196,11 @@ class ModelCard:
         return None
 
     def sha256_of(self, variant: Variant) -> str:
-        """Returns the variant's fingerprint, lower case: the card's if that covers all of the
-        model's files, else of their bytes."""
+        """Returns the variant's fingerprint in lower case.
+
+        It is the card's ``sha256`` if that covers all of the model's files, and is otherwise
+        computed from their bytes.
+        """
         if variant.sha256 and not omits_weights(self.file_of(variant), variant.sha256):
             return variant.sha256.lower()
         try:
@@ -280,18 +285,15 @@ def at_size(card: ModelCard, width: int, height: int) -> ModelCard:
         raise CardError(f"{card.path}: it takes the outputs of another model, not images")
     sides = {"H": height, "W": width}
 
+    def resized_input(spec: InputTensor) -> InputTensor:
+        shape = spec.shape
+        if spec.constant is None:
+            axes = (layout_of(spec) or "")[-len(shape) :]
+            shape = tuple(sides.get(axis, size) for axis, size in zip(axes, shape, strict=False))
+        return msgspec.structs.replace(spec, shape=shape)
+
     def resized(inputs: tuple[InputTensor, ...] | None) -> Any:
-        if inputs is None:
-            return None
-        shapes = [
-            spec.shape
-            if spec.constant is not None
-            else tuple(map(sides.get, (layout_of(spec) or "")[-len(spec.shape) :], spec.shape))
-            for spec in inputs
-        ]
-        return tuple(
-            msgspec.structs.replace(i, shape=s) for i, s in zip(inputs, shapes, strict=True)
-        )
+        return None if inputs is None else tuple(map(resized_input, inputs))
 
     document = msgspec.structs.replace(
         card.document,
@@ -320,6 +322,7 @@ def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> Non
         if variant.source is not None and variant.sha256 is None:
             text = "a variant with a source has to be pinned by sha256"
             _add(errors, ("variants", i, "sha256"), text)
+
     for keys, table in tables:
         for i, spec in enumerate(table.inputs or ()):
             for key, problem in _input_problems(spec, is_head=doc.backbone is not None):
@@ -327,6 +330,7 @@ def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> Non
                 _add(errors, key_path, problem)
         for role, problem in _role_problems(decode, table.outputs or {}):
             _add(errors, (*keys, "outputs", role), problem)
+
     if isinstance(decode, SsdAnchors):
         if (decode.anchors is None) == (decode.anchors_file is None):
             text = 'kind = "ssd-anchors" needs either the table [decode.anchors] or anchors_file'
@@ -335,12 +339,14 @@ def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> Non
     if getattr(decode, "extra", 0) not in (0, extra_columns(decode)):
         text = f"the key points take {extra_columns(decode)} numbers of each box; remove extra"
         _add(errors, ("decode", "extra"), text)
+
     if doc.golden is not None:
         paths.append((("golden", "input"), doc.golden.input))
         paths.append((("golden", "outputs"), doc.golden.outputs))
     for keys, path in paths:
-        if path is not None and (wrong := path_problem(path)):
-            _add(errors, keys, wrong)
+        if path is not None and (path_error := path_problem(path)):
+            _add(errors, keys, path_error)
+
     if doc.similarity is not None and doc.task != "embed":
         _add(errors, ("similarity",), f'only task = "embed" has a similarity, not {doc.task!r}')
     if doc.thresholds is not None and doc.task != "detect":
@@ -384,12 +390,12 @@ def layout_of(spec: InputTensor) -> str | None:
 
 def size_of(spec: InputTensor) -> tuple[int, int]:
     """Returns width and height of an image input, with a batch axis or without."""
-    axis = (layout_of(spec) or "NHWC").index("H") - 4
+    axis = (layout_of(spec) or "NHWC").index("H") - 4  # from the end: N may be absent
     return spec.shape[axis + 1], spec.shape[axis]
 
 
 def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, str]]:
-    """Returns the invalid keys and their errors. *is_head*: the inputs are not images."""
+    """Yields each invalid key with its error. If *is_head*, the input is a backbone's output."""
     if spec.constant is not None:
         if not spec.name:
             yield "", "an input with a constant needs its name"
@@ -403,7 +409,10 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
         return
     if spec.output is not None:
         yield "output", "this input is another model's output; name that model as the backbone"
-    layout, channels, shape = layout_of(spec), spec.channels, list(spec.shape)
+
+    layout = layout_of(spec)
+    channels = spec.channels
+    shape = list(spec.shape)
     if len(shape) not in (3, 4):
         text = "an image has 4 dimensions, such as [1, 300, 300, 3], or 3 without a batch"
         yield "shape", f"{shape}: {text}"
@@ -417,6 +426,7 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
     elif shape[0] == 0 or min(shape[1:]) < 1:
         text = "height and width are numbers; only the first dimension (batch) may be -1"
         yield "shape", f"{shape}: {text}"
+
     for key, value in (("mean", spec.mean), ("scale", spec.scale)):
         if isinstance(value, tuple) and len(value) != channels:
             yield (
@@ -474,9 +484,10 @@ def _role_problems(decode: Decode, outputs: Outputs) -> Iterator[tuple[str, str]
 def _labels_of(
     doc: CardDocument, root: Path, errors: ErrorList
 ) -> tuple[dict[int, str], dict[str, dict[int, str]]]:
-    """Labels by id, and by head where the card has a list for each."""
+    """Returns the labels by id, and those of each head if the card has a list per head."""
     if doc.labels is not None and doc.labels_file is not None:
         _add(errors, ("labels_file",), "labels are given twice: as labels and as labels_file")
+
     heads: dict[str, dict[int, str]] = {}
     labels: dict[int, str] = {}
     if isinstance(doc.labels, dict):
@@ -494,10 +505,13 @@ def _labels_of(
             labels = _read_labels(root, doc.labels_file)
         except (CardError, ConfigError) as e:
             _add(errors, ("labels_file",), f"{doc.labels_file!r}: {e}")
+
     if heads and (labels or doc.task != "classify"):
         text = "per-head label lists are for classifiers only, and every head needs one"
         _add(errors, ("labels",), text)
-    for i, name in (item for table in (labels, *heads.values()) for item in table.items()):
+
+    label_tables = (labels, *heads.values())
+    for i, name in chain.from_iterable(table.items() for table in label_tables):
         if len(name) > MAX_LABEL_LENGTH or not name.isprintable():
             text = f"label {i} is longer than {MAX_LABEL_LENGTH} or not printable"
             _add(errors, ("labels" if doc.labels is not None else "labels_file",), text)
@@ -507,8 +521,8 @@ def _labels_of(
 
 def _read_labels(root: Path, name: str) -> dict[int, str]:
     path = root / name
-    if wrong := path_problem(name):
-        raise CardError(wrong)
+    if problem := path_problem(name):
+        raise CardError(problem)
     if not path.exists():
         raise CardError(f"there is no such file in {root}")
     if not path.is_file():  # reading a pipe would block

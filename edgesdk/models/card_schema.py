@@ -80,7 +80,7 @@ class PackageSource(_Table, frozen=True):
 class InputTensor(_Table, frozen=True):
     """Describes one input tensor.
 
-    It is an image, unless *constant* sets its values or the card names a *backbone*. In that case
+    It is an image, unless *constant* sets its values or the card names a ``backbone``. In that case
     it is the backbone's output named by *output*, or by the input's own name.
     """
 
@@ -183,8 +183,8 @@ class Anchors(_Table, frozen=True):
     """Describes the default boxes of an SSD, in the order layer, row, column, box.
 
     Either one scale per layer with *aspects* (the grid of the TensorFlow detection API, of
-    MediaPipe and of the SSD paper, Liu et al. 2016), or *fixed*: boxes per cell with *width* and
-    *height* 1.
+    MediaPipe and of the SSD paper, Liu et al. 2016), or *fixed*: boxes per cell with width and
+    height 1.
     """
 
     strides: Annotated[tuple[Stride, ...], Meta(max_length=16)] = ()

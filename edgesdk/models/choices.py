@@ -31,9 +31,11 @@ _MAX_BYTES = 16 << 20
 class ClusterChoice(NamedTuple):
     """Holds what a cluster node adds to the choice of a model.
 
-    adopt: registers a model that meets a requirement and is loaded on a peer, and returns its name;
-    empty if there is none. has_runtime, must_download: whether the node could run a model, and
-    whether it needs files for that.
+    Attributes:
+        adopt: Registers a model that meets a requirement and is loaded on a peer, and returns its
+            name; empty if there is none.
+        has_runtime: Returns whether the node could run a model.
+        must_download: Returns whether the node needs files to run it.
     """
 
     adopt: Callable[[str], str]
@@ -44,9 +46,11 @@ class ClusterChoice(NamedTuple):
 class ModelChoices(msgspec.Struct, kw_only=True):
     """Holds the recorded choices.
 
-    chosen: model names by requirement, exactly as the application writes it. inherited: the models
-    that an earlier release had installed; its applications may have used them without a record.
-    confirmed: the requirements whose model the user chose, so that it is no fallback.
+    Attributes:
+        chosen: Model names by requirement, exactly as the application writes it.
+        inherited: The models that were installed before this record existed. Applications may have
+            used them.
+        confirmed: The requirements whose model the user chose, so that it is no fallback.
     """
 
     schema: int = _FORMAT
@@ -80,12 +84,13 @@ def write_choices(file: Path, choices: ModelChoices) -> None:
 class ChoiceStore:
     """Keeps the choices of one *cache*. Safe to use from threads and processes.
 
-    installed: returns the names of the models whose files are present. This release writes the
-    store before it installs any, so those present in a cache without a store are inherited.
+    *installed* returns the names of the models whose files are present. The store is written before
+    any model is installed, so those present in a cache without a store are inherited.
     """
 
     def __init__(self, cache: Path, installed: Callable[[], list[str]]) -> None:
-        self._cache, self._installed = cache, installed
+        self._cache = cache
+        self._installed = installed
         self._file = cache / "choices.json"
 
     def read(self) -> ModelChoices:

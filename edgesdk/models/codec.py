@@ -80,9 +80,12 @@ class Codec:
             _check_columns(card, spec.metadata)
             if spec.decoded:
                 card, variant = _as_decoded(card, variant)
-            inputs = tuple(_as_taken(card, variant, declared, spec.inputs) for declared in inputs)
+            inputs = tuple(
+                _as_runtime_input(card, variant, declared, spec.inputs) for declared in inputs
+            )
         self.card = card
         self.variant = variant
+
         images = [declared for declared in inputs if declared.constant is None]
         if len(images) != 1 and (not images or card.document.backbone is None):
             raise CardError(
@@ -92,24 +95,28 @@ class Codec:
         if spec is not None and card.document.backbone is None:
             _check_normalisation(card, self.input, spec.metadata)
         self._constants = [declared for declared in inputs if declared.constant is not None]
+
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
         align = self.input.align or ("top-left" if isinstance(card.decode, YoloX) else "centre")
         self._encoder: Any = self.features or ImageEncoder(self.input, align=align)
         self.size = self._encoder.width, self._encoder.height
         self.batch = max(1, self.input.shape[0]) if len(self.input.shape) == 4 else 1
-        self.image_bytes = self.picture_bytes = self._encoder.image_bytes
+        self.image_bytes = self._encoder.image_bytes
+        self.picture_bytes = self.image_bytes
         self.form = self._encoder.form
-        self._offset: int = getattr(card.decode, "class_offset", 0)
+
+        self._class_offset: int = getattr(card.decode, "class_offset", 0)
         self._labels = card.labels
         if spec is not None and not card.labels and not card.heads:
             file_labels = labels_of(spec.metadata)
-            self._labels = {i + self._offset: name for i, name in file_labels.items()}
-        self._unnamed: set[int] = set()
+            self._labels = {i + self._class_offset: name for i, name in file_labels.items()}
+        self._warned_class_ids: set[int] = set()
         self._detector: Detector | None = None
         if not isinstance(card.decode, Classify | Embed | Raw):
-            classes = max(self._labels) - self._offset + 1 if self._labels else None
+            classes = max(self._labels) - self._class_offset + 1 if self._labels else None
             self._detector = Detector(card, card.decode, self.size, classes)
-        self._widths: dict[str, int] = {}
+
+        self._widths: dict[str, int] = {}  # numbers per output by role; 0 if its size is dynamic
         self._binding: Binding | None = None
         if spec is not None:
             self._binding = self._bind({t.name: t for t in spec.outputs}, spec.metadata)
@@ -131,17 +138,17 @@ class Codec:
                 ignored. A head takes its backbone's outputs for each image.
             batch: The tensor's batch size, by default the number of images. Unused rows are zero.
         """
-        n = len(images) if batch is None else batch
-        if not 0 < len(images) <= n:
-            raise ValueError(f"{len(images)} images for a batch of {n}")
-        tensor, geometries = self._encoder.encode(images, n)
+        batch_size = len(images) if batch is None else batch
+        if not 0 < len(images) <= batch_size:
+            raise ValueError(f"{len(images)} images for a batch of {batch_size}")
+        tensor, geometries = self._encoder.encode(images, batch_size)
         feeds = tensor if self.features else {self.input.name: tensor}
         for spec in self._constants:
             shape = [self.batch if d < 0 else d for d in spec.shape]
             values = np.asarray(spec.constant, spec.dtype)
             constant = values.reshape(shape) if values.size == np.prod(shape) else values
             feeds[spec.name] = np.concatenate(
-                [np.broadcast_to(constant, shape)] * max(1, n // self.batch)
+                [np.broadcast_to(constant, shape)] * max(1, batch_size // self.batch)
             )
         return feeds, geometries
 
@@ -181,26 +188,15 @@ class Codec:
         """
         roles = self.by_role(outputs)
         decode = self.card.decode
-        n = len(geometries)
+        count = len(geometries)
         if isinstance(decode, Raw):
-            return [_raw_of(outputs, i, n, geometry) for i, geometry in enumerate(geometries)]
+            return [_raw_of(outputs, i, count, geometry) for i, geometry in enumerate(geometries)]
         if isinstance(decode, Embed):
-            return list(embed(roles["vector"], n, decode, self._widths.get("vector")))
+            return list(embed(roles["vector"], count, decode, self._widths.get("vector")))
+
         if isinstance(decode, Classify):
-            heads = {}
-            for head, scores in roles.items():
-                labels = self.card.heads.get(head, self._labels)
-                heads[head] = list(classify(scores, n, decode, labels, self._widths.get(head)))
-            first, *others = heads.values()
-            if not others:
-                return list(first)
-            heads_by_image = [
-                {head: per_image[i] for head, per_image in heads.items()} for i in range(n)
-            ]
-            return [
-                replace(classification, heads=all_)
-                for classification, all_ in zip(first, heads_by_image, strict=True)
-            ]
+            return list(self._classifications(roles, count, decode))
+
         assert self._detector is not None
         threshold = decode.score if score is None else score
         mappings = [geometry.mapping for geometry in geometries]
@@ -217,8 +213,8 @@ class Codec:
         ]
 
     def bind(self, outputs: Mapping[str, Any]) -> Binding:
-        """Deprecated: pass the session's *spec* to the constructor. Binds roles to *outputs*, which
-        are arrays or anything with shape and dtype, by name."""
+        """Deprecated: pass the session's description to the constructor. Binds roles to *outputs*,
+        which are arrays or anything with shape and dtype, by name."""
         deprecated.warn("Codec.bind")
         self._binding = self._bind(outputs, {})
         return self._binding
@@ -239,10 +235,34 @@ class Codec:
                     f"{', '.join(map(repr, outputs))}"
                 )
             roles[role] = real_values(outputs[name], self._binding.quantisation.get(role))
-        codes = self._binding.quantisation
-        return roles or {
-            n: real_values(a, codes[n]) if n in codes else a for n, a in outputs.items()
+        if roles:
+            return roles
+        quantisation = self._binding.quantisation
+        return {
+            name: real_values(array, quantisation[name]) if name in quantisation else array
+            for name, array in outputs.items()
         }
+
+    def _classifications(
+        self, scores_by_head: Mapping[str, NDArray[Any]], count: int, decode: Classify
+    ) -> list[Classification]:
+        """Returns the first head's result for each of *count* images. If there are several heads,
+        each result also holds those of all heads."""
+        heads = {}
+        for head, scores in scores_by_head.items():
+            labels = self.card.heads.get(head, self._labels)
+            heads[head] = list(classify(scores, count, decode, labels, self._widths.get(head)))
+        first_head, *other_heads = heads.values()
+        if not other_heads:
+            return first_head
+
+        heads_by_image = [
+            {head: per_image[i] for head, per_image in heads.items()} for i in range(count)
+        ]
+        return [
+            replace(classification, heads=image_heads)
+            for classification, image_heads in zip(first_head, heads_by_image, strict=True)
+        ]
 
     def _bind(self, tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> Binding:
         """Binds roles to *tensors*, and checks their shapes against the card."""
@@ -259,10 +279,10 @@ class Codec:
                     self._widths[role] = math.prod(d or 0 for d in tensors[name].shape)
         return binding
 
-    def _check_labels(self, shapes: Mapping[str, tuple[int | None, ...]], thinned: int) -> None:
+    def _check_labels(self, shapes: Mapping[str, tuple[int | None, ...]], nms_classes: int) -> None:
         """Raises CardError if the card's labels do not fit outputs of *shapes*, given by role.
 
-        *thinned* is the class count of the model's built-in NMS, or 0 if unknown.
+        *nms_classes* is the class count of the model's built-in NMS, or 0 if unknown.
         """
         decode = self.card.decode
         if isinstance(decode, Classify):
@@ -271,39 +291,47 @@ class Codec:
                 if count == 1:  # a 1-D output is one image's row
                     count = shape[0] or 0
                 labels = self.card.heads.get(role, self.card.labels)
-                self._require_count(labels, {1, 2} if count == 1 else {count} - {0}, role)
+                label_counts = {1, 2} if count == 1 else {count} - {0}
+                self._require_count(labels, label_counts, role)
             return
+
         counts: set[int] = set()
         if isinstance(decode, SsdAnchors | BoxesAndScores) and "scores" in shapes:
-            boxes = max((d or 0 for d in shapes.get("boxes", ())[1:]), default=0)
-            counts = {d for d in shapes["scores"][-2:] if d and d != boxes}  # in either order
+            box_count = max((d or 0 for d in shapes.get("boxes", ())[1:]), default=0)
+            counts = {d for d in shapes["scores"][-2:] if d and d != box_count}  # in either order
             if decode.background is not None:
                 counts |= {c - 1 for c in counts}
         elif isinstance(decode, YoloV5 | YoloV8 | YoloX) and "predictions" in shapes:
-            fixed = (4 if isinstance(decode, YoloV8) else 5) + extra_columns(decode)
+            other_columns = (4 if isinstance(decode, YoloV8) else 5) + extra_columns(decode)
             # boxes and columns may be transposed, so the labels may fit either dimension
-            counts = {d - fixed for d in shapes["predictions"][-2:] if d and d > fixed}
-        elif isinstance(decode, TflitePostprocess | DetectionOutput) and thinned:
-            counts = {thinned, thinned - 1}
-        self._require_count(self.card.labels, counts, "", max(counts) if thinned and counts else 0)
+            counts = {
+                d - other_columns for d in shapes["predictions"][-2:] if d and d > other_columns
+            }
+        elif isinstance(decode, TflitePostprocess | DetectionOutput) and nms_classes:
+            counts = {nms_classes, nms_classes - 1}
+        likely_count = max(counts) if nms_classes and counts else 0
+        self._require_count(self.card.labels, counts, "", likely_count)
 
     def _require_count(
-        self, labels: Mapping[int, str], counts: set[int], head: str, likely: int = 0
+        self, labels: Mapping[int, str], counts: set[int], head: str, likely_count: int = 0
     ) -> None:
+        """Raises CardError unless *labels* fit one of the possible class *counts*.
+
+        The message reports *likely_count*, or the smallest count if that is 0.
+        """
         if not labels or not counts:
             return
-        offset = self._offset
+        offset = self._class_offset
         out_of_range = any(not min(offset, 0) <= i < offset + max(counts) + 1 for i in labels)
-        table = isinstance(self.card.document.labels, dict) and not self.card.heads
-        is_plain_list = not table and set(labels) == set(range(len(labels)))
+        is_table = isinstance(self.card.document.labels, dict) and not self.card.heads
+        is_plain_list = not is_table and set(labels) == set(range(len(labels)))
         if (is_plain_list and len(labels) not in counts) or out_of_range:
             key = f"labels.{head}" if self.card.heads else "labels"
             label_text = f"{len(labels)} names" if is_plain_list else f"the id {max(labels)}"
             raise CardError(
                 f"{self.card.path}: {self.card.document.labels_file or key} has {label_text}, but "
-                "the "
-                f"model has {likely or min(counts)} classes: do the labels belong to another "
-                "model?"
+                f"the model has {likely_count or min(counts)} classes: do the labels belong to "
+                "another model?"
             )
 
     def _name_of(self, label_id: int) -> str:
@@ -313,8 +341,8 @@ class Codec:
         name = self._labels.get(label_id)
         if name:
             return name
-        if self._labels and label_id not in self._unnamed:
-            self._unnamed.add(label_id)
+        if self._labels and label_id not in self._warned_class_ids:
+            self._warned_class_ids.add(label_id)
             text = "%s: the model reports the class %d, which the card has no label for"
             log.warning(text, self.card.name, label_id)
         return str(label_id)
@@ -324,13 +352,13 @@ def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:
     """Returns the card and variant for a model whose runtime decodes the boxes itself."""
     decoding = card.decode
     assert not isinstance(decoding, Classify | Embed | Raw)
-    thinned = TflitePostprocess(
+    postprocess = TflitePostprocess(
         decoding.score, decoding.max_detections, decoding.class_offset, decoding.ignore
     )
-    return replace(card, decode=thinned), msgspec.structs.replace(variant, outputs={})
+    return replace(card, decode=postprocess), msgspec.structs.replace(variant, outputs={})
 
 
-def _as_taken(
+def _as_runtime_input(
     card: ModelCard, variant: Variant, declared: InputTensor, tensors: Sequence[TensorSpec]
 ) -> InputTensor:
     """Returns the card's input with the runtime's name, type and quantisation.
@@ -338,8 +366,8 @@ def _as_taken(
     For example, an OpenVINO IR of version 10 declares FP16 but takes float32.
     """
     by_name = [t for t in tensors if declared.name in (t.name, *t.aliases)]
-    others = {other.name for v in card.variants for other in card.inputs_of(v) if other.name}
-    unnamed = [t for t in tensors if not others & {t.name, *t.aliases}]
+    card_names = {other.name for v in card.variants for other in card.inputs_of(v) if other.name}
+    unnamed = [t for t in tensors if not card_names & {t.name, *t.aliases}]
     matching = (by_name if declared.name else unnamed)[:1]
     if not matching:
         available = ", ".join(f"{t.name!r} {t.dtype} {list(t.shape)}" for t in tensors)
@@ -347,22 +375,24 @@ def _as_taken(
             f"{card.path}: the input {declared.name!r} is not in the file, it has {available}"
         )
     (tensor,) = matching
+
     is_integer = np.dtype(tensor.dtype).kind in "iu"
     quantisation = declared.quantisation or tensor.quantisation
     if is_integer and quantisation is None and declared.constant is None:
         quantisation = input_quantisation(card.file_of(variant))
-    scaled = declared.mean is not None or declared.scale is not None
+    is_normalised = declared.mean is not None or declared.scale is not None
     if declared.constant is None and tensor.dtype != declared.dtype:
         if not is_integer and not tensor.dtype.startswith("float"):
             raise CardError(
                 f"{card.path}: the input {tensor.name!r} has type {tensor.dtype}, which is not an "
                 "image type"
             )
-        if is_integer and scaled and quantisation is None:
+        if is_integer and is_normalised and quantisation is None:
             raise CardError(
                 f"{card.path}: inputs: the model takes unnormalised {tensor.dtype} pixels; remove "
                 "mean and scale"
             )
+
     return msgspec.structs.replace(
         declared,
         name=tensor.name,
@@ -382,14 +412,13 @@ def _check_normalisation(card: ModelCard, image: InputTensor, metadata: Mapping[
     if not real_range.is_plain:
         _warn_once(
             f"{card.path}: {real_range}, but the card has no mean or scale, so the model sees "
-            "wrong "
-            f"values and loses accuracy; it probably needs {real_range.normalisation} under "
-            "[[inputs]]"
+            "wrong values and loses accuracy; it probably needs "
+            f"{real_range.normalisation} under [[inputs]]"
         )
 
 
 def _check_columns(card: ModelCard, metadata: Mapping[str, str]) -> None:
-    """Warns if a card takes the centres of an RT-DETR for corners, as earlier drafts did."""
+    """Warns if a card decodes the box centres of an RT-DETR as corners."""
     has_corners = isinstance(card.decode, YoloNmsFree) and card.decode.columns is None
     if has_corners and metadata.get("head") == RT_DETR_HEAD:
         _warn_once(
@@ -416,10 +445,12 @@ def _warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-def _raw_of(outputs: Mapping[str, NDArray[Any]], i: int, n: int, geometry: Geometry) -> RawOutputs:
-    is_single = n == 1
-    arrays = {
-        k: a if is_single or a.ndim == 0 or a.shape[0] < n else a[i : i + 1]
-        for k, a in outputs.items()
-    }
+def _raw_of(
+    outputs: Mapping[str, NDArray[Any]], index: int, count: int, geometry: Geometry
+) -> RawOutputs:
+    """Returns the outputs of image *index* of *count*. One without a batch axis is not sliced."""
+    arrays = {}
+    for name, array in outputs.items():
+        is_batched = count != 1 and array.ndim > 0 and array.shape[0] >= count
+        arrays[name] = array[index : index + 1] if is_batched else array
     return RawOutputs(arrays, astuple(geometry))

@@ -111,9 +111,9 @@ def fetch(
                 item, mirrored(item.target) or [url_of(source)], staging, progress, timeout_s
             )
             continue
-        if places := mirrored(item.target):
+        if mirror_locations := mirrored(item.target):
             with suppress(ModelError, NetworkUnavailable):
-                _fetch_file(item, places, staging, progress, timeout_s)
+                _fetch_file(item, mirror_locations, staging, progress, timeout_s)
         name = f"{source.client}-{source.package}-{source.version}"
         packages.setdefault(re.sub(r"[^A-Za-z0-9._-]", "-", name), []).append((item, source))
     for name, items in packages.items():
@@ -127,49 +127,53 @@ def _silent(title: str, done: int, total: int | None) -> None: ...
 
 
 def _fetch_file(
-    item: Download, places: Sequence[str], staging: Path, progress: Progress, timeout_s: float
+    item: Download, locations: Sequence[str], staging: Path, progress: Progress, timeout_s: float
 ) -> None:
-    """Fetches *item* from the first of *places* that has it. An incomplete download stays below
+    """Fetches *item* from the first of *locations* that has it. An incomplete download stays below
     *staging*, where the next attempt resumes it."""
     if item.is_there():
         return
     with locked(staging, item.sha256.lower()):
         if item.is_there():
             return
-        for place in places:
+        for location in locations:
             try:
-                return _fetch_from(place, item, staging / item.sha256.lower(), progress, timeout_s)
+                return _fetch_from(
+                    location, item, staging / item.sha256.lower(), progress, timeout_s
+                )
             except ModelNotFound as error:  # noqa: PERF203
-                absent = error
+                not_found = error
         if mirrored(item.target):
             raise ModelNotFound(
-                f"the mirror in {MIRROR_VARIABLE} lacks {item.target.name}: {absent}"
+                f"the mirror in {MIRROR_VARIABLE} lacks {item.target.name}: {not_found}"
             )
-        raise absent
+        raise not_found
 
 
 def _fetch_from(
-    place: str, item: Download, folder: Path, progress: Progress, timeout_s: float
+    location: str, item: Download, folder: Path, progress: Progress, timeout_s: float
 ) -> None:
+    """Downloads *item* and its weights into *folder*, verifies them, and publishes them."""
     partial = folder / f"partial{item.target.suffix}"
     try:
         while True:
-            resumed = partial.exists()
+            was_resumed = partial.exists()
             folder.mkdir(parents=True, exist_ok=True)
-            transfer(place, partial, progress, timeout_s)
+            transfer(location, partial, progress, timeout_s)
             partials = _weight_partials(item.target, partial)
             for name, weights in partials.items():
                 weights.parent.mkdir(parents=True, exist_ok=True)
-                transfer(weights_location(place, name), weights, progress, timeout_s)
+                transfer(weights_location(location, name), weights, progress, timeout_s)
             if has_fingerprint(partial, item.sha256):
                 break
             actual = fingerprint(partial)
             shutil.rmtree(folder)
-            if not resumed:  # else the earlier bytes may have been the wrong ones
+            if not was_resumed:  # else the earlier bytes may have been the wrong ones
                 raise DigestMismatch(
-                    f"{redact(place.partition('?')[0])} has sha256 {actual}, but "
+                    f"{redact(location.partition('?')[0])} has sha256 {actual}, but "
                     f"{item.sha256.lower()}  is expected; the file was discarded"
                 )
+
         # The weights are published first: the model's own file marks it as present.
         for name, part in {**partials, item.target.name: partial}.items():
             with part.open("rb") as file:
@@ -273,8 +277,12 @@ def _command(source: PackageSource, folder: Path) -> list[str]:
             )
         spec = f"{source.package}@{source.version}"
         return [npm, "pack", spec, "--ignore-scripts", "--pack-destination", str(folder)]
-    other = shutil.which("pip") or shutil.which("pip3")
-    pip = [sys.executable, "-m", "pip"] if find_spec("pip") else [other] if other else None
+
+    pip = None
+    if find_spec("pip"):
+        pip = [sys.executable, "-m", "pip"]
+    elif pip_on_path := shutil.which("pip") or shutil.which("pip3"):
+        pip = [pip_on_path]
     if pip is None:
         python = sys.executable
         raise ModelNotFound(f"there is no pip for {python}; run: {python} -m ensurepip")
@@ -285,7 +293,8 @@ def _command(source: PackageSource, folder: Path) -> list[str]:
 def _run(
     command: list[str], folder: Path, title: str, total: int | None, progress: Progress
 ) -> tuple[int, str]:
-    """Exit code and output of *command*; *progress* sees the files below *folder* grow."""
+    """Returns the exit code and output of *command*. Reports the growth of the files below *folder*
+    to *progress*."""
     # Without a retry, pip reports an unreachable index like a missing package.
     retries = os.environ.get("PIP_RETRIES", "2").strip()
     environment = {
@@ -299,6 +308,7 @@ def _run(
         "NPM_CONFIG_TMP": str(folder / "tmp"),
         "LC_ALL": "C.UTF-8",
     }
+
     progress(title, 0, total)
     # Output goes to a file, so that the client never blocks. It runs in a separate session, so that
     # Ctrl-C reaches this process, which then terminates the client and its children.
@@ -332,7 +342,7 @@ def _run(
 
 
 def _largest_below(folder: Path) -> int:
-    """Bytes of the largest file; clients move or copy what they have, so a sum counts it twice."""
+    """Returns the largest file's size. Clients copy a download, so a sum would count it twice."""
     largest = 0
     for root, _, files in os.walk(folder):
         for name in files:
@@ -344,10 +354,10 @@ def _largest_below(folder: Path) -> int:
 def _failure(source: PackageSource, output: str, folder: Path) -> EdgeError:
     title = f"{source.package} {source.version}"
     lines = [line.strip() for line in redact(output).splitlines() if line.strip()]
-    error_lines = [x for x in lines if x.lower().startswith(("error", "npm err"))] or lines
-    last = error_lines[0][:300] if error_lines else "no error output"
+    error_lines = [line for line in lines if line.lower().startswith(("error", "npm err"))] or lines
+    first_error = error_lines[0][:300] if error_lines else "no error output"
     if _FULL.search(output):
-        return _no_room(title, folder, last)
+        return _no_room(title, folder, first_error)
     if _UNREACHABLE.search(output):
         return NetworkUnavailable(
             f"cannot fetch {title}: {source.client} cannot reach its package registry; check the "
@@ -358,7 +368,7 @@ def _failure(source: PackageSource, output: str, folder: Path) -> EdgeError:
             f"cannot fetch {title}: the connection broke during the download; run this again (pip "
             "25.1 and newer resume downloads: pip install --upgrade pip)"
         )
-    return ModelNotFound(f"cannot fetch {title}: {source.client} failed: {last}")
+    return ModelNotFound(f"cannot fetch {title}: {source.client} failed: {first_error}")
 
 
 def _require_room(source: PackageSource, folder: Path) -> None:
@@ -388,8 +398,10 @@ def extract(archive: Path, source: PackageSource, sha256: str, target: Path) -> 
 
     Reads ``offset + size`` bytes of the member and no more, whatever its header claims.
 
-    :raises ModelInvalid: the archive is damaged, or lacks the member. :raises DigestMismatch: the
-    member has another digest. :raises ModelError: the disk is full.
+    Raises:
+        ModelInvalid: The archive is damaged, or lacks the member.
+        DigestMismatch: The member has another digest.
+        ModelError: The disk is full.
     """
     try:
         if archive.suffix in (".whl", ".zip"):
@@ -461,7 +473,8 @@ def _tar_blocks(archive: Path, source: PackageSource) -> Iterator[bytes]:
 
 
 def _blocks(member: IO[bytes], archive: Path, source: PackageSource) -> Iterator[bytes]:
-    skip, remaining = source.offset, source.size
+    skip = source.offset
+    remaining = source.size
     while skip + remaining > 0:
         block = member.read(min(_BLOCK, skip or remaining))
         if not block:

@@ -15,9 +15,13 @@ from edgesdk.models.metadata import facts_of
 class FileFacts:
     """Describes a model's file; None or empty where the file does not say.
 
-    format: ``onnx``, ``tflite``, ``openvino`` or the file's suffix; ``absent`` without a file.
-    inputs, outputs: as loaded, with -1 for an open size. classes: how many a built-in
-    post-processing step tells apart. post_processing: its outputs by role. notes: all metadata.
+    Attributes:
+        format: ``onnx``, ``tflite``, ``openvino`` or the file's suffix; ``absent`` without a file.
+        inputs: The input tensors as loaded, with -1 for a dynamic size.
+        outputs: The output tensors, likewise.
+        classes: The class count of a built-in post-processing step.
+        post_processing: The names of that step's outputs, by role.
+        notes: All metadata.
     """
 
     format: str
@@ -46,7 +50,9 @@ def read_file_facts(path: Path) -> FileFacts:
         spec = session.describe()
     finally:
         session.unload()
-    exported, suffix = facts_of(spec.metadata), path.suffix.lower().lstrip(".")
+
+    exported = facts_of(spec.metadata)
+    suffix = path.suffix.lower().lstrip(".")
     return FileFacts(
         format="openvino" if suffix == "xml" else suffix,
         inputs=tuple(map(_without_none, spec.inputs)),

@@ -12,9 +12,11 @@ import numpy as np
 
 from edgesdk.inference import Quantisation
 
-_MATCHING = 0.04  # of a range; calibration images do not quite reach black and white
-_SAME_LEVELS = 2.0  # by which an input may differ without affecting results
-_LARGEST_NORMALISED = 30.0
+# A fraction of the range: calibration images do not quite reach black and white.
+_RANGE_TOLERANCE = 0.04
+# The quantisation levels by which an input may differ without affecting results.
+_MAX_ERROR_LEVELS = 2.0
+_LARGEST_NORMALISED = 30.0  # a range that ends above this is on the scale of pixel values
 
 
 class Normalisation(NamedTuple):
@@ -52,7 +54,9 @@ _CONVENTIONS = (
 class InputRange(NamedTuple):
     """Holds the real values that an input's integers cover, and the likely normalisation.
 
-    *is_plain*: unchanged pixels (minus 128 for int8) amount to that normalisation.
+    Attributes:
+        is_certain: The exporter's convention or the range determines the normalisation.
+        is_plain: Unchanged pixels (minus 128 for int8) amount to that normalisation.
     """
 
     low: float
@@ -73,19 +77,19 @@ def input_range(
 ) -> InputRange:
     """Describes an image input of *dtype*. *convention* is the exporter's, if it is known."""
     limits = np.iinfo(dtype)
-    low, high = (
-        (end - quantisation.zero_point) * quantisation.scale for end in (limits.min, limits.max)
-    )
-    slack = _MATCHING * (high - low)
+    low = (limits.min - quantisation.zero_point) * quantisation.scale
+    high = (limits.max - quantisation.zero_point) * quantisation.scale
+    slack = _RANGE_TOLERANCE * (high - low)
     candidates = [option for option in _CONVENTIONS if len(option.mean) in (1, channels)]
     covered = [
         o for o in candidates if low - slack <= o.ends().min() and o.ends().max() <= high + slack
     ]
-    # Otherwise the normalisation is part of the model.
-    if convention and (convention.ends().max() < _LARGEST_NORMALISED) == (
-        high < _LARGEST_NORMALISED
-    ):
-        normalisation, is_certain = convention, True
+
+    # If only one of the convention and the range is normalised, the model normalises by itself.
+    is_range_normalised = high < _LARGEST_NORMALISED
+    if convention and (convention.ends().max() < _LARGEST_NORMALISED) == is_range_normalised:
+        normalisation = convention
+        is_certain = True
     else:
         normalisation = max(
             covered, key=lambda option: np.ptp(option.ends()), default=candidates[0]
@@ -95,8 +99,9 @@ def input_range(
         # Symmetric quantisation gives 0 to 1 and -1 to 1 the same range.
         is_symmetric = dtype == "int8" and quantisation.zero_point == 0
         is_certain = is_matching and len(normalisation.mean) == 1 and not is_symmetric
+
     error_levels = np.abs(normalisation.ends() - [[low], [high]]).max() / quantisation.scale
-    return InputRange(low, high, normalisation, is_certain, bool(error_levels <= _SAME_LEVELS))
+    return InputRange(low, high, normalisation, is_certain, bool(error_levels <= _MAX_ERROR_LEVELS))
 
 
 def convention_of(decoder: str, version: object = None) -> Normalisation | None:

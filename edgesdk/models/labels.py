@@ -108,11 +108,12 @@ def parse_labels(text: str, file: str = "") -> dict[int, str]:
 
 def _parse(text: str, rows: list[str], file: str) -> _Pairs:
     suffix = PurePath(file).suffix.lower()
-    if sum(len(row) == 1 for row in rows) > 0.9 * len(rows) > 9:
-        return list(enumerate(rows))  # a text recogniser's alphabet: # and [ are classes
+    if _is_alphabet(rows):
+        return list(enumerate(rows))  # here # and [ are classes
     content = [row for row in rows if row and not row.startswith("#")]
     if not content:
         return _names(rows, file)
+
     joined = "\n".join(content)
     if _PBTXT_ITEM.match(joined):
         return _pbtxt(text)
@@ -121,6 +122,7 @@ def _parse(text: str, rows: list[str], file: str) -> _Pairs:
     is_yaml = any(map(_YAML_KEY.match, content)) or all(row.startswith("- ") for row in content)
     if is_yaml or content[0] == "---":
         return _find_labels(_yaml(text))
+
     if setting := next(filter(_SETTING.match, content), None):
         raise CardError(f"{setting[:60]!r} is a setting, not a class: expected {_FORMATS}")
     content = [_REMARK.sub("", row).rstrip() for row in content]
@@ -129,6 +131,12 @@ def _parse(text: str, rows: list[str], file: str) -> _Pairs:
         or _parse_numbered(content)
         or _names(rows, file)
     )
+
+
+def _is_alphabet(rows: list[str]) -> bool:
+    """Recognises a text recogniser's alphabet: over ten rows, nearly all of one character."""
+    single_characters = sum(len(row) == 1 for row in rows)
+    return len(rows) > 10 and single_characters > 0.9 * len(rows)
 
 
 def _names(rows: list[str], file: str) -> _Pairs:
@@ -153,11 +161,14 @@ def _names(rows: list[str], file: str) -> _Pairs:
 def _comments(rows: Sequence[str]) -> set[int]:
     """Returns the indices of comments among names, of which some may begin with #: ``#8 screw``."""
     marked = [index for index, row in enumerate(rows) if row.startswith("#")]
-    first = next((index for index, row in enumerate(rows) if row and not row.startswith("#")), 0)
+    first_name_index = next(
+        (index for index, row in enumerate(rows) if row and not row.startswith("#")), 0
+    )
     comments = {
         index
         for index in marked
-        if re.match(r"#+\s|##", rows[index]) or (index < first and re.match(r"#\D", rows[index]))
+        if re.match(r"#+\s|##", rows[index])
+        or (index < first_name_index and re.match(r"#\D", rows[index]))
     }
     return comments | {index for index in marked if rows[index] == "#" and comments}
 
@@ -179,7 +190,7 @@ def _unquote(name: str) -> str:
 
 def _parse_numbered(rows: list[str]) -> _Pairs:
     """Parses ``id name`` or ``name id`` on every row; returns nothing for other rows."""
-    if len(rows) > 1 and _heading(rows[0].split())[0] is not None:
+    if len(rows) > 1 and _id_and_name_columns(rows[0].split())[0] is not None:
         rows = rows[1:]
     matches = list(map(_ID_FIRST.fullmatch, rows))
     pairs = [(int(match[1]), _unquote(match[2])) for match in matches if match]
@@ -190,28 +201,30 @@ def _parse_numbered(rows: list[str]) -> _Pairs:
         raise CardError(
             f"{unnumbered[:60]!r} has no id, unlike the other lines: add one, or # before it"
         )
-    last = [(int(match[2]), _unquote(match[1])) for match in map(_ID_LAST.fullmatch, rows) if match]
-    return last if len(last) == len(rows) and _is_numbering(last) else []
+
+    matches = list(map(_ID_LAST.fullmatch, rows))
+    pairs = [(int(match[2]), _unquote(match[1])) for match in matches if match]
+    return pairs if len(pairs) == len(rows) and _is_numbering(pairs) else []
 
 
 def _is_numbering(pairs: _Pairs) -> bool:
     """Distinguishes ids from numbers that are part of a name, as in ``Class 1`` or ``5 mph``."""
     ids = sorted(number for number, _ in pairs)
-    distinct = len({name.removesuffix("s") for _, name in pairs}) == len(pairs)
-    consecutive = all(b == a + 1 for a, b in pairwise(ids))
-    return distinct and consecutive and ids[0] in (0, 1) and len(ids) > ids[0] + 1
+    are_distinct = len({name.removesuffix("s") for _, name in pairs}) == len(pairs)
+    are_consecutive = all(b == a + 1 for a, b in pairwise(ids))
+    return are_distinct and are_consecutive and ids[0] in (0, 1) and len(ids) > ids[0] + 1
 
 
 def _key(text: object) -> str:
     return re.sub(r"[\s_-]", "", str(text).lower())
 
 
-def _heading(cells: Iterable[object]) -> tuple[int | None, int | None]:
+def _id_and_name_columns(cells: Iterable[object]) -> tuple[int | None, int | None]:
     """Returns the columns of the id and of the name; both are None unless one names classes."""
     keys = list(map(_key, cells))
-    name = next((keys.index(key) for key in _NAME_KEYS if key in keys), None)
-    number = next((keys.index(key) for key in _ID_KEYS if key in keys), None)
-    return (None if name is None else number), name
+    name_column = next((keys.index(key) for key in _NAME_KEYS if key in keys), None)
+    id_column = next((keys.index(key) for key in _ID_KEYS if key in keys), None)
+    return (None if name_column is None else id_column), name_column
 
 
 def _columns(rows: list[str], *, is_csv: bool) -> _Pairs:
@@ -222,16 +235,18 @@ def _columns(rows: list[str], *, is_csv: bool) -> _Pairs:
     delimiter = max("\t;,|", key=lambda mark: sum(mark in row for row in sample))
     try:
         parsed = csv.reader(rows, delimiter=delimiter, skipinitialspace=True)
-        table = [cells for row in parsed if any(cells := [cell.strip() for cell in row])]
+        stripped = ([cell.strip() for cell in row] for row in parsed)
+        table = [cells for cells in stripped if any(cells)]
     except csv.Error as error:
         if is_csv:
             raise CardError(f"malformed CSV: {error}") from None
         return []
+
     if not table or not (is_csv or 2 * sum(len(row) > 1 for row in table) > len(table)):
         return []
     if all(_ID.fullmatch(cell) for row in table for cell in row):
         return []  # numbers as names: 1,000
-    if (len(table) == 1 and _heading(table[0])[0] is not None) or table[0] == ["id"]:
+    if (len(table) == 1 and _id_and_name_columns(table[0])[0] is not None) or table[0] == ["id"]:
         raise CardError("no class names: expected rows with an id and a name below the heading")
     if len(rows) == 1 and not any(map(_ID.fullmatch, table[0])) and not _ID_FIRST.match(rows[0]):
         return list(enumerate(filter(None, table[0])))  # all names on one line
@@ -241,33 +256,36 @@ def _columns(rows: list[str], *, is_csv: bool) -> _Pairs:
 def _under_heading(table: list[list[str]]) -> _Pairs:
     """Parses a table whose heading names the columns; returns nothing for another."""
     # Title rows may precede a heading that has an id column.
-    with_id = (
-        index
-        for index, row in enumerate(table[:5])
-        if (column := _heading(row)[0]) is not None
-        and _is_id_column(table[index + 1 :][:1], column)
-    )
-    heading_index = next(with_id, 0)
+    heading_index = 0
+    for index, row in enumerate(table[:5]):
+        id_column, _ = _id_and_name_columns(row)
+        if id_column is not None and _is_id_column(table[index + 1 : index + 2], id_column):
+            heading_index = index
+            break
+
     heading = table[heading_index]
-    number, name = _heading(heading)
-    if name is None or any(map(_ID.fullmatch, heading)):
+    id_column, name_column = _id_and_name_columns(heading)
+    if name_column is None or any(map(_ID.fullmatch, heading)):
         return []
     body = [row for row in table[heading_index + 1 :] if row != heading]
-    if number is None or not _is_id_column(body[:1], number):
-        number = next((i for i in range(len(heading)) if i != name and _counts(body, i)), None)
-    return _cells(body, number, name)
+    if id_column is None or not _is_id_column(body[:1], id_column):
+        other_columns = (i for i in range(len(heading)) if i != name_column)
+        id_column = next((i for i in other_columns if _is_counting_column(body, i)), None)
+    return _cells(body, id_column, name_column)
 
 
-def _counts(table: list[list[str]], column: int) -> bool:
+def _is_counting_column(table: list[list[str]], column: int) -> bool:
     """Distinguishes a column of ids from one of other integers, such as instances per class."""
     return _is_id_column(table, column) and min(int(row[column]) for row in table) in (0, 1)
 
 
 def _without_heading(table: list[list[str]], *, is_csv: bool) -> _Pairs:
-    for number, name in ((0, 1), (1, 0)):
+    for id_column, name_column in ((0, 1), (1, 0)):
         for body in (table, table[1:]):  # the second without an unknown heading
-            if _is_id_column(body, number) and all(len(row) > 1 for row in body):
-                return _cells(body, number, name) if body is table or len(body) > 1 else []
+            if _is_id_column(body, id_column) and all(len(row) > 1 for row in body):
+                return (
+                    _cells(body, id_column, name_column) if body is table or len(body) > 1 else []
+                )
     numbered = [len(row) > 1 and bool(_ID.fullmatch(row[0])) for row in table]
     if 2 * sum(numbered) > len(table):
         return _cells(table, 0, 1)
@@ -280,16 +298,16 @@ def _is_id_column(table: list[list[str]], column: int) -> bool:
     return bool(table) and all(len(row) > column and _ID.fullmatch(row[column]) for row in table)
 
 
-def _cells(table: list[list[str]], number: int | None, name: int) -> _Pairs:
+def _cells(table: list[list[str]], id_column: int | None, name_column: int) -> _Pairs:
     pairs = []
     for index, row in enumerate(table):
-        has_id = number is None or _is_id_column([row], number)
-        if not has_id or len(row) <= name or not row[name]:
+        has_id = id_column is None or _is_id_column([row], id_column)
+        if not has_id or len(row) <= name_column or not row[name_column]:
             excerpt = ",".join(row)[:60]
             raise CardError(
                 f"the row {excerpt!r} lacks an integer id or a name: correct or delete it"
             )
-        pairs.append((index if number is None else int(row[number]), row[name]))
+        pairs.append((index if id_column is None else int(row[id_column]), row[name_column]))
     return pairs
 
 
@@ -336,13 +354,15 @@ def _is_id(value: object) -> bool:
 def _entry(number: int, entry: Any) -> tuple[int, str]:
     """Returns the id and name of one entry, whose position or key is *number*."""
     if isinstance(entry, dict):
-        id_at, name_at = _heading(entry)
+        id_at, name_at = _id_and_name_columns(entry)
         values = list(entry.values())
         if id_at is not None and _is_id(values[id_at]):
             number = int(values[id_at])
         entry = None if name_at is None else values[name_at]
     elif isinstance(entry, list) and len(entry) == 2:  # Keras: a WordNet id and the name
-        number, entry = int(entry[0]) if _is_id(entry[0]) else number, entry[1]
+        if _is_id(entry[0]):
+            number = int(entry[0])
+        entry = entry[1]
     if not isinstance(entry, str | int):
         raise CardError(f"class {number} has no name: expected text, or an object with `name`")
     return number, str(entry).strip()
@@ -351,10 +371,12 @@ def _entry(number: int, entry: Any) -> tuple[int, str]:
 def _pbtxt(text: str) -> _Pairs:
     """Parses a label map of the TensorFlow Object Detection API."""
     items: list[dict[str, str]] = []
-    depth, key = 0, ""
+    depth = 0
+    key = ""  # the key whose value comes next, if any
     for lexeme in (match[0] for match in _PBTXT_TOKEN.finditer(text)):
         if lexeme in ("{", "}"):
-            depth, key = depth + (1 if lexeme == "{" else -1), ""
+            depth += 1 if lexeme == "{" else -1
+            key = ""
             if depth < 0:
                 break
             if lexeme == "{" and depth == 1:

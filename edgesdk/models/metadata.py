@@ -35,6 +35,7 @@ _ULTRALYTICS_KEYS = (
     *("author", "description", "task", "head", "end2end", "args"),
     *("names", "imgsz", "stride", "kpt_shape"),
 )
+_YES = ("yes", "true", "1")
 _MAX_TEXT = 8 << 20
 _RESIZE = {
     "standard": "stretch",
@@ -52,7 +53,7 @@ _QUALITY = {"n": 0.39, "t": 0.38, "s": 0.46, "m": 0.51, "l": 0.53, "x": 0.54}
 
 @dataclass(frozen=True, slots=True)
 class ExportedFacts:
-    """Holds the card values found in *metadata*; None or empty where it has none.
+    """Holds the card values found in a model's metadata; None or empty where it has none.
 
     *yolo* is set for Ultralytics' exporter. *size* is height and width. *extra* counts the numbers
     after each box's class scores. *crop_fraction*, *quality* and *keypoints* are as in the card.
@@ -78,7 +79,8 @@ def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
     """Reads *metadata* as Ultralytics' exporters and OpenVINO's ModelAPI write it."""
     kind = metadata.get("model_type", "").lower()
     task = metadata.get("task", "").lower()
-    extra, keypoints = 0, None
+    extra = 0
+    keypoints = None
     if task == "obb":  # the angle of an oriented box
         extra = 1
     elif task == "segment":
@@ -88,8 +90,13 @@ def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
         is_valid = len(shape) == 2 and 1 <= shape[0] <= MAX_KEYPOINTS and shape[1] in (2, 3)
         keypoints = (int(shape[0]), int(shape[1])) if is_valid else COCO_KEYPOINTS
         extra = keypoints[0] * keypoints[1]
+
     size = tuple(int(n) for n in _numbers(metadata.get("imgsz", "")))
+    colour = ""
     reverse = metadata.get("reverse_input_channels")
+    if reverse is not None:  # ModelAPI feeds BGR, and RGB where channels are to be reversed
+        colour = "RGB" if reverse.lower() in _YES else "BGR"
+
     return ExportedFacts(
         labels=labels_of(metadata),
         yolo="stride" in metadata or kind.startswith("yolo"),
@@ -97,19 +104,15 @@ def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
         size=(size[0], size[-1]) if size and min(size) > 0 else None,
         mean=_numbers(metadata.get("mean_values", "")),
         scale=_numbers(metadata.get("scale_values", "")),
-        # ModelAPI feeds BGR, and RGB where channels are to be reversed
-        colour="" if reverse is None else "RGB" if reverse.lower() in _YES else "BGR",
+        colour=colour,
         resize=_RESIZE.get(metadata.get("resize_type", ""), ""),
-        crop_fraction=_unit(metadata.get("crop_fraction", "")),
-        score=_unit(metadata.get("confidence_threshold", "")),
-        iou=_unit(metadata.get("iou_threshold", "")),
+        crop_fraction=_fraction(metadata.get("crop_fraction", "")),
+        score=_fraction(metadata.get("confidence_threshold", "")),
+        iou=_fraction(metadata.get("iou_threshold", "")),
         extra=extra,
         quality=_published_quality(metadata.get("description", "")),
         keypoints=keypoints,
     )
-
-
-_YES = ("yes", "true", "1")
 
 
 def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
@@ -134,30 +137,35 @@ def sidecar_metadata(model: Path) -> dict[str, str]:
     """Returns the metadata in Hugging Face's ``config.json`` and ``preprocessor_config.json`` for a
     model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads.
     """
-    above = model.parent.parent if model.parent.name == "onnx" else model.parent
-    config, images = (read_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
+    folder = model.parent.parent if model.parent.name == "onnx" else model.parent
+    config = read_json(folder / "config.json")
+    preprocessor = read_json(folder / "preprocessor_config.json")
     metadata = {}
     if isinstance(config.get("id2label"), dict):
         metadata["names"] = repr(config["id2label"])
-    if timm := timm_settings(above):
+    if timm := timm_settings(folder):
         names = {"image_mean": "mean", "image_std": "std", "crop_pct": "crop_pct"}
-        images = {metadata_key: timm.get(timm_key) for metadata_key, timm_key in names.items()}
-    unit = 255 if images.get("do_rescale", True) else 1
+        preprocessor = {
+            metadata_key: timm.get(timm_key) for metadata_key, timm_key in names.items()
+        }
+
+    pixel_scale = 255 if preprocessor.get("do_rescale", True) else 1
     for key, metadata_key in (("image_mean", "mean_values"), ("image_std", "scale_values")):
-        numbers = images.get(key)
-        if images.get("do_normalize", True) and isinstance(numbers, list):
+        numbers = preprocessor.get(key)
+        if preprocessor.get("do_normalize", True) and isinstance(numbers, list):
             metadata[metadata_key] = " ".join(
-                f"{n * unit:.6g}" for n in numbers if isinstance(n, int | float)
+                f"{n * pixel_scale:.6g}" for n in numbers if isinstance(n, int | float)
             )
-    if images and "mean_values" not in metadata and unit == 255:
+    if preprocessor and "mean_values" not in metadata and pixel_scale == 255:
         metadata["scale_values"] = "255"
-    size = images.get("crop_size") or images.get("size")
+
+    size = preprocessor.get("crop_size") or preprocessor.get("size")
     size = {"shortest_edge": size} if isinstance(size, int) else size
     if isinstance(size, dict):  # a detector's input is as wide as its longest allowed edge
         shortest = size.get("shortest_edge")
         width = size.get("width", size.get("longest_edge", shortest))
         metadata["imgsz"] = f"{size.get('height', shortest)} {width}"
-    if (fraction := _crop_of(images)) is not None:
+    if (fraction := _crop_of(preprocessor)) is not None:
         metadata |= {"resize_type": "crop", "crop_fraction": str(fraction)}
     return metadata
 
@@ -207,19 +215,24 @@ def timm_settings(folder: Path) -> dict[str, Any]:
     return settings if isinstance(settings, dict) else {}
 
 
-def _crop_of(images: Mapping[str, Any]) -> float | None:
+def _crop_of(preprocessor: Mapping[str, Any]) -> float | None:
     """Returns the fraction of the image that a classifier's centre crop keeps; None
     without a crop.
     """
-    full_size, part = (images.get(key) for key in ("size", "crop_size"))
+    full_size = preprocessor.get("size")
+    crop_size = preprocessor.get("crop_size")
     shortest = full_size.get("shortest_edge") if isinstance(full_size, dict) else full_size
-    side = part.get("height") if isinstance(part, dict) else part
-    if images.get("do_center_crop") and isinstance(shortest, int) and isinstance(side, int):
-        return side / max(shortest, side, 1)
-    fraction = images.get("crop_pct")
+    crop_side = crop_size.get("height") if isinstance(crop_size, dict) else crop_size
+    if (
+        preprocessor.get("do_center_crop")
+        and isinstance(shortest, int)
+        and isinstance(crop_side, int)
+    ):
+        return crop_side / max(shortest, crop_side, 1)
+    fraction = preprocessor.get("crop_pct")
     # ConvNeXt's processor, which ResNet uses too, crops smaller images only
-    small = not isinstance(shortest, int) or shortest < 384
-    return float(fraction) if isinstance(fraction, int | float) and small else None
+    is_small = not isinstance(shortest, int) or shortest < 384
+    return float(fraction) if isinstance(fraction, int | float) and is_small else None
 
 
 def read_json(file: Path) -> dict[str, Any]:
@@ -231,7 +244,8 @@ def read_json(file: Path) -> dict[str, Any]:
 
 
 def _published_quality(description: str) -> float | None:
-    """``Ultralytics YOLO11n model trained on .../coco.yaml``: what is published for that size."""
+    """Returns the published mAP for a *description* such as ``Ultralytics YOLO11n model trained on
+    .../coco.yaml``."""
     match = re.search(r"YOLO\w*?(\d+)([ntsmlx])u? .*\bcoco\.yaml", description)
     return _QUALITY[match[2]] if match else None
 
@@ -247,6 +261,7 @@ def _numbers(text: str) -> tuple[float, ...]:
         return ()
 
 
-def _unit(text: str) -> float | None:
+def _fraction(text: str) -> float | None:
+    """Parses a number in [0, 1]; None for other text."""
     numbers = _numbers(text)
     return numbers[0] if numbers and 0 <= numbers[0] <= 1 else None

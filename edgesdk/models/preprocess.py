@@ -29,6 +29,7 @@ from edgesdk.models.card import layout_of, size_of
 from edgesdk.models.card_schema import InputTensor
 
 _POOL_LIMIT = 40  # a full batch of single images for each lane
+_DEFAULT_PAD = 114  # the gray of a letterbox's margins
 
 
 Region = tuple[int, int, int, int]
@@ -71,7 +72,8 @@ class ResizedRegion:
 
     def geometry(self, frame_width: int, frame_height: int) -> Geometry:
         x1, y1, x2, y2 = self.region
-        step_x, step_y = (x2 - x1) / self.width, (y2 - y1) / self.height
+        step_x = (x2 - x1) / self.width
+        step_y = (y2 - y1) / self.height
         return Geometry(
             frame_width,
             frame_height,
@@ -108,19 +110,21 @@ def place(
     pads. ``crop`` keeps the ratio and cuts off the sides, then keeps *crop_fraction* of the rest.
     """
     x1, y1, x2, y2 = region
-    w, h = x2 - x1, y2 - y1
+    region_width = x2 - x1
+    region_height = y2 - y1
     if resize == "letterbox":
-        ratio = min(width / w, height / h)
-        new_w = max(1, min(width, round(w * ratio)))
-        new_h = max(1, min(height, round(h * ratio)))
-        left, top = ((width - new_w) // 2, (height - new_h) // 2) if centred else (0, 0)
-        return ResizedRegion(region, left, top, new_w, new_h)
+        ratio = min(width / region_width, height / region_height)
+        new_width = max(1, min(width, round(region_width * ratio)))
+        new_height = max(1, min(height, round(region_height * ratio)))
+        left, top = ((width - new_width) // 2, (height - new_height) // 2) if centred else (0, 0)
+        return ResizedRegion(region, left, top, new_width, new_height)
     if resize == "crop":
-        ratio = max(width / w, height / h) / crop_fraction
-        cut_w = max(1, min(w, round(width / ratio)))
-        cut_h = max(1, min(h, round(height / ratio)))
-        x1, y1 = x1 + (w - cut_w) // 2, y1 + (h - cut_h) // 2
-        return ResizedRegion((x1, y1, x1 + cut_w, y1 + cut_h), 0, 0, width, height)
+        ratio = max(width / region_width, height / region_height) / crop_fraction
+        crop_width = max(1, min(region_width, round(width / ratio)))
+        crop_height = max(1, min(region_height, round(height / ratio)))
+        x1 = x1 + (region_width - crop_width) // 2
+        y1 = y1 + (region_height - crop_height) // 2
+        return ResizedRegion((x1, y1, x1 + crop_width, y1 + crop_height), 0, 0, width, height)
     return ResizedRegion(region, 0, 0, width, height)
 
 
@@ -174,16 +178,18 @@ class ImageEncoder:
         self.channels = min(spec.channels, 3)
         self.dtype = np.dtype(spec.dtype)
         self._spec = spec
-        self._pad = 114 if spec.pad is None else spec.pad
+        self._pad = _DEFAULT_PAD if spec.pad is None else spec.pad
         self._centred = align == "centre"
+
         size = self.width, self.height
         self._full_rectangle = (0, 0, *size)
-        self._small = TensorFormat(*size, self._colour, pad=self._pad)
-        self._tensor = TensorFormat(
+        self._resized_format = TensorFormat(*size, self._colour, pad=self._pad)
+        self._tensor_format = TensorFormat(
             *size, spec.colour, planar=self.layout == "NCHW", pad=self._pad, **_normalisation(spec)
         )
         self._plain_scale = _plain_scale(spec)
-        self._placed = lru_cache(maxsize=64)(self._place)
+
+        self._cached_place = lru_cache(maxsize=64)(self._place)
         self._pool: list[NDArray[Any]] = []
         self._pool_lock = threading.Lock()
 
@@ -195,28 +201,32 @@ class ImageEncoder:
         if batch == len(images) == 1 and isinstance(images[0], InputImage):
             tensor, geometry, _ = images[0]
             if self._takes_unchanged(images[0]):
-                return tensor if len(self._spec.shape) == 4 else tensor[0], [geometry]
-        out = self._take(batch)
+                has_batch_axis = len(self._spec.shape) == 4
+                return (tensor if has_batch_axis else tensor[0]), [geometry]
+
+        out = self._pooled_array(batch)
         if len(images) < batch:
             out[len(images) :] = 0
         planned = [self._plan(image) for image in images]
-        self._tensor.fill(out, [job for job, _ in planned])
+        self._tensor_format.fill(out, [job for job, _ in planned])
         geometries = [geometry for _, geometry in planned]
-        return out if len(self._spec.shape) == 4 else out.reshape(-1, *out.shape[2:]), geometries
+        if len(self._spec.shape) == 4:
+            return out, geometries
+        return out.reshape(-1, *out.shape[2:]), geometries
 
     def shrink(self, images: Sequence[Image]) -> list[ResizedImage]:
         """Does the first half of encode(): crop, resize and colour conversion. Encoding the results
         produces the same bytes. The arrays are new, unless an image has that form already.
         """
-        small = []
+        resized = []
         for image in images:
             if isinstance(image, InputImage):
                 image = self._pixels_of(image)
             elif not isinstance(image, ResizedImage):
                 job, geometry = self._plan(image)
-                image = ResizedImage(self._small.convert(*job), geometry)
-            small.append(image)
-        return small
+                image = ResizedImage(self._resized_format.convert(*job), geometry)
+            resized.append(image)
+        return resized
 
     def shrink_planes(self, image: Image) -> ResizedPlanes | None:
         """Crops and resizes a YUV frame without converting it to the model's colour.
@@ -226,7 +236,8 @@ class ImageEncoder:
         """
         if len(image) != 3 or not isinstance(image[0], YuvImage):
             return None
-        width, height = self.width, self.height
+        width = self.width
+        height = self.height
         if self.channels != 3 or width % 2 or height % 2 or self._spec.interpolation != "linear":
             return None
         job, geometry = self._plan(image)
@@ -260,7 +271,7 @@ class ImageEncoder:
     def _takes_unchanged(self, image: InputImage) -> bool:
         tensor = image.tensor
         return (
-            tensor.shape == (1, *self._tensor.shape)
+            tensor.shape == (1, *self._tensor_format.shape)
             and tensor.dtype == self.dtype
             and (image.scale if tensor.dtype.kind == "f" else 1) == self._plain_scale
             and tensor.flags.c_contiguous
@@ -268,7 +279,8 @@ class ImageEncoder:
         )
 
     def _pixels_of(self, image: InputImage) -> ResizedImage:
-        tensor, size = image.tensor, (self.height, self.width)
+        tensor = image.tensor
+        size = (self.height, self.width)
         planar = tensor.shape == (1, 3, *size)
         if self.channels != 3 or not (planar or tensor.shape == (1, *size, 3)):
             raise InputMismatch(
@@ -278,7 +290,10 @@ class ImageEncoder:
         return ResizedImage(np.ascontiguousarray(pixels), image.geometry)
 
     def _plan(self, image: Image) -> tuple[tuple[ImagePlanes, Rectangle, Rectangle], Geometry]:
-        """Returns the kernel's job for *image*, and where the result lies in its frame."""
+        """Returns the kernel's job for *image*, and where the result lies in its frame.
+
+        A job is the source planes, the rectangle to read, and the rectangle of the input to fill.
+        """
         if isinstance(image, InputImage):
             image = self._pixels_of(image)
         if isinstance(image, ResizedImage):
@@ -286,22 +301,22 @@ class ImageEncoder:
             planes = ImagePlanes.of_pixels(image.image, self._colour)
             return (planes, self._full_rectangle, self._full_rectangle), image.geometry
         if isinstance(image, ResizedPlanes):
-            return (
-                image.image.planes(),
-                self._full_rectangle,
-                self._full_rectangle,
-            ), image.geometry
+            job = image.image.planes(), self._full_rectangle, self._full_rectangle
+            return job, image.geometry
+
         pixels, colour, box = image
         colour = str(getattr(colour, "name", colour))
         if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):
             pixels = _as_yuv(pixels, colour)
         planes = _planes_of(pixels, colour)
         region = region_of(box, planes.width, planes.height)
-        placement, geometry, part, target = self._placed(region, planes.width, planes.height)
-        if self._spec.interpolation != "linear" and part[2:] != target[2:]:
+        placement, geometry, source, target = self._cached_place(
+            region, planes.width, planes.height
+        )
+        if self._spec.interpolation != "linear" and source[2:] != target[2:]:
             planes = _resized_by_opencv(pixels, colour, placement, self._spec.interpolation)
-            part = (0, 0, placement.width, placement.height)
-        return (planes, part, target), geometry
+            source = (0, 0, placement.width, placement.height)
+        return (planes, source, target), geometry
 
     def _place(
         self, region: Region, width: int, height: int
@@ -316,15 +331,13 @@ class ImageEncoder:
             crop_fraction=self._spec.crop_fraction,
         )
         x1, y1, x2, y2 = placement.region
-        part, target = (
-            (x1, y1, x2 - x1, y2 - y1),
-            (placement.left, placement.top, placement.width, placement.height),
-        )
-        return placement, placement.geometry(width, height), part, target
+        source = (x1, y1, x2 - x1, y2 - y1)
+        target = (placement.left, placement.top, placement.width, placement.height)
+        return placement, placement.geometry(width, height), source, target
 
-    def _take(self, batch: int) -> NDArray[Any]:
+    def _pooled_array(self, batch: int) -> NDArray[Any]:
         """Returns an array for the caller, reusing one that is no longer referenced."""
-        shape = (batch, *self._tensor.shape)
+        shape = (batch, *self._tensor_format.shape)
         with self._pool_lock:
             if (unused := unused_array(self._pool, shape)) is not None:
                 return unused
@@ -342,15 +355,15 @@ def _normalisation(spec: InputTensor) -> dict[str, Any]:
     file's quantisation; :mod:`~edgesdk.models.input_range` tells whether that is right.
     """
     dtype = np.dtype(spec.dtype)
-    mean, scale = (
-        np.broadcast_to(
-            np.asarray(default if stated is None else stated, np.float64), spec.channels
-        )
-        for stated, default in ((spec.mean, 0), (spec.scale, 1))
-    )
+    mean = np.asarray(0 if spec.mean is None else spec.mean, np.float64)
+    mean = np.broadcast_to(mean, spec.channels)
+    scale = np.asarray(1 if spec.scale is None else spec.scale, np.float64)
+    scale = np.broadcast_to(scale, spec.channels)
     if dtype.kind == "f":
-        factor, shift = (1.0 / scale).astype(np.float32), (-mean / scale).astype(np.float32)
+        factor = (1.0 / scale).astype(np.float32)
+        shift = (-mean / scale).astype(np.float32)
         return {"affine": (factor, shift), "dtype": dtype}
+
     normalised = (np.arange(256.0) - mean[:, None]) / scale[:, None]
     if spec.mean is None and spec.scale is None:
         if dtype == np.uint8:
@@ -376,7 +389,8 @@ def _as_yuv(rows: NDArray[np.uint8], colour: object) -> YuvImage:
         raise ValueError(f"an image is BGR, RGB, GRAY, NV12 or I420, not {colour}")
     if rows.ndim < 2 or rows.shape[2:] not in ((), (1,)) or len(rows) % 3 or rows.dtype != np.uint8:
         raise ValueError(f"an array {rows.shape} of {rows.dtype} is not an {colour} image")
-    height, width = len(rows) * 2 // 3, rows.shape[1]
+    height = len(rows) * 2 // 3
+    width = rows.shape[1]
     return YuvImage.from_buffer(rows.ravel(), width, height, width, nv12=colour == "NV12")
 
 
@@ -393,7 +407,8 @@ def _resized_by_opencv(
 
     x1, y1, x2, y2 = placement.region
     if isinstance(pixels, YuvImage):
-        part, colour = pixels.to_bgr(placement.region), "BGR"
+        part = pixels.to_bgr(placement.region)
+        colour = "BGR"
     else:
         part = pixels[y1:y2, x1:x2]
     opencv_modes = {"nearest": cv2.INTER_NEAREST, "area": cv2.INTER_AREA, "cubic": cv2.INTER_CUBIC}

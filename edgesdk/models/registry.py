@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -26,7 +26,7 @@ from edgesdk.errors import (
 from edgesdk.inference.model_file import weight_names
 from edgesdk.models.card import CATALOGUE as CATALOGUE
 from edgesdk.models.card import ModelCard, at_size, load_card
-from edgesdk.models.card_schema import PackageSource, Sha256
+from edgesdk.models.card_schema import PackageSource, Sha256, Variant
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
 from edgesdk.models.remote import TIMEOUT_S, Progress
@@ -49,7 +49,7 @@ MAX_REGISTRY_BYTES = 16 << 20
 FALLBACK_TIMEOUT_S = 5.0
 """How long a publisher may be silent before a requirement falls back to another model."""
 _CLASSES_SHOWN = 16  # of COCO: the vehicles, and up to cat and dog
-_BACKBONES = 4
+_MAX_BACKBONES = 4
 """The maximum length of a chain of backbones and heads."""
 
 log = logging.getLogger(__name__)
@@ -90,8 +90,11 @@ class RegisteredModel:
 
 @dataclass(frozen=True, slots=True)
 class ObtainedModel:
-    """Holds a model whose files are present. fallback: empty if it is the preferred model; else
-    says why that one is unavailable, and which classes are missing."""
+    """Holds a model whose files are present.
+
+    *fallback* is empty for the preferred model. Otherwise it explains why that one is unavailable,
+    and lists the missing classes.
+    """
 
     card: ModelCard
     fallback: str = ""
@@ -182,14 +185,13 @@ class ModelRegistry:
         elif is_address(model) or self._is_model_file(model):
             from edgesdk.models.drafting import direct  # names and cards need none of it
 
-            card = self._with_backbone(
-                direct.card_of_address(model, self.cache, progress or (lambda *step: None))
-                if is_address(model)
-                else direct.card_of_file(Path(model), self.cache),
-                0,
-            )
+            if is_address(model):
+                card = direct.card_of_address(model, self.cache, progress or (lambda *step: None))
+            else:
+                card = direct.card_of_file(Path(model), self.cache)
+            card = self._with_backbone(card, depth=0)
         else:
-            return self._with_backbone(self._find(reference), 0)
+            return self._with_backbone(self._find(reference), depth=0)
         return at_size(card, *map(int, size[1:].split("x"))) if size else card
 
     def _is_model_file(self, reference: str) -> bool:
@@ -203,25 +205,25 @@ class ModelRegistry:
             raise ModelNotFound("a model that the deployment pins is not on this machine")
         return replace(card, backbone=self._find_pinned(pins[1:])) if pins[1:] else card
 
-    def _with_backbone(self, card: ModelCard, above: int) -> ModelCard:
+    def _with_backbone(self, card: ModelCard, depth: int) -> ModelCard:
+        """Returns *card* with its chain of backbones. *depth* counts the heads above *card*."""
         backbone_name = card.document.backbone
         if backbone_name is None:
             return card
-        if above == _BACKBONES:
+        if depth == _MAX_BACKBONES:
             raise CardError(
                 f"{card.path}: its backbone has a backbone itself, which is not supported"
             )
         if backbone_name.endswith(CARD_SUFFIXES):
             backbone_name = str(card.path.parent / backbone_name)
         try:
-            backbone = self._with_backbone(self._find(backbone_name), above + 1)
+            backbone = self._with_backbone(self._find(backbone_name), depth + 1)
         except ModelNotFound as error:
             raise CardError(f"{card.path}: backbone: {error}") from None
         if backbone.task != "raw":
             raise CardError(
                 f"{card.path}: backbone: {backbone.name!r} has the task {backbone.task}; a "
-                "backbone's "
-                'card must have task = "raw"'
+                'backbone\'s card must have task = "raw"'
             )
         return replace(card, backbone=backbone)
 
@@ -231,17 +233,21 @@ class ModelRegistry:
             return at_size(self._find(sized[1]), int(sized[2]), int(sized[3]))
         if reference.endswith(CARD_SUFFIXES):
             return load_card(Path(reference))
+
         path = self._read_index().get(reference)
         added = None if path is None else self._added_entry(reference, Path(path))
         if added is not None:
             if added.card is None:
                 raise CardError(f"the model {reference!r} cannot be used: {added.problem}")
             return added.card
+
         cards = {e.name: e.card for e in self.list() if e.card is not None}
         if reference in cards:
             return cards[reference]
         if reference.startswith("sha256:"):
-            return _by_fingerprint(reference, reference[7:].lower(), list(cards.values()))
+            prefix = reference.removeprefix("sha256:").lower()
+            return _by_fingerprint(reference, prefix, list(cards.values()))
+
         if parse_requirements(reference) is None:
             raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, cards)}")
         ranked = self._rank_models(reference)
@@ -296,11 +302,11 @@ class ModelRegistry:
         if not others or not self._is_news(reference, f"{chosen.card.name} {best.card.name}"):
             return
         if chosen is best:
-            rest = ", ".join(candidate.summary for candidate in others[:5]) + (
-                " ..." if others[5:] else ""
-            )
+            alternatives = ", ".join(candidate.summary for candidate in others[:5])
+            if len(others) > 5:
+                alternatives += " ..."
             text = "%d models meet %r. Using the best: %s. Alternatives: %s"
-            log.warning(text, len(ranked), reference, best.summary, rest)
+            log.warning(text, len(ranked), reference, best.summary, alternatives)
         else:
             text = (
                 "%r keeps %s, because stored values are keyed by the model. To switch to %s, run: "
@@ -328,27 +334,29 @@ class ModelRegistry:
                 for candidate in others
                 if candidate.present or not _from_publisher(candidate.card)
             )
-            best, spare = first.card, next(usable, None)
+            best = first.card
+            substitute = next(usable, None)
         else:
             best = self.resolve(reference, progress)
-            spare = self.resolve(fallback) if fallback else None
-        if spare is None or not _from_publisher(best):
-            self._provide(best, progress)
+            substitute = self.resolve(fallback) if fallback else None
+
+        if substitute is None or not _from_publisher(best):
+            self._pull_if_missing(best, progress)
             return ObtainedModel(best)
         try:
-            self._provide(best, progress, FALLBACK_TIMEOUT_S)
+            self._pull_if_missing(best, progress, FALLBACK_TIMEOUT_S)
             return ObtainedModel(best)
         except (ModelError, NetworkUnavailable) as error:
-            message = f"{best.name} is unavailable, so {spare.name} is used instead ({error})."
-        self._provide(spare, progress)
-        if missing := missing_classes(best, spare):
-            overflow = (
-                f" and {len(missing) - _CLASSES_SHOWN} more" if missing[_CLASSES_SHOWN:] else ""
-            )
-            message += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{overflow}."
-        return ObtainedModel(spare, message)
+            message = f"{best.name} is unavailable, so {substitute.name} is used instead ({error})."
 
-    def _provide(
+        self._pull_if_missing(substitute, progress)
+        if missing := missing_classes(best, substitute):
+            hidden_count = len(missing) - _CLASSES_SHOWN
+            overflow = f" and {hidden_count} more" if hidden_count > 0 else ""
+            message += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{overflow}."
+        return ObtainedModel(substitute, message)
+
+    def _pull_if_missing(
         self, card: ModelCard, progress: Progress | None, timeout_s: float = TIMEOUT_S
     ) -> None:
         if not any(map(card.is_present, card.variants)):
@@ -368,11 +376,13 @@ class ModelRegistry:
         A requirement without a recorded choice gets its model as by :meth:`obtain`. If the block
         succeeds, all choices are recorded, and only :meth:`choose` changes them afterwards.
 
-        stored: consulted only for a requirement that the cache has no choice for.
-        pinned: model names by requirement, in place of the recorded choices. A failed download
-        is then an error. A name that does not meet its requirement here is ignored.
-        cluster: lets a model that a peer has loaded win over one that must be downloaded or cannot
-        run here, and prevents downloads that the node has no use for.
+        Args:
+            progress: Receives the progress of downloads.
+            stored: Is consulted only for a requirement that the cache has no choice for.
+            pinned: Model names by requirement, in place of the recorded choices. A failed download
+                is then an error. A name that does not meet its requirement here is ignored.
+            cluster: Lets a model that a peer has loaded win over one that must be downloaded or
+                cannot run here, and prevents downloads that the node has no use for.
         """
         is_new = not self._choices.exists()
         chosen: dict[str, str] = {}
@@ -380,13 +390,8 @@ class ModelRegistry:
         def used_before(reference: str) -> str:
             choices = stored()
             if choices is None and is_new:
-                return next(
-                    (
-                        candidate.card.name
-                        for candidate in self._rank_models(reference, earlier=True)
-                    ),
-                    "",
-                )
+                ranked = self._rank_models(reference, earlier=True)
+                return ranked[0].card.name if ranked else ""
             return (choices or {}).get(reference, "")
 
         def resolve(reference: str) -> ModelCard:
@@ -412,10 +417,12 @@ class ModelRegistry:
         self, requirement: str, name: str, progress: Progress | None, cluster: ClusterChoice | None
     ) -> str:
         """Pulls the model *name* and returns that name; empty if it does not meet *requirement*."""
-        for model in self._rank_models(requirement) if name else ():
+        if not name:
+            return ""
+        for model in self._rank_models(requirement):
             if model.card.name == name:
                 if cluster is None or cluster.must_download(model.card):
-                    self._provide(model.card, progress)
+                    self._pull_if_missing(model.card, progress)
                 return name
         return ""
 
@@ -433,6 +440,7 @@ class ModelRegistry:
             if cluster is not None and (name := cluster.adopt(reference)):
                 return name
             raise
+
         chosen = self._recorded_choice(reference, ranked)
         if chosen is None and (name := used_before(reference)):
             chosen = next((candidate for candidate in ranked if candidate.card.name == name), None)
@@ -443,6 +451,7 @@ class ModelRegistry:
                 return name
             if not cluster.must_download(best.card):
                 chosen = best
+
         if chosen is not None:
             self._announce(reference, chosen, ranked)
             return chosen.card.name
@@ -476,7 +485,7 @@ class ModelRegistry:
             raise UsageError(
                 f"{model!r} does not meet {requirement!r}; these do: {', '.join(cards)}"
             )
-        self._provide(card, progress)
+        self._pull_if_missing(card, progress)
         with self._choices.editing() as choices:
             choices.chosen[requirement] = card.name
             choices.confirmed = sorted({*choices.confirmed, requirement})
@@ -487,7 +496,8 @@ class ModelRegistry:
         empty if *model* is no fallback, or the user chose it."""
         if model not in PACKAGED or not self.is_requirement(requirement):
             return ""
-        best, choices = self._rank_models(requirement)[0].card, self._choices.read()
+        best = self._rank_models(requirement)[0].card
+        choices = self._choices.read()
         is_confirmed = requirement in choices.confirmed and choices.chosen.get(requirement) == model
         return best.name if _from_publisher(best) and not is_confirmed else ""
 
@@ -619,8 +629,14 @@ def assets() -> dict[str, Asset]:
     return {a.name: a for a in msgspec.convert(document["assets"], list[Asset])}
 
 
+class _CachedCard(NamedTuple):
+    files: list[Path]  # the card's own, and those that it names
+    stamps: list[object]
+    card: ModelCard
+
+
 _MAX_CACHED_CARDS = 4096
-_card_cache: dict[tuple[Path, Path | None], tuple[list[Path], list[object], ModelCard]] = {}
+_card_cache: dict[tuple[Path, Path | None], _CachedCard] = {}
 
 
 def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
@@ -630,18 +646,20 @@ def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
     card takes 2 ms, and finding one among a thousand reads them all.
     """
     cached = _card_cache.get((path, directory))
-    if cached is not None and _stamp(cached[0]) == cached[1]:
-        return cached[2]
+    if cached is not None and _stamp(cached.files) == cached.stamps:
+        return cached.card
+
     # Stamp before reading, so that a concurrent change is read again next time.
-    before = _stamp([path])
+    card_stamp = _stamp([path])
     card = load_card(path, directory=directory)
     files = [card.file_of(variant) for variant in card.variants]
     files += [file.parent / name for file in files for name in weight_names(file)]
     referenced_files = card.document.labels_file, getattr(card.decode, "anchors_file", None)
     files += [card.directory / name for name in referenced_files if name]
+
     while len(_card_cache) >= _MAX_CACHED_CARDS:
         _card_cache.pop(next(iter(_card_cache)), None)
-    _card_cache[path, directory] = [path, *files], before + _stamp(files), card
+    _card_cache[path, directory] = _CachedCard([path, *files], card_stamp + _stamp(files), card)
     return card
 
 
@@ -654,10 +672,11 @@ def _usable_cards(paths: Iterable[Path]) -> list[ModelCard]:
 
 
 def _stamp(files: Sequence[Path]) -> list[object]:
+    """Returns for each file a value that changes with it; None for a missing one."""
     stamps: list[object] = []
     for file in files:
-        facts = os.stat(file) if file.exists() else None
-        stamps.append(facts and (facts.st_mtime_ns, facts.st_size, facts.st_ino))
+        stat = os.stat(file) if file.exists() else None
+        stamps.append(None if stat is None else (stat.st_mtime_ns, stat.st_size, stat.st_ino))
     return stamps
 
 
@@ -674,13 +693,17 @@ def _measured_speeds(path: Path) -> dict[str, int]:
 def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> ModelCard:
     if not re.fullmatch("[0-9a-f]{8,64}", prefix):
         raise UsageError(f"{reference!r}: a fingerprint is 8 to 64 hex digits")
-    matching = {
-        card.name: card
-        for card in cards
-        for v in card.variants
-        if (v.sha256 or "").lower().startswith(prefix)
-        or (card.is_present(v) and card.sha256_of(v).startswith(prefix))
-    }
+
+    def has_prefix(card: ModelCard, variant: Variant) -> bool:
+        if (variant.sha256 or "").lower().startswith(prefix):
+            return True
+        return card.is_present(variant) and card.sha256_of(variant).startswith(prefix)
+
+    matching = {}
+    for card in cards:
+        for variant in card.variants:
+            if has_prefix(card, variant):
+                matching[card.name] = card
     if len(matching) == 1:
         return next(iter(matching.values()))
     if matching:

@@ -53,27 +53,27 @@ _REMEDY = f"check the network and HTTPS_PROXY, or set {MIRROR_VARIABLE} to a mir
 
 
 class _Retries:
-    """Waits between the attempts of one download. waiting: called meanwhile; it may cancel."""
+    """Waits between the attempts of one download. Calls *on_wait* meanwhile, which may cancel."""
 
-    def __init__(self, waiting: Callable[[], None]) -> None:
-        self._waiting = waiting
+    def __init__(self, on_wait: Callable[[], None]) -> None:
+        self._on_wait = on_wait
         self._delays_s = list(_RETRY_DELAYS_S)
-        self._left_s = _MAX_WAIT_S
+        self._remaining_s = _MAX_WAIT_S
 
     def wait_or_raise(self, error: NetworkUnavailable) -> None:
         """Returns when the next attempt is due. Raises *error* if there will be none."""
         if error.retry_after_s is None or not self._delays_s:
             raise error
         delay_s = max(error.retry_after_s, self._delays_s.pop(0))
-        self._left_s -= delay_s
-        if self._left_s < 0:
+        self._remaining_s -= delay_s
+        if self._remaining_s < 0:
             raise error
         if delay_s >= _NOTICEABLE_WAIT_S:
             log.warning("%s. Waiting until then", error)
 
         due = monotonic() + delay_s
         while monotonic() < due:
-            self._waiting()
+            self._on_wait()
             sleep(_POLL_S)
 
 
@@ -90,11 +90,8 @@ class HubAddress:
         """Raises UsageError if *text* is malformed."""
         match = _HUB.fullmatch(text)
         file = (match[3] or "") if match else ""
-        if (
-            match is None
-            or not file.isprintable()
-            or (file and {"", ".", ".."} & {*file.split("/")})
-        ):
+        has_bad_segment = bool(file) and any(part in ("", ".", "..") for part in file.split("/"))
+        if match is None or not file.isprintable() or has_bad_segment:
             raise UsageError(f"{text!r}: expected hf://OWNER/REPO[@REVISION][/FILE]")
         return cls(match[1], match[2] or "main", file)
 
@@ -123,7 +120,8 @@ def url_of(source: str) -> str:
 def _is_protected(url: str) -> bool:
     try:
         parts = urlsplit(url)
-        host, _ = parts.hostname, parts.port  # the port is validated when it is read
+        host = parts.hostname
+        _ = parts.port  # the port is validated when it is read
     except ValueError:
         return False
     return bool(host) and (
@@ -153,7 +151,8 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
     connection as long as each attempt brings more. A transient failure of the server is retried,
     not before the time in its ``Retry-After`` or ``RateLimit``. An unreachable host is not, so an
     offline machine does not wait.
-    timeout_s: limits the time to the response's headers, including name resolution and redirects,
+
+    *timeout_s* limits the time to the response's headers, including name resolution and redirects,
     and each silence after them.
 
     :raises NetworkUnavailable: the host cannot be reached, or the connection broke.
@@ -167,15 +166,16 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
         _check_size(place, os.path.getsize(place))
         shutil.copyfile(place, partial)
         return
+
     retries = _Retries(lambda: progress(_file_name(place), _size(partial), None))
     for resumes_left in reversed(range(_MAX_RESUMES)):
-        before = _size(partial)
+        size_before = _size(partial)
         try:
             return _append(place, partial, progress, timeout_s)
         except NetworkUnavailable as error:
             if not resumes_left:
                 raise
-            if _size(partial) <= before:
+            if _size(partial) <= size_before:
                 retries.wait_or_raise(error)
 
 
@@ -201,7 +201,8 @@ def _read(url: str, limit: int) -> bytes:
 
 
 def _append(url: str, partial: Path, progress: Progress, timeout_s: float) -> None:
-    name, done = _file_name(url), _size(partial)
+    name = _file_name(url)
+    done = _size(partial)
     with _response(url, done, timeout_s, lambda: progress(name, done, None)) as response:
         if done and response.status_code == 416:  # complete already, or the digest will differ
             return
@@ -221,9 +222,9 @@ def _append(url: str, partial: Path, progress: Progress, timeout_s: float) -> No
 
 @contextmanager
 def _response(
-    url: str, offset: int, timeout_s: float, waiting: Callable[[], None]
+    url: str, offset: int, timeout_s: float, on_wait: Callable[[], None]
 ) -> Iterator[httpx.Response]:
-    """Opens *url* from byte *offset*. Calls *waiting*, which may cancel, until the headers come."""
+    """Opens *url* from byte *offset*. Calls *on_wait*, which may cancel, until the headers come."""
     import httpx
 
     headers = {"Accept-Encoding": "identity", **({"Range": f"bytes={offset}-"} if offset else {})}
@@ -238,7 +239,7 @@ def _response(
     try:
         with httpx.Client(timeout=timeout_s, follow_redirects=True, event_hooks=hooks) as client:
             request = client.build_request("GET", url, headers=headers)
-            yield _send(client, request, timeout_s, waiting)
+            yield _send(client, request, timeout_s, on_wait)
     except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
         # The last two come from proxy settings that httpx cannot use.
         reason = redact(str(error)) or type(error).__name__
@@ -254,33 +255,33 @@ def _response(
 
 
 def _send(
-    client: httpx.Client, request: httpx.Request, timeout_s: float, waiting: Callable[[], None]
+    client: httpx.Client, request: httpx.Request, timeout_s: float, on_wait: Callable[[], None]
 ) -> httpx.Response:
     """Sends in a thread: name resolution has no timeout, and each address of a host its own."""
     import httpx
 
-    sent = in_daemon_thread(lambda: client.send(request, stream=True), "download")
+    response_future = in_daemon_thread(lambda: client.send(request, stream=True), "download")
     deadline = monotonic() + timeout_s
-    while not wait([sent], _POLL_S).done:
-        waiting()
+    while not wait([response_future], _POLL_S).done:
+        on_wait()
         if monotonic() > deadline:
             raise httpx.ConnectTimeout("")
-    return sent.result()
+    return response_future.result()
 
 
 def in_daemon_thread(work: Callable[[], _Result], name: str) -> Future[_Result]:
     """Starts *work*, which may block for ever: unlike an executor's, this thread cannot delay the
     exit of the process."""
-    ended: Future[_Result] = Future()
+    future: Future[_Result] = Future()
 
     def run() -> None:
         try:
-            ended.set_result(work())
+            future.set_result(work())
         except Exception as error:
-            ended.set_exception(error)
+            future.set_exception(error)
 
     threading.Thread(target=run, name=name, daemon=True).start()
-    return ended
+    return future
 
 
 def _check_status(url: str, response: httpx.Response) -> None:

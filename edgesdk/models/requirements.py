@@ -17,9 +17,9 @@ from edgesdk.support.model_references import states_requirements
 
 DEFAULT_DETECTOR = "yolox-nano"
 PACKAGED = ("person-ssdlite", "face-blazeface", "objects-ssd", "text-angle")
-"""The catalogue's models that come from package registries: all that earlier releases had."""
+"""The catalogue's models that come from package registries."""
 
-_IN_TIME_NS = 100_000_000  # few applications process more than 10 frames per second
+_REAL_TIME_NS = 100_000_000  # few applications process more than 10 frames per second
 _QUALITY_STEP = 0.02
 _FORM = '"detect, has class person, backend openvino, precision fp32, licence MIT"'
 
@@ -73,8 +73,8 @@ def parse_requirements(text: str) -> Requirements | None:
         keyword, _, rest = part.partition(" ")
         if part in TASKS:
             fields["task"] = part
-        elif part.startswith("has class ") and part[10:].strip():
-            classes.append(part[10:].strip())
+        elif part.startswith("has class ") and (name := part.removeprefix("has class ").strip()):
+            classes.append(name)
         elif keyword in ("backend", "precision", "licence") and rest.strip():
             fields[keyword] = rest.strip()
         else:
@@ -111,30 +111,36 @@ def rank_models(
     user added. The default detector is pulled in preference to a packaged model or a larger
     download.
 
-    speeds: nanoseconds per inference, by a file's SHA-256. earlier: rank as release 0.2 did,
-    which had only the packaged models and no figures for them.
+    *speeds* holds nanoseconds per inference, by a file's SHA-256. With *earlier*, the ranking is
+    that of release 0.2, which had only the packaged models and no figures for them.
     """
     if earlier:
         catalogue = [card for card in catalogue if card.name in PACKAGED]
+
     keyed: list[tuple[tuple[int, ...], RankedModel]] = []
     for card in filter(requirements.met_by, [*added, *catalogue]):
-        measured = [speeds[s] for v in card.variants if (s := v.sha256 or "") in speeds]
+        digests = [variant.sha256 or "" for variant in card.variants]
+        times_ns = [speeds[digest] for digest in digests if digest in speeds]
         present = any(map(card.is_present, card.variants))
         quality, text = quality_of(card, () if earlier else requirements.classes)
         if earlier and card in catalogue:
             quality, text = _guessed_quality(card)
-        text += f", {min(measured) / 1e6:.1f} ms" if measured else ""
+        text += f", {min(times_ns) / 1e6:.1f} ms" if times_ns else ""
         text += "" if present else ", not downloaded"
-        late = max(0, min(measured, default=0) - _IN_TIME_NS)
+
+        excess_ns = max(0, min(times_ns, default=0) - _REAL_TIME_NS)
         if card.name in PACKAGED and card in catalogue and not earlier:
             # Which is faster depends on the CPU, and equal AP does not make them interchangeable:
             # objects-ssd rarely scores high enough to start a track.
-            measured = []
-        key = not present, late, -round(quality / _QUALITY_STEP), min(measured, default=1 << 62)
+            times_ns = []
+        quality_steps = round(quality / _QUALITY_STEP)
+        key = not present, excess_ns, -quality_steps, min(times_ns, default=1 << 62)
         keyed.append((key, RankedModel(card, present, f"{card.name} ({text})")))
+
     ranked = [candidate for _, candidate in sorted(keyed, key=lambda item: item[0])]
     best = ranked[0] if ranked else None
     if best and best.card in catalogue and (best.card.name in PACKAGED or not best.present):
+        # The sort is stable: it only moves the default detector, if not yet pulled, to the front.
         ranked.sort(
             key=lambda candidate: candidate.present or candidate.card.name != DEFAULT_DETECTOR
         )

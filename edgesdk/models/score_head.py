@@ -35,27 +35,30 @@ be correct.
 """
 # The minimum score that applications receive, with or without a head.
 _MIN_TRAINED_SCORE = 0.05
-_WIDTH = 640
-_CROP = (32, 64)
-_CELLS = (4, 8)
+_THUMBNAIL_WIDTH = 640
+_CROP_SIZE = (32, 64)  # width and height
+_COLOUR_GRID = (4, 8)  # columns and rows of mean colours per crop
+_HOG_FEATURES = 288
 # A frame is dark if its brightest value is below this.
 _DARK = 150
 # The limit on rescored detections per frame; weaker ones keep their score.
 _MAX_RESCORED = 40
 # Regularisation towards 0, which reproduces the detector's score.
-_STIFF = 30.0
+_REGULARISATION = 30.0
 _MIN_EXAMPLES = 15
-# The assumed fraction of wrong labels, and the weight of an unlabelled detection.
-_MISTAKEN, _UNKNOWN = 0.1, 0.3
+_WRONG_LABEL_RATE = 0.1  # assumed
+_UNLABELLED_WEIGHT = 0.3  # of a detection in the loss; a labelled one has 1
 
 
 def glance(image: NDArray[np.uint8], colour: str = "BGR") -> NDArray[np.uint8]:
-    """Returns a small BGR copy of a whole frame, which may outlive it. colour: of *image*, as
-    :class:`~edgesdk.graph.FrameView` has it."""
+    """Returns a small BGR copy of a whole frame, which may outlive it.
+
+    *colour* is that of *image*, as :class:`~edgesdk.graph.FrameView` names it.
+    """
     import cv2
 
     height, width = image.shape[:2]
-    size = min(width, _WIDTH), max(1, round(height * min(1.0, _WIDTH / width)))
+    size = min(width, _THUMBNAIL_WIDTH), max(1, round(height * min(1.0, _THUMBNAIL_WIDTH / width)))
     small = cv2.resize(image, size, interpolation=cv2.INTER_LINEAR)
     if colour != "BGR":
         small = cv2.cvtColor(small, cv2.COLOR_GRAY2BGR if colour == "GRAY" else cv2.COLOR_RGB2BGR)
@@ -115,22 +118,23 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Returns each detection's probability of being correct, or its score if its label is
         unknown.
         """
-        pulled = _scale_features(features, np.array(self.mean), np.array(self.spread))
+        scaled = _scale_features(features, np.array(self.mean), np.array(self.spread))
         scores: NDArray[np.float32] = detections.scores.copy()
         for label, weights in self.weights.items():
             rows = np.array(detections.labels, object) == label
             scores[rows] = _sigmoid(
-                _logit(detections.scores[rows]) + pulled[rows] @ np.array(weights)
+                _logit(detections.scores[rows]) + scaled[rows] @ np.array(weights)
             )
         return scores
 
 
 class LabelledFrame(NamedTuple):
-    """Holds the labels of the detections *detections* in a frame: 1 if correct, 0 if false, NaN if
-    unknown.
+    """Holds a frame's detections, their features, and their annotations.
 
-    *missed* lists the classes of undetected objects. *bright* holds the detections after
-    :func:`brightened`.
+    Attributes:
+        right: For each detection, 1 if it is correct, 0 if it is false, and NaN if unknown.
+        missed: The classes of undetected objects.
+        bright: Whether the detector ran on the frame after :func:`brightened`.
     """
 
     utc_ns: int
@@ -149,7 +153,7 @@ class LabelledFrame(NamedTuple):
         right: NDArray[np.float64],
         missed: Sequence[str],
     ) -> LabelledFrame:
-        """Describes what was *detections* in *image* (BGR)."""
+        """Computes the features of *detections* in *image* (BGR)."""
         features = _describe(detections, glance(image), image.shape[1])
         return cls(utc_ns, detections, features, right, missed)
 
@@ -163,7 +167,9 @@ def train_head(samples: Sequence[LabelledFrame]) -> ScoreHead | None:
     right = np.concatenate([sample.right for sample in samples])
     labels = np.array([label for sample in samples for label in sample.detections.labels], object)
     is_labelled = ~np.isnan(right)
-    mean, spread = features.mean(axis=0), features.std(axis=0) + 1e-3
+
+    mean = features.mean(axis=0)
+    spread = features.std(axis=0) + 1e-3
     scaled = _scale_features(features, mean, spread)
     weights = {}
     for label in sorted(set(labels[is_labelled])):
@@ -172,6 +178,7 @@ def train_head(samples: Sequence[LabelledFrame]) -> ScoreHead | None:
         if min(correctness.sum(), (1 - correctness).sum()) >= _MIN_EXAMPLES:
             coefficients = _regression(scaled[rows], scores[rows].astype(np.float64), right[rows])
             weights[str(label)] = tuple(coefficients.round(5).tolist())
+
     if not weights:
         return None
     return ScoreHead(
@@ -194,42 +201,48 @@ def average_precision(samples: Sequence[LabelledFrame], head: ScoreHead | None =
     else:
         scores = np.concatenate([head.likely(s.detections, s.features) for s in samples])
     missed = [label for sample in samples for label in sample.missed]
-    total = area = 0.0
+
+    total_objects = 0.0
+    area = 0.0
     for label in {*labels[right == 1], *missed}:
         rows = (labels == label) & ~np.isnan(right) & (scores >= _MIN_TRAINED_SCORE)
         hits = np.cumsum(right[rows][np.argsort(-scores[rows], kind="stable")])
         object_count = (right[labels == label] == 1).sum() + missed.count(label)
         precision = hits / np.arange(1, len(hits) + 1)
-        best = np.maximum.accumulate(precision[::-1])[::-1]
-        area += float(np.sum(np.diff(hits, prepend=0) * best))
-        total += object_count
-    return float(area / max(total, 1))
+        precision_envelope = np.maximum.accumulate(precision[::-1])[::-1]
+        area += float(np.sum(np.diff(hits, prepend=0) * precision_envelope))
+        total_objects += object_count
+    return float(area / max(total_objects, 1))
 
 
 def _regression(
     x: NDArray[np.float64], scores: NDArray[np.float64], right: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Returns the most likely *w* of sigmoid(logit(*scores*) + x w), by Newton's method.
+    """Returns the most likely weights w of ``sigmoid(logit(scores) + x w)``, by Newton's method.
 
     The loss is robust to wrong labels. Unlabelled detections are pulled towards their original
     score, so that a few annotations have little effect.
     """
     is_labelled = ~np.isnan(right)
-    mistaken = np.where(is_labelled, _MISTAKEN, 0.0)
-    targets, weight = np.where(is_labelled, right, scores), np.where(is_labelled, 1.0, _UNKNOWN)
-    offset, weights = _logit(scores), np.zeros(x.shape[1])
-    stiff = np.full(x.shape[1], _STIFF)
-    stiff[0] = 1.0
+    error_rate = np.where(is_labelled, _WRONG_LABEL_RATE, 0.0)
+    targets = np.where(is_labelled, right, scores)
+    sample_weights = np.where(is_labelled, 1.0, _UNLABELLED_WEIGHT)
+    offset = _logit(scores)
+    penalty = np.full(x.shape[1], _REGULARISATION)
+    penalty[0] = 1.0  # the intercept
+
+    weights = np.zeros(x.shape[1])
     for _ in range(30):
-        likely = _sigmoid(offset + x @ weights)
-        predicted = mistaken + (1 - 2 * mistaken) * likely
-        slope = (1 - 2 * mistaken) * likely * (1 - likely)
-        pull = weight * slope / np.maximum(predicted * (1 - predicted), 1e-12)
-        curve = (x * (pull * slope)[:, None]).T @ x + np.diag(stiff)
-        step = np.linalg.solve(curve, x.T @ (pull * (predicted - targets)) + stiff * weights)
-        longest = float(abs(step).max())
-        weights -= step / max(1.0, longest)
-        if longest < 1e-3:
+        probability = _sigmoid(offset + x @ weights)
+        predicted = error_rate + (1 - 2 * error_rate) * probability  # of the label "correct"
+        slope = (1 - 2 * error_rate) * probability * (1 - probability)
+        factor = sample_weights * slope / np.maximum(predicted * (1 - predicted), 1e-12)
+        hessian = (x * (factor * slope)[:, None]).T @ x + np.diag(penalty)
+        gradient = x.T @ (factor * (predicted - targets)) + penalty * weights
+        step = np.linalg.solve(hessian, gradient)
+        largest_change = float(abs(step).max())
+        weights -= step / max(1.0, largest_change)
+        if largest_change < 1e-3:
             break
     return weights
 
@@ -237,6 +250,7 @@ def _regression(
 def _scale_features(
     features: NDArray[np.float64], mean: NDArray[np.float64], spread: NDArray[np.float64]
 ) -> NDArray[np.float64]:
+    """Standardises and clips *features*, and prepends a column of ones for the intercept."""
     scaled = np.clip((features - mean) / spread, -4, 4)
     return np.concatenate([np.ones((len(scaled), 1)), scaled], axis=1)
 
@@ -251,10 +265,10 @@ def _sigmoid(value: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 @lru_cache(maxsize=1)
-def _gradients() -> Any:
+def _hog_descriptor() -> Any:
     import cv2
 
-    return cv2.HOGDescriptor(_CROP, (16, 16), (16, 16), (8, 8), 9)
+    return cv2.HOGDescriptor(_CROP_SIZE, (16, 16), (16, 16), (8, 8), 9)
 
 
 def _describe(
@@ -263,42 +277,73 @@ def _describe(
     """Returns for each detection its score, place, size and overlap with better ones, and its
     crop's gradients and colours: ``[n, 400]``.
     """
+    thumbnail_height, thumbnail_width = thumbnail.shape[:2]
+    boxes = detections.boxes.astype(np.float64) * (thumbnail_width / width)
+    geometry = _geometry_features(boxes, detections.scores, thumbnail_width, thumbnail_height)
+    if not len(detections):
+        return np.zeros(
+            (0, geometry.shape[1] + _HOG_FEATURES + 3 * _COLOUR_GRID[0] * _COLOUR_GRID[1])
+        )
+    gradients, colours = _appearance_features(boxes, thumbnail)
+    return np.concatenate([geometry, gradients, colours], axis=1)
+
+
+def _geometry_features(
+    boxes: NDArray[np.float64], scores: NDArray[np.float32], width: int, height: int
+) -> NDArray[np.float64]:
+    """Returns ``[n, 16]``: score, position, size, aspect, their products, and overlaps."""
+    sides = np.maximum(boxes[:, 2:] - boxes[:, :2], 1)
+    # The middle of the bottom edge, from -1 to 1.
+    x = (boxes[:, 0] + boxes[:, 2]) / width - 1
+    y = 2 * boxes[:, 3] / height - 1
+    size = np.log(sides[:, 1] / height) + 1.5
+    aspect = np.log(sides[:, 1] / sides[:, 0])
+
+    # Row i holds the intersections of box i with the boxes that score higher.
+    top_left = np.maximum(boxes[:, None, :2], boxes[None, :, :2])
+    bottom_right = np.minimum(boxes[:, None, 2:], boxes[None, :, 2:])
+    scores_higher = scores[None] > scores[:, None]
+    intersections = np.clip(bottom_right - top_left, 0, None).prod(axis=-1) * scores_higher
+    areas = sides.prod(axis=1)
+    unions = np.maximum(areas[:, None] + areas[None] - intersections, 1)
+    max_iou = (intersections / unions).max(axis=1, initial=0)
+    max_covered = (intersections / areas[:, None]).max(axis=1, initial=0)
+
+    linear = [_logit(scores) / 3, x, y, size, aspect]
+    squares = [x * x, y * y, size * size, aspect * aspect]
+    products = [x * y, x * size, y * size, aspect * size]
+    return np.stack([*linear, *squares, *products, max_iou, max_covered, max_iou**2], axis=1)
+
+
+def _appearance_features(
+    boxes: NDArray[np.float64], thumbnail: NDArray[np.uint8]
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Returns each box's histograms of gradients and its grid of Lab colours, one row per box."""
     import cv2
 
-    tall, wide = thumbnail.shape[:2]
-    boxes = detections.boxes.astype(np.float64) * (wide / width)
-    sides = np.maximum(boxes[:, 2:] - boxes[:, :2], 1)
-    x, y = (boxes[:, 0] + boxes[:, 2]) / wide - 1, 2 * boxes[:, 3] / tall - 1
-    size, shape = np.log(sides[:, 1] / tall) + 1.5, np.log(sides[:, 1] / sides[:, 0])
-    common = np.minimum(boxes[:, None, 2:], boxes[None, :, 2:])
-    common = np.clip(common - np.maximum(boxes[:, None, :2], boxes[None, :, :2]), 0, None)
-    shared = common.prod(axis=-1) * (detections.scores[None] > detections.scores[:, None])
-    areas = sides.prod(axis=1)
-    overlap = shared / np.maximum(areas[:, None] + areas[None] - shared, 1)
-    inside = shared / areas[:, None]
-    place = np.stack(
-        [_logit(detections.scores) / 3, x, y, size, shape, x * x, y * y, size * size, shape * shape,
-         x * y, x * size, y * size, shape * size, overlap.max(axis=1, initial=0),
-         inside.max(axis=1, initial=0), overlap.max(axis=1, initial=0) ** 2], axis=1,
-    )  # fmt: skip
-    if not len(detections):
-        return np.zeros((0, place.shape[1] + 288 + 3 * _CELLS[0] * _CELLS[1]))
+    height, width = thumbnail.shape[:2]
+    count = len(boxes)
     # Stack all crops with a one-pixel margin, so that one call computes all features.
-    across, down = _CROP
-    crops = np.empty((len(detections), down + 2, across + 2, 3), np.uint8)
+    crop_width, crop_height = _CROP_SIZE
+    crops = np.empty((count, crop_height + 2, crop_width + 2, 3), np.uint8)
     for row, (x1, y1, x2, y2) in enumerate(boxes.tolist()):
-        dx, dy = 0.1 * (x2 - x1), 0.1 * (y2 - y1)
-        left, top = min(int(max(0, x1 - dx)), wide - 1), min(int(max(0, y1 - dy)), tall - 1)
-        right, bottom = max(int(x2 + dx + 1), left + 1), max(int(y2 + dy + 1), top + 1)
+        context_x = 0.1 * (x2 - x1)
+        context_y = 0.1 * (y2 - y1)
+        left = min(int(max(0, x1 - context_x)), width - 1)
+        top = min(int(max(0, y1 - context_y)), height - 1)
+        right = max(int(x2 + context_x + 1), left + 1)
+        bottom = max(int(y2 + context_y + 1), top + 1)
         crop = thumbnail[top:bottom, left:right]
-        cv2.resize(crop, (across + 2, down + 2), crops[row], interpolation=cv2.INTER_AREA)
-    strip = crops.reshape(-1, across + 2, 3)
-    corners = [(1, 1 + row * (down + 2)) for row in range(len(detections))]
-    gradients = _gradients().compute(strip, locations=corners).reshape(len(detections), -1)
-    inner = np.ascontiguousarray(crops[:, 1:-1, 1:-1]).reshape(-1, across, 3)
-    small = (_CELLS[0], _CELLS[1] * len(detections))
+        size = (crop_width + 2, crop_height + 2)
+        cv2.resize(crop, size, crops[row], interpolation=cv2.INTER_AREA)
+
+    strip = crops.reshape(-1, crop_width + 2, 3)
+    corners = [(1, 1 + row * (crop_height + 2)) for row in range(count)]
+    gradients = _hog_descriptor().compute(strip, locations=corners).reshape(count, -1)
+
+    without_margins = np.ascontiguousarray(crops[:, 1:-1, 1:-1]).reshape(-1, crop_width, 3)
+    lab = cv2.cvtColor(without_margins, cv2.COLOR_BGR2LAB)
     colours = cv2.resize(
-        cv2.cvtColor(inner, cv2.COLOR_BGR2LAB), small, interpolation=cv2.INTER_AREA
+        lab, (_COLOUR_GRID[0], _COLOUR_GRID[1] * count), interpolation=cv2.INTER_AREA
     )
-    appearance = colours.reshape(len(detections), -1) / 128 - 1
-    return np.concatenate([place, gradients, appearance], axis=1)
+    return gradients, colours.reshape(count, -1) / 128 - 1

@@ -13,6 +13,20 @@ from edgesdk.inference import Quantisation
 
 _TFLITE_TYPES = {0: "float32", 1: "float16", 2: "int32", 3: "uint8", 4: "int64", 9: "int8"}
 _MAX_TENSORS = 64
+_MAX_NAME_BYTES = 256
+_MAX_DIMENSIONS = 8
+
+# Field numbers in TensorFlow Lite's schema.fbs.
+_MODEL_SUBGRAPHS = 2
+_SUBGRAPH_TENSORS = 0
+_SUBGRAPH_INPUTS = 1
+_SUBGRAPH_OUTPUTS = 2
+_TENSOR_SHAPE = 0
+_TENSOR_TYPE = 1
+_TENSOR_NAME = 3
+_TENSOR_QUANTISATION = 4
+_QUANTISATION_SCALES = 2
+_QUANTISATION_ZERO_POINTS = 3
 
 
 class TensorShape(msgspec.Struct, frozen=True):
@@ -25,7 +39,7 @@ class TensorShape(msgspec.Struct, frozen=True):
 
 
 class Signature(msgspec.Struct, frozen=True):
-    """The tensors of a file. decoded: its runtime returns finished boxes."""
+    """Lists the tensors of a file. If *decoded*, its runtime returns finished boxes."""
 
     inputs: tuple[TensorShape, ...]
     outputs: tuple[TensorShape, ...]
@@ -35,33 +49,36 @@ class Signature(msgspec.Struct, frozen=True):
 def tflite_signature(path: Path) -> Signature:
     """Reads the FlatBuffer directly, because no runtime opens an Edge TPU file without a Coral.
 
-    The field numbers are those of Model, SubGraph, Tensor and QuantizationParameters in TensorFlow
-    Lite's schema.fbs. Raises ModelInvalid and OSError.
+    Raises ModelInvalid and OSError.
     """
     data = path.read_bytes()
 
     def number(offset: int, code: str = "<i") -> int:
         return int(struct.unpack_from(code, data, offset)[0])
 
+    def follow(offset: int) -> int:
+        """Returns the offset that the reference at *offset* points to."""
+        return offset + number(offset)
+
     def field(table: int, index: int) -> int:
+        """Returns the offset of a table's field; 0 if it is absent."""
         vtable = table - number(table)
         slot = 4 + 2 * index
         offset = number(vtable + slot, "<H") if slot < number(vtable, "<H") else 0
-        return offset and table + offset
+        return table + offset if offset else 0
 
     def vector(table: int, index: int, width: int = 4) -> range:
+        """Returns the offsets of a vector field's elements, which have *width* bytes each."""
         if not (offset := field(table, index)):
             return range(0)
-        offset += number(offset)
+        offset = follow(offset)
         return range(offset + 4, offset + 4 + width * number(offset, "<I"), width)
 
     def quantisation(tensor: int) -> Quantisation | None:
-        if not (offset := field(tensor, 4)):
+        if not (offset := field(tensor, _TENSOR_QUANTISATION)):
             return None
-        scales, zero_points = (
-            vector(offset + number(offset), 2),
-            vector(offset + number(offset), 3, 8),
-        )
+        scales = vector(follow(offset), _QUANTISATION_SCALES)
+        zero_points = vector(follow(offset), _QUANTISATION_ZERO_POINTS, width=8)
         scale = struct.unpack_from("<f", data, scales[0])[0] if len(scales) == 1 else 0.0
         if not 0 < scale < math.inf:
             return None
@@ -70,23 +87,23 @@ def tflite_signature(path: Path) -> Signature:
     def tensors(graph: int, index: int) -> tuple[TensorShape, ...]:
         shapes = []
         for entry in vector(graph, index)[:_MAX_TENSORS]:
-            offset = vector(graph, 0)[number(entry)]
-            table = offset + number(offset)
-            kind, name = field(table, 1), vector(table, 3, 1)[:256]
+            tensor = follow(vector(graph, _SUBGRAPH_TENSORS)[number(entry)])
+            type_offset = field(tensor, _TENSOR_TYPE)
+            name = vector(tensor, _TENSOR_NAME, width=1)[:_MAX_NAME_BYTES]
+            dimensions = vector(tensor, _TENSOR_SHAPE)[:_MAX_DIMENSIONS]
             shapes.append(
                 TensorShape(
                     data[name.start : name.stop].decode(errors="replace"),
-                    tuple(max(0, number(side)) for side in vector(table, 0)[:8]),
-                    _TFLITE_TYPES.get(kind and number(kind, "b"), "other"),
-                    quantisation(table),
+                    tuple(max(0, number(dimension)) for dimension in dimensions),
+                    _TFLITE_TYPES.get(number(type_offset, "b") if type_offset else 0, "other"),
+                    quantisation(tensor),
                 )
             )
         return tuple(shapes)
 
     try:
-        first = vector(number(0), 2)[0]
-        graph = first + number(first)
-        return Signature(tensors(graph, 1), tensors(graph, 2))
+        graph = follow(vector(follow(0), _MODEL_SUBGRAPHS)[0])
+        return Signature(tensors(graph, _SUBGRAPH_INPUTS), tensors(graph, _SUBGRAPH_OUTPUTS))
     except (struct.error, IndexError):
         raise ModelInvalid(f"{path} is an incomplete TensorFlow Lite file") from None
 

@@ -92,18 +92,18 @@ class _Measurement(msgspec.Struct, frozen=True, array_like=True, tag="m"):
 _BuiltInValue = _Detections | _Classification | _Embedding | _Raw | _Measurement
 
 
-class _Lone(msgspec.Struct, frozen=True, array_like=True, tag="a"):
+class _ArrayValue(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     array: _Array
 
 
 class _PlainValue(msgspec.Struct, frozen=True, array_like=True, tag="p"):
     tree: Annotated[bytes, msgspec.Meta(max_length=MAX_TREE_BYTES)]
     objects: Annotated[
-        tuple[_BuiltInValue | _Lone, ...], msgspec.Meta(max_length=_MAX_OBJECTS)
+        tuple[_BuiltInValue | _ArrayValue, ...], msgspec.Meta(max_length=_MAX_OBJECTS)
     ] = ()
 
 
-_Packed = _BuiltInValue | _Lone | _PlainValue
+_Packed = _BuiltInValue | _ArrayValue | _PlainValue
 _Values = Annotated[tuple[_Packed, ...], msgspec.Meta(max_length=MAX_IMAGES)]
 
 _encoder = msgspec.msgpack.Encoder()
@@ -155,14 +155,14 @@ def travels(value: Any) -> bool:
 
 def _pack_value(value: Any) -> _Packed:
     if type(value) in get_args(Value):  # exact types only: a subclass would lose data
-        return _packed_known(value)
+        return _packed_built_in(value)
     if type(value) is np.ndarray:
-        return _Lone(_packed_array(value))
-    objects: list[_BuiltInValue | _Lone] = []
+        return _ArrayValue(_packed_array(value))
+    objects: list[_BuiltInValue | _ArrayValue] = []
 
     def keep(item: Any) -> int:
         is_array = type(item) is np.ndarray
-        objects.append(_Lone(_packed_array(item)) if is_array else _packed_known(item))
+        objects.append(_ArrayValue(_packed_array(item)) if is_array else _packed_built_in(item))
         if len(objects) > _MAX_OBJECTS:
             raise ValueError(f"more than {_MAX_OBJECTS} arrays and other objects in one value")
         return len(objects) - 1
@@ -170,7 +170,7 @@ def _pack_value(value: Any) -> _Packed:
     return _PlainValue(pack_tree(value, keep), tuple(objects))
 
 
-def _packed_known(value: Any) -> _BuiltInValue:
+def _packed_built_in(value: Any) -> _BuiltInValue:
     if isinstance(value, Detections):
         index: dict[str, int] = {}
         rows = [index.setdefault(name, len(index)) for name in value.labels]
@@ -184,6 +184,7 @@ def _packed_known(value: Any) -> _BuiltInValue:
             {name: tuple(plain(column)) for name, column in value.attributes.items()},
             None if value.keypoints is None else _packed_array(value.keypoints),
         )
+
     if isinstance(value, Classification):
         return _packed_classification(value)
     if isinstance(value, Embedding):
@@ -209,7 +210,7 @@ def _classification(packed: _Classification) -> Classification:
 
 
 def _unpack_value(packed: _Packed) -> Any:
-    if isinstance(packed, _Lone):
+    if isinstance(packed, _ArrayValue):
         return _unpacked_array(packed.array)
     if isinstance(packed, _PlainValue):
         return unpack_tree(packed.tree, list(map(_unpack_value, packed.objects)))
@@ -230,10 +231,10 @@ def _geometries(packed: bytes) -> list[tuple[Any, ...]]:
     if len(packed) % _GEOMETRY.size:
         raise WireError(f"geometries of {len(packed)} bytes")
     geometries = list(_GEOMETRY.iter_unpack(packed))
-    for width, height, *places in geometries:
+    for width, height, *mapping in geometries:
         if not (0 < width <= _MAX_SIDE and 0 < height <= _MAX_SIDE):
             raise WireError(f"a frame of {width} x {height} pixels")
-        if not all(math.isfinite(p) and abs(p) <= _MAX_SIDE * _MAX_SIDE for p in places):
+        if not all(math.isfinite(n) and abs(n) <= _MAX_SIDE * _MAX_SIDE for n in mapping):
             raise WireError("an image region outside the frame")
     return geometries
 
@@ -292,6 +293,8 @@ _Option = tuple[Literal["score", "iou"], float]
 
 
 class _Reading(msgspec.Struct, frozen=True, array_like=True):
+    """Holds what a peer needs to decode a model's outputs; see :func:`pack_reading`."""
+
     geometries: Annotated[bytes, msgspec.Meta(max_length=MAX_IMAGES * _GEOMETRY.size)]
     options: Annotated[tuple[_Option, ...], msgspec.Meta(max_length=2)]
     form: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] = 0
@@ -367,8 +370,8 @@ def _packed_tree(value: Any, keep: Callable[[Any], int], depth: int) -> Any:
         items = {key: _packed_tree(v, keep, depth - 1) for key, v in value.items()}
         if all(type(key) is str for key in items):
             return items
-        if other := next((type(key) for key in items if type(key) not in _KEYS), None):
-            raise TypeError(f"a key of type {other.__name__} cannot be serialised")
+        if invalid_type := next((type(key) for key in items if type(key) not in _KEYS), None):
+            raise TypeError(f"a key of type {invalid_type.__name__} cannot be serialised")
         return ["d", *chain.from_iterable(items.items())]
     if isinstance(value, np.generic):
         return ["s", keep(np.asarray(value))]
@@ -386,6 +389,7 @@ def _unpacked_tree(packed: Any, objects: Sequence[Any], depth: int) -> Any:
         if type(packed) is int or type(packed) in _LEAVES:
             return packed
         raise WireError(f"data of type {type(packed).__name__}")
+
     tag, parts = (packed[0], packed[1:]) if packed else (None, [])
     if tag in ("o", "s"):
         (number,) = parts
@@ -397,6 +401,7 @@ def _unpacked_tree(packed: Any, objects: Sequence[Any], depth: int) -> Any:
         if not isinstance(item, np.ndarray) or item.ndim:
             raise WireError("a malformed numpy scalar")
         return item[()]
+
     values = [_unpacked_tree(part, objects, depth - 1) for part in parts]
     if tag == "l":
         return values

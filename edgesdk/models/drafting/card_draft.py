@@ -104,13 +104,17 @@ class _Drafting:
         self._decoding = self._recognise_format(session)
 
     def draft(self) -> Draft:
-        path, facts, decoding = self._file.path, self._facts, self._decoding
+        path = self._file.path
+        facts = self._facts
+        decoding = self._decoding
         if decoding.assumption:
             self._doubtful.append(decoding.assumption)
+
         # Hugging Face calls each file "model", in a folder with the model's name
         folder = path.parent.parent if path.parent.name == "onnx" else path.parent
         stem = folder.resolve().name if path.stem == "model" else path.stem
         name = re.sub(r"[^A-Za-z0-9._-]+", "-", stem).strip("-._") or "model"
+
         precision = _PRECISIONS.get(self._spec.precision, self._spec.precision)
         lines = [
             f"# Drafted from {path.name}. Check it, then run: edgesdk models verify {name}",
@@ -132,10 +136,18 @@ class _Drafting:
             *self._edge_tpu(),
             *self._inputs(decoding),
         ]
+        lines += self._outputs_and_decode(decoding)
+        text = "\n".join(lines).rstrip() + "\n"
+        return Draft(text, tuple(self._missing_keys), tuple(self._doubtful))
+
+    def _outputs_and_decode(self, decoding: OutputFormat) -> list[str]:
+        facts = self._facts
+        lines = []
         if decoding.outputs:
             lines.append("[outputs]")
             lines += [f"{_key(role)} = {_toml(name)}" for role, name in decoding.outputs.items()]
             lines.append("")
+
         if decoding.kind:
             lines += ["[decode]", f"kind = {_toml(decoding.kind)}"]
             lines += [f"{key} = {_toml(value)}" for key, value in decoding.options.items()]
@@ -144,12 +156,10 @@ class _Drafting:
             takes_iou = decoding.kind.startswith("yolo-v") and "iou" not in decoding.options
             if facts.iou is not None and takes_iou:
                 lines.append(f"iou = {facts.iou:.4g}")
-        return Draft(
-            "\n".join(lines).rstrip() + "\n", tuple(self._missing_keys), tuple(self._doubtful)
-        )
+        return lines
 
     def _edge_tpu(self) -> list[str]:
-        """The variant that edgetpu_compiler made of the file, where it lies beside it."""
+        """Returns the variant that edgetpu_compiler made of the file, if that lies beside it."""
         compiled = self._file.path.with_name(f"{self._file.path.stem}{EDGE_TPU_SUFFIX}")
         if self._file.path.suffix != ".tflite" or not compiled.exists():
             return []
@@ -163,14 +173,21 @@ class _Drafting:
         roles = {t.role: t.name for t in self._spec.outputs if t.role}
         shape = [n or 0 for n in self._image.shape] if self._image else []
         axes = (-3, -2) if self._layout == "NHWC" else (-2, -1)
-        is_open = bool(shape) and min(shape[i] for i in axes) < 1
-        default_sizes = [(side, side) for side in ([] if self._facts.yolo else [224]) + [640]]
-        for size in (
-            ([self._facts.size] if self._facts.size else default_sizes) if is_open else [(0, 0)]
-        ):
-            self._shape = [n or (3 if len(shape) + i - 4 else 1) for i, n in enumerate(shape)]
-            for i, side in zip(axes if is_open else (), size, strict=False):
-                self._shape[i] = shape[i] or side
+        is_dynamic = bool(shape) and min(shape[i] for i in axes) < 1
+        if not is_dynamic:
+            sizes = [(0, 0)]  # one run, at the file's size
+        elif self._facts.size:
+            sizes = [self._facts.size]
+        else:
+            sizes = [(640, 640)] if self._facts.yolo else [(224, 224), (640, 640)]
+
+        batch_axis = 0 if len(shape) == 4 else None
+        for size in sizes:
+            # Assume one image and three channels where the file leaves them open.
+            self._shape = [n or (1 if i == batch_axis else 3) for i, n in enumerate(shape)]
+            if is_dynamic:
+                for i, side in zip(axes, size, strict=False):
+                    self._shape[i] = shape[i] or side
             outputs = self._outputs_for_noise(session)
             arrays = outputs or {
                 t.name: np.zeros([n or 0 for n in t.shape], t.dtype) for t in self._spec.outputs
@@ -182,8 +199,9 @@ class _Drafting:
                 output_format = OutputFormat("detect", "tflite-postprocess", roles)
             elif outputs and output_format.task in ("classify", "embed"):
                 break
+
         self._doubtful += discarded_outputs(output_format, arrays, self._facts)
-        if is_open and not self._facts.size:
+        if is_dynamic and not self._facts.size:
             width, height = self._size()
             self._doubtful.append(
                 f"inputs.shape (the file accepts any size; {width} x {height} is assumed)"
@@ -230,18 +248,19 @@ class _Drafting:
             outputs = session.infer(feeds)
         except EdgeError:
             return {}
-        codes = {t.name: t.quantisation for t in self._spec.outputs}
-        return {name: real_values(array, codes.get(name)) for name, array in outputs.items()}
+        quantisation = {t.name: t.quantisation for t in self._spec.outputs}
+        return {name: real_values(array, quantisation.get(name)) for name, array in outputs.items()}
 
     def _constant_shape(self, spec: TensorSpec) -> list[int]:
-        """An input's shape beside the image, whose height and width it has where it is as large."""
+        """Returns an auxiliary input's shape. With three axes, open sizes are the image's."""
         sides = [1, *reversed(self._size())] if len(spec.shape) == 3 else [1] * len(spec.shape)
         return [n or side for n, side in zip(spec.shape, sides, strict=True)]
 
     def _constant(self, spec: TensorSpec) -> list[int] | None:
         """Returns the value of an auxiliary input: the image's size or scale."""
         width, height = self._size()
-        name, count = spec.name.lower(), math.prod(n or 1 for n in spec.shape)
+        name = spec.name.lower()
+        count = math.prod(n or 1 for n in spec.shape)
         if "mask" in name:  # DETR's mask: the whole image is valid
             return [1]
         if count == 2 and "scale" in name:
@@ -254,8 +273,8 @@ class _Drafting:
 
     @staticmethod
     def _resize(decoding: OutputFormat, *, yolo: bool) -> str:
-        paddle = str(decoding.options.get("columns")).startswith("class")
-        if not yolo or paddle:
+        is_paddle = str(decoding.options.get("columns")).startswith("class")
+        if not yolo or is_paddle:
             return "stretch"
         return "crop" if decoding.task == "classify" else "letterbox"
 
@@ -281,30 +300,35 @@ class _Drafting:
         return []
 
     def _inputs(self, decoding: OutputFormat) -> list[str]:
-        tensors, facts, image = self._spec.inputs, self._facts, self._image
+        tensors = self._spec.inputs
+        facts = self._facts
+        image = self._image
         if image is None:
             tensor_list = ", ".join(f"{t.name!r} {list(t.shape)}" for t in tensors) or "nothing"
             self._missing_keys.append(
                 f"inputs (the file declares {tensor_list}; an image is expected)"
             )
             return ["[[inputs]]", "shape = []", ""]
-        yolo = decoding.kind.startswith("yolo") or facts.yolo
+
+        is_yolo = decoding.kind.startswith("yolo") or facts.yolo
         pixels = decoding.pixels
-        ir = "MO_version" in self._spec.metadata  # with the normalisation inside
+        is_openvino_ir = "MO_version" in self._spec.metadata  # it includes the normalisation
         # pixels as OpenCV has them: OpenVINO's zoo, YOLOX and YuNet
         takes_raw_pixels = (
             decoding.kind in ("yolox", "openvino-detection-output")
             or (decoding.kind == "anchor-free" and not decoding.options)
-            or (ir and decoding.options.get("version") in ("v3", "v4"))
+            or (is_openvino_ir and decoding.options.get("version") in ("v3", "v4"))
         )
-        zoo = takes_raw_pixels or (ir and not yolo)
+        is_from_zoo = takes_raw_pixels or (is_openvino_ir and not is_yolo)
+
         channels = self._shape[self._layout.index("C") - 4]
-        colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if zoo else "RGB")
+        colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if is_from_zoo else "RGB")
         normalisation, quantised_lines = self._quantised_normalisation(image, decoding, channels)
         colour = "BGR" if normalisation is CAFFE else colour
         colour = str(pixels.get("colour", colour)) if channels == 3 else colour
         colour += "A" if channels == 4 else ""
-        resize = facts.resize or pixels.get("resize") or self._resize(decoding, yolo=yolo)
+        resize = facts.resize or pixels.get("resize") or self._resize(decoding, yolo=is_yolo)
+
         lines = [
             "[[inputs]]",
             f"name = {_toml(image.name)}",
@@ -316,18 +340,24 @@ class _Drafting:
             *([f"align = {_toml(pixels['align'])}"] if "align" in pixels else []),
             *([f"crop_fraction = {facts.crop_fraction:.4g}"] if facts.crop_fraction else []),
         ]
+
         if image.dtype.startswith("float") and pixels and not (facts.mean or facts.scale):
             lines += [f"{key} = {_toml(pixels[key])}" for key in ("mean", "scale") if key in pixels]
         elif image.dtype.startswith("float"):
             if facts.mean:
                 lines.append(f"mean = {_toml(facts.mean)}")
-            if facts.scale or (yolo and not takes_raw_pixels):
+            if facts.scale or (is_yolo and not takes_raw_pixels):
                 lines.append(f"scale = {_toml(facts.scale or 255.0)}")
-            elif not facts.mean and not zoo:
+            elif not facts.mean and not is_from_zoo:
                 lines += self._usual_scale(decoding)
         lines += [*quantised_lines, ""]
-        for spec in tensors:
-            if spec is image:
+        return lines + self._constant_inputs()
+
+    def _constant_inputs(self) -> list[str]:
+        """Returns the tables of the inputs other than the image."""
+        lines = []
+        for spec in self._spec.inputs:
+            if spec is self._image:
                 continue
             constant = self._constant(spec)
             if constant is None:
@@ -350,6 +380,7 @@ class _Drafting:
         quantisation = image.quantisation or input_quantisation(self._file.path)
         if image.dtype not in ("uint8", "int8") or quantisation is None:
             return None, []
+
         facts = self._facts
         convention = convention_of(decoding.kind, decoding.options.get("version"))
         if facts.mean or facts.scale:
@@ -361,14 +392,15 @@ class _Drafting:
             convention = Normalisation(
                 *(tuple(np.ravel(defaults[k]).tolist()) for k in ("mean", "scale"))
             )
+
         real_range = input_range(image.dtype, quantisation, convention, channels)
         is_declared = facts.yolo or bool(facts.mean or facts.scale)
         if not real_range.is_certain or not (real_range.is_plain or is_declared):
             self._doubtful.append(
                 f"inputs.mean and scale ({real_range}, so {real_range.normalisation} is assumed; "
-                "compare it "
-                "with the preprocessing in training, or run edgesdk models eval)"
+                "compare it with the preprocessing in training, or run edgesdk models eval)"
             )
+
         if real_range.is_plain:
             return None, []
         mean, scale = real_range.normalisation
@@ -383,15 +415,14 @@ class _Drafting:
         """Returns the usual normalisation for this kind of model, since most files do not declare
         one.
         """
+        is_detector = decoding.task == "detect"
+        is_keras = self._layout == "NHWC" and not is_detector
+        has_detr_outputs = bool({"pred_boxes", "dets"} & {*decoding.outputs.values()})
         if self._shape[self._layout.index("C") - 4] != 3:
             lines = ["scale = 255.0"]
-        elif decoding.kind == "anchor-free" or (
-            self._layout == "NHWC" and decoding.task != "detect"
-        ):  # SCRFD, Keras
+        elif decoding.kind == "anchor-free" or is_keras:  # the former as in SCRFD
             lines = ["mean = 127.5", "scale = 127.5"]
-        elif decoding.task == "detect" and not {"pred_boxes", "dets"} & {
-            *decoding.outputs.values()
-        }:
+        elif is_detector and not has_detr_outputs:
             lines = ["scale = 255.0"]
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
             lines = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
@@ -407,7 +438,7 @@ _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 
 
 # the minimum side of an image, since other tensors can also have a dimension of three or four
-_SMALLEST = 8
+_MIN_IMAGE_SIDE = 8
 
 
 def _image_of(tensors: tuple[TensorSpec, ...]) -> tuple[TensorSpec | None, str]:
@@ -416,14 +447,19 @@ def _image_of(tensors: tuple[TensorSpec, ...]) -> tuple[TensorSpec | None, str]:
         for tensor in tensors:
             if len(tensor.shape) == axes:
                 *_, first, second, last = tensor.shape
-                if last in (1, 3, 4) and min(first or _SMALLEST, second or _SMALLEST) >= _SMALLEST:
+                if last in (1, 3, 4) and _are_image_sides(first, second):
                     return tensor, "NHWC"
-                if first in (1, 3, 4) and min(second or _SMALLEST, last or _SMALLEST) >= _SMALLEST:
+                if first in (1, 3, 4) and _are_image_sides(second, last):
                     return tensor, "NCHW"
     for tensor in tensors:  # Hugging Face's exporter leaves all open
         if len(tensor.shape) == 4 and not any(tensor.shape[1:]):
             return tensor, "NCHW"
     return None, ""
+
+
+def _are_image_sides(*sizes: int | None) -> bool:
+    """Returns whether each of *sizes* is dynamic, or large enough for an image."""
+    return all(not size or size >= _MIN_IMAGE_SIDE for size in sizes)
 
 
 def _key(text: str) -> str:

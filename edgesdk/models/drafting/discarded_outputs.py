@@ -24,7 +24,8 @@ def discarded_outputs(
     # A decoder without roles takes all outputs. A single number is a count or the best class.
     used = decoding.outputs.values() or arrays
     unused = [name for name, array in arrays.items() if name not in used and array.size != 1]
-    names, extra = " ".join(arrays).lower(), _unread_columns(decoding, arrays)
+    names = " ".join(arrays).lower()
+    extra = _unread_columns(decoding, arrays)
     has_coefficients = extra == MASK_COEFFICIENTS and bool(unused)  # the other output is the basis
     has_masks = has_coefficients or "mask" in names
     has_keypoints = facts.keypoints or re.search("kps|kpt|key_?point|landmark", names)

@@ -108,7 +108,7 @@ def import_file(model: Path, cache: Path, identity: str = "") -> tuple[Path, Dra
                     link.unlink(missing_ok=True)
                 with suppress(FileExistsError):  # another process may be using it
                     link.symlink_to(file)
-        return _keep(folder / model.name, draft, cache, identity)
+        return _save_card(folder / model.name, draft, cache, identity)
     except OSError as error:
         raise storage_error(error, folder) from None
 
@@ -116,8 +116,8 @@ def import_file(model: Path, cache: Path, identity: str = "") -> tuple[Path, Dra
 def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path, Draft]:
     """Downloads the model at *address* into *cache*, and drafts a card that pins its SHA-256.
 
-    address: ``https://HOST/FILE`` or ``hf://OWNER/REPO[@REVISION][/FILE]``, optionally followed by
-    ``#sha256=HEX``. Returns the card's path and its draft.
+    *address* is ``https://HOST/FILE`` or ``hf://OWNER/REPO[@REVISION][/FILE]``, optionally followed
+    by ``#sha256=HEX``. Returns the card's path and its draft.
 
     :raises UsageError: the address is malformed or ambiguous, or an export lacks its extra.
     :raises NetworkUnavailable, ModelError, BackendUnavailable: it cannot be fetched or loaded.
@@ -128,20 +128,23 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
     address, _, fragment = address.partition("#")
     if fragment and not re.fullmatch("sha256=[0-9a-fA-F]{64}", fragment):
         raise UsageError(f"#{fragment}: expected #sha256= and 64 hex digits")
+    expected_sha256 = fragment.removeprefix("sha256=")
+
     root = cache / "models" / "added"
     try:
         with locked(root, "import"):
             fetch = _from_hub if address.startswith("hf://") else _from_url
             model, name, source = fetch(address, cache, progress)
-            if fragment and not has_fingerprint(model, fragment[7:]):
+            if fragment and not has_fingerprint(model, expected_sha256):
                 actual = fingerprint(model)
                 if not any(model.parent.glob("*.card.toml")):  # else an added model uses it
                     shutil.rmtree(model.parent)
-                raise DigestMismatch(f"{model.name} has sha256 {actual}, not {fragment[7:]}")
+                raise DigestMismatch(f"{model.name} has sha256 {actual}, not {expected_sha256}")
+
             draft = draft_card(model)
             name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
             draft = replace(draft, text=_with_name_and_source(draft.text, name, source))
-            return _keep(model, draft, cache, identity)
+            return _save_card(model, draft, cache, identity)
     except OSError as error:
         raise storage_error(error, root) from None
 
@@ -166,7 +169,7 @@ def _import_record(cache: Path, identity: str) -> Path:
     return cache / "models" / "imports" / f"{digest}.json"
 
 
-def _keep(model: Path, draft: Draft, cache: Path, identity: str) -> tuple[Path, Draft]:
+def _save_card(model: Path, draft: Draft, cache: Path, identity: str) -> tuple[Path, Draft]:
     """Writes the card beside *model*. One from an earlier import stays: it may have been edited."""
     card = model.with_name(f"{model.stem}.card.toml")
     is_new = not card.exists()
@@ -229,17 +232,21 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
         listing = msgspec.json.decode(read_document(url, _MAX_LISTING_BYTES), type=_HubModel)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ModelError(f"{redact(url)} did not describe a model: {error}") from None
+
     files = [sibling.rfilename for sibling in listing.siblings]
     hub = replace(hub, revision=listing.sha, file=_model_among(hub, files))
-    folder, name = _folder(cache, str(hub)), hub.repository.partition("/")[2]
+    folder = _folder(cache, str(hub))
+    name = hub.repository.partition("/")[2]
     if hub.file:
         _check_kind(PurePosixPath(hub.file), address)
     elif not (folder / "model.onnx").exists():
         _check_exportable(hub, listing, files)
+
     for config in (config for config in CONFIGS if config in files):
         _download(url_of(str(replace(hub, file=config))), folder / config, progress)
     if not hub.file:
         return _export(hub, listing.pipeline_tag or "", folder, progress), name, ""
+
     model = folder / PurePosixPath(hub.file).name
     _download_model(url_of(str(hub)), model, progress)
     for sidecar in exporter_sidecars(model.name):
@@ -281,22 +288,23 @@ def _export(hub: HubAddress, task: str, folder: Path, progress: Progress) -> Pat
         return model
     _download(url_of(str(replace(hub, file=_WEIGHTS))), folder / _WEIGHTS, progress)
     progress(f"the ONNX export of {hub.repository}", 0, None)
-    with tempfile.TemporaryDirectory(dir=folder.parent) as out:
-        exported = Path(out, model.name).absolute()
+
+    with tempfile.TemporaryDirectory(dir=folder.parent) as work_folder:
+        exported = Path(work_folder, model.name).absolute()
         source = str(folder.absolute())
         command = ["optimum.exporters.onnx", "--model", source, "--task", task, "."]
         if timm_settings(folder):
             command = ["edgesdk.models.drafting.timm_export", source, str(exported)]
-        ended = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", *command],
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            cwd=out,
+            cwd=work_folder,
             check=False,
         )
-        if ended.returncode or not exported.exists():
-            last = redact(ended.stderr.decode(errors="replace")).strip().rpartition("\n")[2]
-            raise ModelInvalid(f"cannot export {hub.repository} to ONNX: {last[:300]}")
+        if process.returncode or not exported.exists():
+            last_line = redact(process.stderr.decode(errors="replace")).strip().rpartition("\n")[2]
+            raise ModelInvalid(f"cannot export {hub.repository} to ONNX: {last_line[:300]}")
         for part in reversed(model_files(exported)):  # the .onnx marks the export as complete
             part.replace(folder / part.name)
     os.unlink(folder / _WEIGHTS)

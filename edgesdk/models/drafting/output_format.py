@@ -1,4 +1,9 @@
-"""Infers a model's decoder from the names, shapes and values of its outputs."""
+"""Infers a model's decoder from the names, shapes and values of its outputs.
+
+The outputs are those for an image of noise. Each family of models has one recogniser, and the first
+that accepts the outputs decides. Shapes narrow the choice; values settle the rest, because scores
+for noise are low, probabilities lie in [0, 1], and corners are ordered.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +87,9 @@ _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]
 )
 
 _CONVINCING_ROWS = 10  # with fewer rows, centres and sizes can resemble ordered corners by chance
-_MAX_LOGIT = 60  # of classes; points of a face or a hand are pixels
+_MAX_LOGIT = 60  # larger values are no class scores, but pixel coordinates of a face or a hand
+_MAX_GRID_CODE = 12  # larger box numbers are pixels, not encodings against a grid
+_FACE_POINT_COLUMNS = 10
 
 
 class OutputFormatDetector:
@@ -105,46 +112,55 @@ class OutputFormatDetector:
     ) -> None:
         if not batched and len(arrays) == 1:  # no batch goes in, and none comes out
             arrays = {n: a[None] if a.ndim == 2 else a for n, a in arrays.items()}
-        self._arrays, self._facts, self._size, self._tried = arrays, facts, size, tried
-        self._cells, self._name = boxes_of_strides(size), name
+        self._arrays = arrays
+        self._facts = facts
+        self._size = size
+        self._tried = tried
+        self._cell_count = boxes_of_strides(size)
+        self._name = name
 
     def detect(self) -> OutputFormat:
         """Returns the likeliest decoding; of the task ``raw`` where no kind fits."""
-        output_format = (
-            self._rows() or self._classifier() or self._dense_format() or self._by_stride()
+        recognisers = (
+            self._row_format,
+            self._classifier_format,
+            self._dense_format,
+            self._stride_format,
+            self._map_format,
+            self._nanodet_format,
+            self._anchor_format,
+            self._separate_tensors,
         )
-        output_format = (
-            output_format
-            or self._maps()
-            or self._nanodet_format()
-            or self._by_anchors()
-            or self._separate_tensors()
-        )
-        if output_format is not None:
-            return output_format
+        for recognise in recognisers:
+            if (output_format := recognise()) is not None:
+                return output_format
+
         tensor_list = ", ".join(f"{n!r} {list(a.shape)}" for n, a in self._arrays.items()) or "none"
         return OutputFormat(
             "raw",
             assumption=f"[decode], if a kind in docs/reference/model-cards.md fits the outputs "
-            f"({tensor_list}); with the "
-            'current task = "raw", they are passed undecoded to your program or operator',
+            f'({tensor_list}); with the current task = "raw", they are passed undecoded to your '
+            "program or operator",
         )
 
-    def _classifier(self) -> OutputFormat | None:
-        """One row of scores, or one a head, whatever axes of length 1 are around it."""
+    def _classifier_format(self) -> OutputFormat | None:
+        """Recognises an embedding, or one row of scores per head. Axes of length 1 are ignored."""
         facts = self._facts
         if facts.task not in ("", "classify"):
             return None
-        # a single number beside them is an age, or the best class, which the scores also give
+
+        # A single number is an age, or the best class, which the scores also give.
         arrays = {n: a for n, a in self._arrays.items() if a.size > 1}
         matching_labels = [n for n, a in arrays.items() if a.size == len(facts.labels)]
         if len(matching_labels) == 1:  # features, or another head's scores, have no names
             arrays = {matching_labels[0]: arrays[matching_labels[0]]}
         widths = {n: a.size for n, a in arrays.items() if a.size == max(a.shape, default=0)}
+
         if len(widths) == 1 and not facts.labels:
             ((name, _),) = widths.items()
             if re.search("embed|feature|pooler", name.lower()):  # maybe beside what it was made of
                 return OutputFormat("embed", "embed", {"vector": name})
+
         if not widths or len(widths) != len(arrays) or any("box" in n.lower() for n in arrays):
             return None
         float_arrays = [a for a in arrays.values() if a.dtype.kind == "f"]
@@ -154,6 +170,7 @@ class OutputFormatDetector:
             and any(abs(a).max() > _MAX_LOGIT for a in float_arrays)
         ):
             return None
+
         if len(arrays) > 1:
             heads = {re.sub(r"\W+", "_", name): name for name in arrays}
             assumption = (
@@ -161,10 +178,11 @@ class OutputFormatDetector:
                 'otherwise use "raw")'
             )
             return OutputFormat("classify", "classify", heads, assumption=assumption)
+
         ((name, width),) = widths.items()
         values = arrays[name].astype(np.float64)
-        likely = self._tried and values.min() >= 0 and abs(values.sum() - 1) < 0.01
-        if facts.task or likely or width in (len(facts.labels), 1000, 1001):
+        are_probabilities = self._tried and values.min() >= 0 and abs(values.sum() - 1) < 0.01
+        if facts.task or are_probabilities or width in (len(facts.labels), 1000, 1001):
             return OutputFormat("classify", "classify", {"scores": name})
         if width >= 128 and width % 32 == 0:
             assumption = (
@@ -174,30 +192,37 @@ class OutputFormatDetector:
         assumption = f'task ({width} numbers are usually class scores; otherwise use "raw")'
         return OutputFormat("classify", "classify", {"scores": name}, assumption=assumption)
 
-    def _rows(self) -> OutputFormat | None:
+    def _row_format(self) -> OutputFormat | None:
         """Recognises boxes after built-in NMS, one row per box with its score and class."""
-        tables = {n: a for n, a in self._arrays.items() if a.ndim in (2, 3) or _is_table(a)}
+        tables = {
+            n: a for n, a in self._arrays.items() if a.ndim in (2, 3) or _is_detection_output(a)
+        }
         if len(tables) != 1 or self._facts.task == "classify":  # masks and counts may be beside it
             return None
         ((name, array),) = tables.items()
         width = array.shape[-1]
         if not 6 <= width <= max(MAX_COLUMNS, 6 + self._facts.extra):
             return None
-        if array.ndim > 2 and {self._cells, 3 * self._cells} & {*array.shape[-2:]}:
+        if array.ndim > 2 and {self._cell_count, 3 * self._cell_count} & {*array.shape[-2:]}:
             return None
-        facts, rows = self._facts, array.reshape(-1, width)
+
+        facts = self._facts
+        rows = array.reshape(-1, width)
         has_rows = bool(rows.any())
-        fitting = [
-            columns
-            for axes, count, columns in _ROWS
-            if axes == array.ndim
-            and (count == width or (axes == 3 and count == 6))
-            and (not facts.yolo or ("angle" in columns) == (facts.extra == 1))
-            and (_fits(columns, rows) if has_rows else width in (7, 6 + facts.extra))
-        ]
+
+        def is_possible(axes: int, column_count: int, columns: str) -> bool:
+            may_have_more = axes == 3 and column_count == 6  # masks or key points may follow
+            if axes != array.ndim or (column_count != width and not may_have_more):
+                return False
+            if facts.yolo and ("angle" in columns) != (facts.extra == 1):
+                return False
+            return _fits(columns, rows) if has_rows else width in (7, 6 + facts.extra)
+
+        fitting = [columns for axes, count, columns in _ROWS if is_possible(axes, count, columns)]
         if not fitting:
             return None
-        if _is_table(array):
+
+        if _is_detection_output(array):
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
         keypoints, assumption = self._keypoints(width - len(columns.split()))
@@ -215,15 +240,20 @@ class OutputFormatDetector:
         return OutputFormat("detect", "yolo-nmsfree", outputs, options, assumption, pixels=pixels)
 
     def _dense_format(self) -> OutputFormat | None:
-        """All boxes of a YOLO in one tensor, maybe beside masks or what the boxes were made of."""
-        # a box each is [n, boxes, 1, 4] of YOLOv4
+        """Recognises all boxes of a YOLO in one tensor, possibly beside masks or feature maps."""
+        # YOLOv4's boxes [n, boxes, 1, 4] count as such a tensor.
         dense = {n: a for n, a in self._arrays.items() if a.ndim < 4 or a.shape[-2:] == (1, 4)}
-        ((name, array),) = dense.items() if len(dense) == 1 else (("", np.empty(0)),)
+        if len(dense) != 1:
+            return None
+        ((name, array),) = dense.items()
         if array.ndim != 3:
             return None
-        facts, cells, sides = self._facts, self._cells, array.shape[1:]
-        labels = len(facts.labels)
-        if _is_detr_table(array[0], cells) and labels in (0, sides[1] - 4):
+
+        facts = self._facts
+        cells = self._cell_count
+        sides = array.shape[1:]
+        label_count = len(facts.labels)
+        if _is_detr_table(array[0], cells) and label_count in (0, sides[1] - 4):
             options: dict[str, object] = {"normalised": True, "iou": 1.0}
             assumption = _guess("inputs.resize", "stretch", "letterbox")
             outputs = {"predictions": name}
@@ -231,32 +261,30 @@ class OutputFormatDetector:
             return OutputFormat(
                 "detect", "yolo-v8", outputs, options, assumption, classes, RT_DETR_PIXELS
             )
-        for kind, fixed in (("yolo-v8", 4), ("yolo-v5", 5)):
-            if labels and fixed + labels + facts.extra in sides:
+
+        for kind, leading_columns in (("yolo-v8", 4), ("yolo-v5", 5)):
+            if label_count and leading_columns + label_count + facts.extra in sides:
                 return self._yolo_format(kind, name, facts.extra)
+
         if not cells or not {cells, 3 * cells} & set(sides):
             return None
-        boxes = 3 * cells if 3 * cells in sides else cells
-        rows = (
-            array[0] if sides[0] == boxes and (boxes != cells or sides[1] != cells) else array[0].T
-        )
-        if boxes == cells and sides[1] != cells:  # YOLOX, and v6 that has its columns
-            if (rows[:, 4:] < 0).any() or (rows[:, 4:] > 1.01).any():
-                return None
-            decoded = bool(np.abs(rows[:, :4]).max(initial=0) > 12)  # against a grid it is less
-            v6 = name == "outputs" and decoded
-            options = {"decoded": True} if decoded and not v6 else {}
-            kind, scores = "yolo-v5" if v6 else "yolox", rows.shape[1] - 5
-            # Without labels, the first class of a transposed YOLOv8 looks like an objectness.
-            assumption = _guess("decode.kind", kind, "yolo-v8") if decoded and not v6 else ""
-            return OutputFormat("detect", kind, {"predictions": name}, options, assumption, scores)
-        fixed = 4 if boxes == cells else 5
-        non_score_columns = np.flatnonzero(((rows < -0.01) | (rows > 1.01)).any(0)[fixed + 1 :])
-        scores = labels or (
-            int(non_score_columns[0]) + 1 if len(non_score_columns) else rows.shape[1] - fixed
-        )
-        kind = "yolo-v8" if fixed == 4 else "yolo-v5"
-        return self._yolo_format(kind, name, rows.shape[1] - fixed - scores, scores)
+        box_count = 3 * cells if 3 * cells in sides else cells
+        is_box_per_row = sides[0] == box_count and (box_count != cells or sides[1] != cells)
+        rows = array[0] if is_box_per_row else array[0].T
+        if box_count == cells and sides[1] != cells:
+            return _yolox_format(name, rows)
+
+        # The scores end before the first column with values outside [0, 1].
+        kind, leading_columns = ("yolo-v8", 4) if box_count == cells else ("yolo-v5", 5)
+        is_outside = ((rows < -0.01) | (rows > 1.01)).any(0)
+        non_score_columns = np.flatnonzero(is_outside[leading_columns + 1 :])
+        if label_count:
+            classes = label_count
+        elif len(non_score_columns):
+            classes = int(non_score_columns[0]) + 1
+        else:
+            classes = rows.shape[1] - leading_columns
+        return self._yolo_format(kind, name, rows.shape[1] - leading_columns - classes, classes)
 
     def _yolo_format(self, kind: str, name: str, extra: int, classes: int = 0) -> OutputFormat:
         """A YOLO whose output *name* has *extra* numbers after the scores of each box."""
@@ -274,8 +302,8 @@ class OutputFormatDetector:
         assumption = f"decode.keypoints ({extra} numbers per box are usually COCO's key points)"
         return {"keypoints": shape}, "" if self._facts.keypoints else assumption
 
-    def _by_stride(self) -> OutputFormat | None:
-        """Boxes and scores of each stride in tensors of their own, as face detectors have them."""
+    def _stride_format(self) -> OutputFormat | None:
+        """Recognises separate box and score tensors per stride, as face detectors have them."""
         boxes = [a for a in self._arrays.values() if a.ndim in (2, 3) and a.shape[-1] == 4]
         boxes.sort(key=lambda a: -a.shape[-2])
         width, height = self._size
@@ -283,56 +311,63 @@ class OutputFormatDetector:
         anchors_per_cell = {a.shape[-2] / n for a, n in zip(boxes, cells, strict=False) if n}
         if len(boxes) != 3 or len(anchors_per_cell) != 1 or not min(anchors_per_cell).is_integer():
             return None
-        distances = float(np.mean([(a < 0).mean() for a in boxes])) < 0.02
-        coding = {"box_coding": "distances"} if distances else {}
+        are_distances = float(np.mean([(a < 0).mean() for a in boxes])) < 0.02
+        coding = {"box_coding": "distances"} if are_distances else {}
         return OutputFormat("detect", "anchor-free", options=coding)
 
-    def _maps(self) -> OutputFormat | None:
-        """Maps of each stride, decoded no further: what exporters for NPUs leave of a YOLO."""
+    def _map_format(self) -> OutputFormat | None:
+        """Recognises undecoded maps per stride, which exporters for NPUs leave of a YOLO."""
         maps = maps_of([a[0] for a in self._arrays.values() if a.ndim > 3], self._size)
         layers = [[m.reshape(-1, math.prod(m.shape[2:])) for m in layer] for layer in maps.values()]
         widths = {tuple(sorted(a.shape[1] for a in layer)) for layer in layers}
         if len(layers) < 2 or len(widths) != 1:
             return None
-        (width, *others) = widths.pop()
-        labels = len(self._facts.labels) or 80
-        if others or width == 64 + labels:
-            return self._distances([a for layer in layers for a in layer], labels)
-        boxes = 1 if width == 5 + labels else 3
-        if width % boxes or width < 6 * boxes:
+
+        (width, *other_widths) = widths.pop()
+        label_count = len(self._facts.labels) or 80
+        if other_widths or width == 64 + label_count:
+            return self._distance_format([a for layer in layers for a in layer], label_count)
+        boxes_per_cell = 1 if width == 5 + label_count else 3
+        if width % boxes_per_cell or width < 6 * boxes_per_cell:
             return None
-        codes = np.concatenate([layer[0].reshape(-1, width // boxes) for layer in layers])
+
+        codes = np.concatenate([layer[0].reshape(-1, width // boxes_per_cell) for layer in layers])
         options = _activation_of(codes[:, 4:], "sigmoid")
         if options is None:
             return None
-        if boxes == 1:  # YOLOX's are of the size of a cell
+        if boxes_per_cell == 1:  # YOLOX, whose anchors have the size of a cell
             sides = [stride for stride in maps for _ in range(2)]
             options = {"version": "v3", "anchors": sides, **options}
             return OutputFormat(
-                "detect", "yolo-anchors", options=options, classes=labels, pixels=_YOLOX
+                "detect", "yolo-anchors", options=options, classes=label_count, pixels=_YOLOX
             )
-        exponents = bool(options) and (codes[:, 2:4].min() < 0 or codes[:, 2:4].max() > 1)
+
+        has_exponents = bool(options) and (codes[:, 2:4].min() < 0 or codes[:, 2:4].max() > 1)
         version_match = re.search(r"v([345]|7(?!.*tiny))", self._name.lower())
-        version = f"v{version_match[1]}" if version_match else "v3" if exponents else "v5"
+        if version_match:
+            version = f"v{version_match[1]}"
+        else:
+            version = "v3" if has_exponents else "v5"
         assumption = f"decode.version (the file has no anchors; those of YOLO{version} are assumed)"
         options = {"version": version, **options}
         return OutputFormat(
-            "detect", "yolo-anchors", {}, options, assumption, classes=width // boxes - 5
+            "detect", "yolo-anchors", {}, options, assumption, classes=width // boxes_per_cell - 5
         )
 
-    def _distances(self, arrays: list[NDArray[Any]], labels: int) -> OutputFormat | None:
-        """Distances to the sides in one map, scores in another, maybe their sum in a third."""
+    def _distance_format(self, arrays: list[NDArray[Any]], label_count: int) -> OutputFormat | None:
+        """Recognises a map of distances to the four sides, one of scores, and optionally one of
+        their sum. Distances and scores may also share a map."""
         widths = {a.shape[1] for a in arrays}
-        bins = next((n for n in (16, 17, 8, 1) if {4 * n, 4 * n + labels} & widths), 0)
+        bins = next((n for n in (16, 17, 8, 1) if {4 * n, 4 * n + label_count} & widths), 0)
         classes = max(widths - {4 * bins}, default=0)
-        joined = 4 * bins not in widths
-        scores = [a[:, 4 * bins * joined :] for a in arrays if a.shape[1] == classes]
+        first_score_column = 0 if 4 * bins in widths else 4 * bins
+        scores = [a[:, first_score_column:] for a in arrays if a.shape[1] == classes]
         activation = _activation_of(np.concatenate(scores), "none") if bins and scores else None
         if activation is None:
             return None
         options = {"box_coding": "distances", "offset": 0.5, **activation}
         options |= {"bins": bins} if bins > 1 else {}
-        classes -= 4 * bins * joined
+        classes -= first_score_column
         pixels = _NANODET if bins == 8 else _YOLO
         return OutputFormat("detect", "anchor-free", {}, options, classes=classes, pixels=pixels)
 
@@ -352,20 +387,26 @@ class OutputFormatDetector:
                     )
         return None
 
-    def _by_anchors(self) -> OutputFormat | None:
-        """Encodings against the anchors of well-known detectors, told by how many there are."""
+    def _anchor_format(self) -> OutputFormat | None:
+        """Recognises encodings against the anchors of well-known detectors, by their count."""
         arrays = {n: a for n, a in self._arrays.items() if a.ndim == 3}
         boxes = [n for n, a in arrays.items() if a.shape[-1] == 4]
-        for anchors, options, pixels in _ANCHORS if len(boxes) == 1 else ():
+        if len(boxes) != 1:
+            return None
+
+        for anchors, options, pixels in _ANCHORS:
             count = len(make_anchors(msgspec.convert(anchors, Anchors), *self._size))
-            fitting = [n for n, a in arrays.items() if a.shape[1] == count and a.shape[-1] != 10]
-            if len(fitting) != 2 or boxes[0] not in fitting:  # 10: points of a face
+            per_anchor = [n for n, a in arrays.items() if a.shape[1] == count]
+            fitting = [n for n in per_anchor if arrays[n].shape[-1] != _FACE_POINT_COLUMNS]
+            if len(fitting) != 2 or boxes[0] not in fitting:
                 continue
+
             (scores,) = set(fitting) - set(boxes)
             values = arrays[scores]
-            done = {"activation": "none"} if values.min() >= 0 and values.max() <= 1 else {}
-            options = {**options, **done, "background": 0, "anchors": anchors}
-            outputs, classes = {"boxes": boxes[0], "scores": scores}, values.shape[-1]
+            activation = {"activation": "none"} if values.min() >= 0 and values.max() <= 1 else {}
+            options = {**options, **activation, "background": 0, "anchors": anchors}
+            outputs = {"boxes": boxes[0], "scores": scores}
+            classes = values.shape[-1]
             return OutputFormat("detect", "ssd-anchors", outputs, options, "", classes, pixels)
         return None
 
@@ -373,27 +414,28 @@ class OutputFormatDetector:
         """Recognises boxes and scores in separate tensors, and classes in a third after built-in
         NMS.
         """
-        arrays = {
-            n: a.astype(np.int64) if a.ndim < 3 and a.any() and not (a % 1).any() else a
-            for n, a in self._arrays.items()
-            if a.dtype.kind == "f" or a.shape[-1:] != (3,)  # what ONNX's NonMaxSuppression chose
-        }
-        # the numbers of a box may come first, as NPUs have them
-        arrays = {
-            n: a.swapaxes(1, 2) if a.ndim == 3 and a.shape[1] == 4 else a for n, a in arrays.items()
-        }
+        arrays = {}
+        for name, array in self._arrays.items():
+            if array.dtype.kind != "f" and array.shape[-1:] == (3,):
+                continue  # the indices that ONNX's NonMaxSuppression selected
+            if array.ndim < 3 and array.any() and not (array % 1).any():
+                array = array.astype(np.int64)  # classes or a count
+            elif array.ndim == 3 and array.shape[1] == 4:
+                array = array.swapaxes(1, 2)  # NPUs put the numbers of a box first
+            arrays[name] = array
+
         roles = infer_roles(("boxes", "count", "classes", "scores"), arrays)
         if "boxes" not in roles:
             return None
         boxes = arrays[roles["boxes"]]
-        has_class_per_box = "classes" in roles and arrays[roles["classes"]].size == math.prod(
-            boxes.shape[:-1]
-        )
+        box_count = math.prod(boxes.shape[:-1])
+        has_class_per_box = "classes" in roles and arrays[roles["classes"]].size == box_count
+
         if has_class_per_box and ("scores" in roles or boxes.shape[-1] == 5):
-            y_first = "detection_boxes" in roles["boxes"] or "Identity" in roles["boxes"]
-            order, other = ("yxyx", "xyxy") if y_first else ("xyxy", "yxyx")
+            is_y_first = "detection_boxes" in roles["boxes"] or "Identity" in roles["boxes"]
+            order, other_order = ("yxyx", "xyxy") if is_y_first else ("xyxy", "yxyx")
             is_named = re.search("box|dets", roles["boxes"])
-            assumption = "" if is_named else _guess("decode.box_order", order, other)
+            assumption = "" if is_named else _guess("decode.box_order", order, other_order)
             return OutputFormat("detect", "ssd-nms", roles, {"box_order": order}, assumption)
         return self._format_without_nms(roles, arrays)
 
@@ -405,38 +447,65 @@ class OutputFormatDetector:
         """
         if len(arrays) != 2 or not self._tried:
             return None
-        name = roles["boxes"]
-        other = next(n for n in arrays if n != name)
-        boxes = arrays[name].reshape(-1, arrays[name].shape[-1]).astype(np.float32)
-        scores = arrays[other]
+        boxes_name = roles["boxes"]
+        scores_name = next(n for n in arrays if n != boxes_name)
+        boxes = arrays[boxes_name].reshape(-1, arrays[boxes_name].shape[-1]).astype(np.float32)
+        scores = arrays[scores_name]
         if scores.ndim == 3 and scores.shape[2] == len(boxes):
             scores = scores.swapaxes(1, 2)
         if boxes.shape[1] != 4 or len(boxes) not in scores.shape or (boxes < 0).mean() > 0.1:
             return None
-        detr = name in ("pred_boxes", "dets")
-        order = "centre" if detr else "yxyx" if "yolonms" in name else _order_of(boxes, self._size)
+
+        is_detr = boxes_name in ("pred_boxes", "dets")
+        if is_detr:
+            order = "centre"
+        elif "yolonms" in boxes_name:
+            order = "yxyx"
+        else:
+            order = _order_of(boxes, self._size)
         options: dict[str, object] = {"box_order": order}
-        raw, last = bool(scores.min() < 0 or scores.max() > 1), scores.shape[-1] - 1
+
+        are_logits = bool(scores.min() < 0 or scores.max() > 1)
+        last_column = scores.shape[-1] - 1
         # Most boxes in a noise image have no real class. In DETR, "nothing" is the last class.
-        everywhere = np.median(scores.reshape(-1, last + 1), axis=0) > (0 if raw else 0.5)
-        background_columns = [c for c in (0, last) if everywhere[c]]
-        if raw and last + 1 in (92, len(self._facts.labels) + 1):
-            background_columns = [last]
-        if background_columns and last:
+        medians = np.median(scores.reshape(-1, last_column + 1), axis=0)
+        is_mostly_high = medians > (0 if are_logits else 0.5)
+        background_columns = [c for c in (0, last_column) if is_mostly_high[c]]
+        if are_logits and last_column + 1 in (92, len(self._facts.labels) + 1):
+            background_columns = [last_column]
+        if background_columns and last_column:
             options |= {
-                "activation": "softmax" if raw else "none",
+                "activation": "softmax" if are_logits else "none",
                 "background": background_columns[0],
             }
-        elif raw:
+        elif are_logits:
             options["activation"] = "sigmoid"
-        if detr:  # it predicts one box per object
+
+        if is_detr:  # it predicts one box per object
             options["iou"] = 1.0
-        classes = last + (options.get("background") != last)
-        outputs = {"boxes": name, "scores": other}
+        classes = last_column if options.get("background") == last_column else last_column + 1
+        outputs = {"boxes": boxes_name, "scores": scores_name}
         assumption = ""
-        if not detr and order in ("centre", "xywh"):
+        if not is_detr and order in ("centre", "xywh"):
             assumption = _guess("decode.box_order", order, "centre" if order == "xywh" else "xywh")
         return OutputFormat("detect", "boxes-scores", outputs, options, assumption, classes)
+
+
+def _yolox_format(name: str, rows: NDArray[Any]) -> OutputFormat | None:
+    """Recognises YOLOX, and YOLOv6, which has the same columns, in *rows* with one box per cell."""
+    if (rows[:, 4:] < 0).any() or (rows[:, 4:] > 1.01).any():
+        return None
+    outputs = {"predictions": name}
+    classes = rows.shape[1] - 5
+
+    is_decoded = np.abs(rows[:, :4]).max(initial=0) > _MAX_GRID_CODE
+    if not is_decoded:
+        return OutputFormat("detect", "yolox", outputs, classes=classes)
+    if name == "outputs":  # YOLOv6
+        return OutputFormat("detect", "yolo-v5", outputs, classes=classes)
+    # Without labels, the first class of a transposed YOLOv8 looks like an objectness.
+    assumption = _guess("decode.kind", "yolox", "yolo-v8")
+    return OutputFormat("detect", "yolox", outputs, {"decoded": True}, assumption, classes)
 
 
 def _guess(key: str, chosen: str, *alternatives: str) -> str:
@@ -472,14 +541,14 @@ def _activation_of(scores: NDArray[Any], default: str) -> dict[str, object] | No
     """Returns the activation that *scores* need, if not the *default* one. Returns None if they
     cannot be scores, because most are high although the noise image shows nothing.
     """
-    done = bool(scores.min() >= 0 and scores.max() <= 1)
-    if np.median(scores) > (0.2 if done else -1):
+    are_probabilities = bool(scores.min() >= 0 and scores.max() <= 1)
+    if np.median(scores) > (0.2 if are_probabilities else -1):
         return None
-    activation = "none" if done else "sigmoid"
+    activation = "none" if are_probabilities else "sigmoid"
     return {} if activation == default else {"activation": activation}
 
 
-def _is_table(array: NDArray[Any]) -> bool:
+def _is_detection_output(array: NDArray[Any]) -> bool:
     """Returns whether *array* is what OpenVINO's DetectionOutput gives."""
     return array.ndim == 4 and array.shape[1] == 1 and array.shape[-1] == 7
 
@@ -488,21 +557,19 @@ def _fits(columns: str, rows: NDArray[Any]) -> bool:
     """Returns whether *rows* fit *columns*: image and class numbers are integers, scores are in [0,
     1], and corners are ordered.
     """
-    column_values = dict(zip(columns.split(), rows.T, strict=False))
-    has_integer_classes = not (column_values["class"] % 1).any()
-    if "image" in column_values:  # of one image; -1 ends the list
-        has_integer_classes &= bool(
-            (column_values["image"] <= 0).all() and not (column_values["image"] % 1).any()
-        )
-    scores = column_values["score"].min() >= -0.001 and column_values["score"].max() <= 1.001
-    if "x1" not in column_values or (columns.startswith("x1") and len(rows) > 1):
-        return has_integer_classes and scores
-    ordered = (
-        (column_values["x2"] > column_values["x1"]) & (column_values["y2"] > column_values["y1"])
-    )[column_values["score"] > 0]
-    # no boxes: -1 ends an empty list, and one row of zeros and a one is a classifier's
-    right = ordered.mean() > 0.5 if ordered.size else rows[0, 0] == -1
-    return has_integer_classes and scores and bool(right)
+    values = dict(zip(columns.split(), rows.T, strict=False))
+    has_valid_ids = not (values["class"] % 1).any()
+    if "image" in values:  # 0 for the only image; -1 ends the list
+        has_valid_ids &= bool((values["image"] <= 0).all() and not (values["image"] % 1).any())
+    has_valid_scores = values["score"].min() >= -0.001 and values["score"].max() <= 1.001
+    if "x1" not in values or (columns.startswith("x1") and len(rows) > 1):
+        return has_valid_ids and has_valid_scores
+
+    is_ordered = (values["x2"] > values["x1"]) & (values["y2"] > values["y1"])
+    is_ordered = is_ordered[values["score"] > 0]
+    # Without boxes, -1 ends an empty list; one row of zeros and a one is a classifier's.
+    has_valid_corners = is_ordered.mean() > 0.5 if is_ordered.size else rows[0, 0] == -1
+    return has_valid_ids and has_valid_scores and bool(has_valid_corners)
 
 
 def _order_of(boxes: NDArray[Any], size: tuple[int, int]) -> str:
@@ -510,9 +577,9 @@ def _order_of(boxes: NDArray[Any], size: tuple[int, int]) -> str:
     if (boxes[:, 2:] >= boxes[:, :2]).mean() > 0.99:
         return "xyxy"
     extent = np.array(size if boxes.max() > 2 else (1, 1)) * 1.01
-    within = {
-        order: np.mean((b[:, :2] >= -0.01 * extent) & (b[:, 2:] <= extent))
-        for order in ("centre", "xywh")
-        if len(b := to_corners(boxes, order))
-    }
-    return "xywh" if within["xywh"] > 0.99 > within["centre"] else "centre"
+    share_inside = {}
+    for order in ("centre", "xywh"):
+        corners = to_corners(boxes, order)
+        is_inside = (corners[:, :2] >= -0.01 * extent) & (corners[:, 2:] <= extent)
+        share_inside[order] = np.mean(is_inside)
+    return "xywh" if share_inside["xywh"] > 0.99 > share_inside["centre"] else "centre"

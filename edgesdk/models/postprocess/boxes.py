@@ -48,7 +48,8 @@ def to_corners(boxes: NDArray[Any], order: str) -> NDArray[Any]:
         return np.concatenate([boxes[:, :2], boxes[:, :2] + boxes[:, 2:4]], 1, dtype=np.float32)
     if order == "turned":
         sides = boxes[:, 2:4] * 0.5
-        cos, sin = np.abs(np.cos(boxes[:, 4:])), np.abs(np.sin(boxes[:, 4:]))
+        cos = np.abs(np.cos(boxes[:, 4:]))
+        sin = np.abs(np.sin(boxes[:, 4:]))
         half = sides * cos + sides[:, ::-1] * sin
         return np.concatenate([boxes[:, :2] - half, boxes[:, :2] + half], 1, dtype=np.float32)
     if order == "centre":

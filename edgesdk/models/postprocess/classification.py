@@ -36,9 +36,12 @@ def activate(row: NDArray[Any], spec: Classify) -> NDArray[np.float32]:
     values: NDArray[np.float32] = row.astype(np.float32)
     activation = spec.activation
     if activation == "auto":
-        # not by their sum: quantised probabilities of 1000 classes may add up to anything near 1
-        within = values.size > 0 and values.min() >= -1e-6 and values.max() <= 1.0001
-        activation = "none" if within else "softmax" if values.size > 1 else "sigmoid"
+        # Not by their sum: quantised probabilities of 1000 classes may add up to anything near 1.
+        are_probabilities = values.size > 0 and values.min() >= -1e-6 and values.max() <= 1.0001
+        if are_probabilities:
+            activation = "none"
+        else:
+            activation = "softmax" if values.size > 1 else "sigmoid"
     if activation == "sigmoid":
         return sigmoid(values)
     return softmax(values) if activation == "softmax" else values

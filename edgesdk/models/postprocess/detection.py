@@ -53,7 +53,8 @@ _NO_BOXES = ScoredBoxes(
 class Detector:
     """Finds boxes in the outputs of a batch. Immutable after construction.
 
-    classes: how many there are at least, by the highest id that has a label; the tensor decides.
+    *classes* is the minimum class count, by the highest id that has a label. The tensors may have
+    more.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Detector:
         self._size = size
         self._classes = classes
         self._anchors = load_anchors(card, kind, size) if isinstance(kind, SsdAnchors) else None
-        self._needed = roles_of(kind)[0]
+        self._required_roles = roles_of(kind)[0]
         self._iou: float | None = getattr(kind, "iou", None)
         if abs(kind.class_offset) >= 2**31:
             raise CardError(f"{card.path}: decode.class_offset: {kind.class_offset} is too large")
@@ -102,7 +103,7 @@ class Detector:
 
         :raises ModelInvalid: the outputs do not have the shape that the card's kind implies.
         """
-        if any(roles[role].size == 0 for role in self._needed if role in roles):
+        if any(roles[role].size == 0 for role in self._required_roles if role in roles):
             return [_NO_BOXES] * len(mappings)  # whatever shape a runtime gives to no boxes
         if iou is None or self._iou is None:
             iou = self._iou
@@ -115,13 +116,14 @@ class Detector:
                 self._suppress_oriented(boxes, output, iou)
                 for boxes, output in zip(selected, outputs, strict=True)
             ]
-        candidates = (self._candidates(roles, i, score) for i in range(len(mappings)))
-        return [
-            self._selector.select(image_candidates, mapping, iou)
-            if len(image_candidates.scores)
-            else image_candidates
-            for image_candidates, mapping in zip(candidates, mappings, strict=True)
-        ]
+
+        detections = []
+        for image, mapping in enumerate(mappings):
+            candidates = self._candidates(roles, image, score)
+            if len(candidates.scores):
+                candidates = self._selector.select(candidates, mapping, iou)
+            detections.append(candidates)
+        return detections
 
     def keypoints(
         self,
@@ -131,23 +133,30 @@ class Detector:
         score: float,
         detected: ScoredBoxes,
     ) -> NDArray[np.float32] | None:
-        """Returns the key points ``[n, k, 3]`` in frame pixels of the boxes that :meth:`detect`
-        *detected* in image number *image* at *score*; None unless the card has key points."""
-        kind, shape = self._kind, self._keypoints
+        """Returns the key points ``[n, k, 3]``, in frame pixels, of the boxes *detected*; None
+        unless the card has key points.
+
+        *detected* is the result of :meth:`detect` for image number *image* at *score*.
+        """
+        kind = self._kind
+        shape = self._keypoints
         if shape is None:
             return None
         if not len(detected.scores):
             return np.zeros((0, shape[0], 3), np.float32)
+
         assert isinstance(kind, YoloV5 | YoloV8 | YoloNmsFree)
         if isinstance(kind, YoloNmsFree):
             names, table = self._table(kind, roles, image, score)
-            rows, start = table[detected.rows], len(names)
+            rows = table[detected.rows]
+            first_point_column = len(names)
             boxes = rows[:, [i for i, name in enumerate(names) if name in _CORNERS + _CENTRE]]
         else:
             assert self._yolo is not None
             rows = self._predictions(roles, image, self._yolo)[detected.rows]
-            boxes, start = rows[:, :4], rows.shape[1] - self._yolo.extra
-        points = rows[:, start:].reshape(len(rows), *shape)
+            boxes = rows[:, :4]
+            first_point_column = rows.shape[1] - self._yolo.extra
+        points = rows[:, first_point_column:].reshape(len(rows), *shape)
         return decode_keypoints(points, boxes, kind.normalised, self._size, mapping)
 
     def _suppress_oriented(
@@ -178,7 +187,8 @@ class Detector:
     ) -> ScoredBoxes:
         """Returns the boxes of image number *image*, in input pixels, at or above *score*."""
         kind = self._kind
-        order, normalised = "xyxy", getattr(kind, "normalised", True)
+        order = "xyxy"
+        normalised = getattr(kind, "normalised", True)
         match kind:
             case SsdNms() | TflitePostprocess():
                 order = kind.box_order if isinstance(kind, SsdNms) else "yxyx"
@@ -191,10 +201,11 @@ class Detector:
             case DetectionOutput() | YoloNmsFree():
                 order, boxes, scores, classes = self._rows(kind, roles, image, score)
             case AnchorFree() | YoloAnchors():
-                distances = isinstance(kind, AnchorFree) and kind.box_coding == "distances"
-                order = "xyxy" if distances else "centre"
+                are_distances = isinstance(kind, AnchorFree) and kind.box_coding == "distances"
+                order = "xyxy" if are_distances else "centre"
                 normalised = False
                 boxes, scores, classes = self._by_stride(kind, roles, image, score)
+
         if not len(boxes):
             return _NO_BOXES
         if normalised is None:
@@ -219,29 +230,32 @@ class Detector:
             raise self._shape_error("boxes", roles["boxes"].shape, "[n, boxes, 4]")
         scores = column("scores") if "scores" in roles else boxes[:, 4]
         classes = column("classes")
-        n = min(len(boxes), len(scores), len(classes))
+
+        valid_count = min(len(boxes), len(scores), len(classes))
         count = roles.get("count")
         if count is not None and count.size > image:
             stated_count = float(count.flat[image])
-            n = min(n, int(stated_count)) if 0 < stated_count < np.inf else 0
-        rows = np.flatnonzero(scores[:n] >= score)
+            valid_count = min(valid_count, int(stated_count)) if 0 < stated_count < np.inf else 0
+        rows = np.flatnonzero(scores[:valid_count] >= score)
         return boxes[rows, :4], scores[rows], classes[rows]
 
     def _by_class(
         self, kind: BoxesAndScores, roles: Mapping[str, NDArray[Any]], image: int, score: float
     ) -> Candidates:
-        boxes, scores = (
-            # YOLOv4's boxes are [n, boxes, 1, 4]
-            self._image_of(a.reshape(a.shape[0], -1, a.shape[-1]) if a.ndim == 4 else a, image, 3)
-            for a in (roles["boxes"], roles["scores"])
-        )
-        if boxes.shape[1] != 4 == len(boxes):
+        def of_image(array: NDArray[Any]) -> NDArray[Any]:
+            if array.ndim == 4:  # YOLOv4's boxes are [n, boxes, 1, 4]
+                array = array.reshape(array.shape[0], -1, array.shape[-1])
+            return self._image_of(array, image, 3)
+
+        boxes, scores = map(of_image, (roles["boxes"], roles["scores"]))
+        if boxes.shape[1] != 4 and len(boxes) == 4:
             boxes = boxes.T
         if len(scores) != len(boxes):
             scores = scores.T
         if boxes.shape[1] != 4 or len(scores) != len(boxes):
             expected = "[n, boxes, 4], as many boxes as there are rows of scores"
             raise self._shape_error("boxes", roles["boxes"].shape, expected)
+
         if kind.activation != "none":
             scores = sigmoid(scores) if kind.activation == "sigmoid" else softmax(scores)
         if kind.background is not None:
@@ -274,7 +288,7 @@ class Detector:
         image: int,
         score: float,
     ) -> Candidates:
-        """All outputs, which have something for each cell of the strides' grids."""
+        """Decodes all *outputs*, which hold numbers for each cell of the strides' grids."""
         arrays = [self._image_of(a, image, max(a.ndim, 3)) for a in outputs.values() if a.ndim > 1]
         if isinstance(kind, YoloAnchors):
             candidates = decode_anchors_of_cells(kind, arrays, self._size, score)
@@ -314,17 +328,20 @@ class Detector:
                 "image x1 y1 x2 y2 class score" if has_image_column else "x1 y1 x2 y2 score class"
             )
         names = columns.split()
+
         if self._keypoints is not None:
             if rows.shape[-1] != len(names) + extra_columns(kind):
                 expected = f"rows of {columns!r} and keypoints = {list(self._keypoints)}"
                 raise self._shape_error(role, rows.shape, expected)
         elif not len(names) <= rows.shape[-1] <= MAX_COLUMNS:
             raise self._shape_error(role, rows.shape, f"rows of {columns!r}")
+
         if "image" in names:
             rows = rows.reshape(-1, rows.shape[-1])
-            number = rows[:, names.index("image")]
-            # a negative one ends them
-            rows = rows[(np.minimum.accumulate(number) >= 0) & (number == image)]
+            image_numbers = rows[:, names.index("image")]
+            # A negative number ends the list.
+            is_before_end = np.minimum.accumulate(image_numbers) >= 0
+            rows = rows[is_before_end & (image_numbers == image)]
         else:
             rows = self._image_of(rows, image, 3)
         return names, rows[rows[:, names.index("score")] >= score]
@@ -338,19 +355,21 @@ class Detector:
         otherwise the shorter axis is the columns. If both are equal, the family's default applies.
         """
         rows = self._image_of(roles["predictions"], image, 3)
-        tall, wide = rows.shape
-        fixed, extra = 4 + layout.objectness, layout.extra
-        columns = None if self._classes is None else fixed + self._classes + extra
-        boxes = boxes_of_strides(self._size) * (3 if isinstance(self._kind, YoloV5) else 1)
-        if columns is not None and (tall == columns) != (wide == columns):
-            is_transposed = tall == columns
-        elif (tall == boxes) != (wide == boxes):
-            is_transposed = wide == boxes
+        height, width = rows.shape
+        leading_columns = 4 + layout.objectness
+        extra = layout.extra
+        columns = None if self._classes is None else leading_columns + self._classes + extra
+        usual_boxes = boxes_of_strides(self._size) * (3 if isinstance(self._kind, YoloV5) else 1)
+        if columns is not None and (height == columns) != (width == columns):
+            is_transposed = height == columns
+        elif (height == usual_boxes) != (width == usual_boxes):
+            is_transposed = width == usual_boxes
         else:
-            is_transposed = tall < wide or (tall == wide and isinstance(self._kind, YoloV8))
+            is_transposed = height < width or (height == width and isinstance(self._kind, YoloV8))
+
         rows = rows.T if is_transposed else rows
         if rows.shape[1] - extra <= 4:
-            expected = f"at least {fixed + 1 + extra} numbers per box"
+            expected = f"at least {leading_columns + 1 + extra} numbers per box"
             raise self._shape_error("predictions", roles["predictions"].shape, expected)
         if layout.cells is not None and len(rows) != len(layout.cells):
             expected = f"{len(layout.cells)} boxes for its strides"
@@ -358,7 +377,10 @@ class Detector:
         return rows
 
     def _image_of(self, array: NDArray[Any], image: int, dimensions: int) -> NDArray[Any]:
-        """One image's part; dimensions: of a batch. A missing batch dimension means one image."""
+        """Returns one image's part of *array*, which has *dimensions* axes if it is a batch.
+
+        An array without the batch axis holds one image.
+        """
         while array.ndim > dimensions and array.shape[0] == 1:
             array = array[0]
         if array.ndim == dimensions - 1 and image == 0:

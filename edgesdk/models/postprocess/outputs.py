@@ -22,7 +22,7 @@ from edgesdk.models.card_schema import AnchorFree, Classify, SsdNms, Variant, Yo
 
 @dataclass(frozen=True)
 class Binding:
-    """Tensors by role; *inferred*: those that the card left out."""
+    """Holds tensor names by role. *inferred* has those that the card omits."""
 
     names: Mapping[str, str]
     inferred: Mapping[str, str]
@@ -46,30 +46,28 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
         names[role] = tensor_name
         if output.quantisation is not None:
             quantisation[role] = output.quantisation
-    needed, optional = roles_of(card.decode)
+
+    required, optional = roles_of(card.decode)
     if isinstance(card.decode, Classify) and (names or card.heads):
-        needed = tuple(card.heads) or tuple(names)
-    missing = [r for r in (*needed, *optional) if r not in names]
-    free = {n: t for n, t in tensors.items() if n not in names.values()}
-    inferred = {r: n for n, t in free.items() if (r := getattr(t, "role", "")) in missing}
-    inferred |= {r: n for r in missing if (n := _find(r, free)) and card.heads}
-    if len(inferred) < len(missing):
-        unresolved = [r for r in missing if r not in inferred]
-        inferred |= infer_roles(
-            unresolved, {n: t for n, t in free.items() if n not in inferred.values()}
-        )
+        required = tuple(card.heads) or tuple(names)
+    missing = [r for r in (*required, *optional) if r not in names]
+    free = {name: tensor for name, tensor in tensors.items() if name not in names.values()}
+    inferred = _fill_roles(missing, free, are_heads=bool(card.heads))
+
     boxes = {**names, **inferred}.get("boxes")
     width = tensors[boxes].shape[-1:] if boxes else (4,)
     if width == (5,) and "scores" in inferred:  # the fifth number is the score; these are masks
         del inferred["scores"]
-    lost = [r for r in needed if r not in names and r not in inferred]
-    if lost == ["scores"] and isinstance(card.decode, SsdNms) and width in ((5,), (None,), ()):
-        lost = []  # or the runtime does not know the shape yet
-    if lost:
+
+    unbound = [r for r in required if r not in names and r not in inferred]
+    if unbound == ["scores"] and isinstance(card.decode, SsdNms) and width in ((5,), (None,), ()):
+        unbound = []  # or the runtime does not know the shape yet
+    if unbound:
         raise CardError(
-            f"{card.path}: cannot determine which output is {' and '.join(lost)}; name it under "
+            f"{card.path}: cannot determine which output is {' and '.join(unbound)}; name it under "
             f"[outputs]. {variant.file} has {_listing(tensors)}"
         )
+
     bound = {**names, **inferred}
     # Decoders without roles take all outputs, by name.
     by_name = {name: name for name in tensors if isinstance(card.decode, AnchorFree | YoloAnchors)}
@@ -78,6 +76,29 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
         if stated is not None:
             quantisation.setdefault(role, stated)
     return Binding(bound, inferred, quantisation)
+
+
+def _fill_roles(
+    missing: Sequence[str], free: Mapping[str, Any], *, are_heads: bool
+) -> dict[str, str]:
+    """Assigns the *free* tensors to the *missing* roles: as the runtime states, then by a head's
+    name, then by shape and dtype."""
+    inferred = {}
+    for name, tensor in free.items():
+        stated_role = getattr(tensor, "role", "")
+        if stated_role in missing:
+            inferred[stated_role] = name
+
+    if are_heads:
+        for head in missing:
+            if tensor_name := _find(head, free):
+                inferred[head] = tensor_name
+
+    if len(inferred) < len(missing):
+        unresolved = [role for role in missing if role not in inferred]
+        unused = {name: tensor for name, tensor in free.items() if name not in inferred.values()}
+        inferred |= infer_roles(unresolved, unused)
+    return inferred
 
 
 def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArray[Any]:
@@ -98,7 +119,7 @@ def _find(name: str, tensors: Mapping[str, Any]) -> str | None:
     return next((n for n, t in tensors.items() if name in getattr(t, "aliases", ())), None)
 
 
-# What exporters call boxes after suppression, whatever else they give: raw ones, masks.
+# Exporters' names for the outputs after NMS. A model may also have raw boxes or masks.
 _CONVENTIONAL_NAMES = (
     {
         "boxes": "detection_boxes",
@@ -111,19 +132,20 @@ _CONVENTIONAL_NAMES = (
 
 
 def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str, str]:
-    """Roles by shape and dtype; a role that could be more than one tensor stays out."""
+    """Returns tensor names by role, from shapes and dtypes. An ambiguous role is omitted."""
     by_short_name = {name.removesuffix(":0"): name for name in tensors}
     for convention in _CONVENTIONAL_NAMES:
         if set(convention.values()) <= set(by_short_name):
             return {
                 role: by_short_name[name] for role, name in convention.items() if role in missing
             }
+
     shapes = {n: tuple(t.shape) for n, t in tensors.items()}
     if len(missing) == 1 and len(shapes) == 1 and "count" not in missing:  # masks are no count
         return {missing[0]: next(iter(shapes))}
-    deepest = max((len(s) for s in shapes.values() if s[-1:] and s[-1] in _BOX_WIDTHS), default=0)
+    box_rank = max((len(s) for s in shapes.values() if s[-1:] and s[-1] in _BOX_WIDTHS), default=0)
     rules: dict[str, Callable[[str], bool]] = {
-        "boxes": lambda n: len(shapes[n]) == max(deepest, 2) and shapes[n][-1] in _BOX_WIDTHS,
+        "boxes": lambda n: len(shapes[n]) == max(box_rank, 2) and shapes[n][-1] in _BOX_WIDTHS,
         "detections": lambda n: shapes[n][-1:] == (7,),
         "predictions": lambda n: len(shapes[n]) == 3,
         "count": lambda n: (
@@ -136,6 +158,7 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
         "scores": lambda n: np.dtype(tensors[n].dtype).kind == "f",
         "vector": lambda n: len(shapes[n]) >= 2,
     }
+
     inferred: dict[str, str] = {}
     unassigned = set(shapes)
     for role in rules:
@@ -146,7 +169,7 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
             if len(fitting) == 1:
                 inferred[role] = fitting[0]
                 unassigned.discard(fitting[0])
-        if role == "boxes" and role in inferred:  # masks are deeper
+        if role == "boxes" and role in inferred:  # masks have more axes than boxes
             unassigned = {n for n in unassigned if len(shapes[n]) <= len(shapes[inferred[role]])}
     return inferred
 

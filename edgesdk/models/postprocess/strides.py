@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -46,9 +47,9 @@ def maps_of(arrays: Sequence[NDArray[Any]], size: tuple[int, int]) -> dict[int, 
             first = array.ndim + axis
             stride = strides.get(array.shape[first : first + 2]) if first >= 0 else None
             if stride and array.ndim > 2:
-                turned = np.moveaxis(array, (axis, axis + 1), (0, 1))
-                maps.setdefault(stride, []).append(turned)
-        # as many classes as columns look like another layout, in one of them
+                rows_first = np.moveaxis(array, (axis, axis + 1), (0, 1))
+                maps.setdefault(stride, []).append(rows_first)
+        # A map with as many classes as columns fits a wrong layout too; the right one fits more.
         if sum(map(len, maps.values())) > sum(map(len, best_maps.values())):
             best_maps = maps
     return dict(sorted(best_maps.items()))
@@ -67,39 +68,47 @@ def decode_cells(
     classes: int | None,
     score: float,
 ) -> Candidates | None:
-    """Decodes boxes and scores that *arrays*, all of one image, have for each cell; None if they do
-    not fit. Strides are distinguished by their cell count. classes: how many there are at least, if
-    known.
+    """Decodes the boxes and scores that one image's *arrays* have for each cell; None if they do
+    not fit.
+
+    Strides are distinguished by their cell count. *classes* is the minimum class count, if known.
     """
     maps = maps_of(arrays, size)
     parts = [a.reshape(a.shape[0] * a.shape[1], -1) for layer in maps.values() for a in layer]
     parts = parts or [a for a in arrays if a.ndim == 2]
-    wide, grid = 4 * kind.bins, grid_of(kind.strides, size)
-    if not any(part.shape[1] == wide for part in parts):  # boxes and scores in one
-        split = -wide if kind.scores_first else wide
+    box_width = 4 * kind.bins
+    grid = grid_of(kind.strides, size)
+    if not any(part.shape[1] == box_width for part in parts):  # boxes and scores in one
+        split = -box_width if kind.scores_first else box_width
         parts = [half for part in parts for half in np.split(part, [split], axis=1)]
-    codes = sorted((a for a in parts if a.shape[1] == wide), key=len, reverse=True)
-    rows = sum(map(len, codes))
-    if not rows or rows % len(grid):
+
+    codes = sorted((a for a in parts if a.shape[1] == box_width), key=len, reverse=True)
+    box_count = sum(map(len, codes))
+    if not box_count or box_count % len(grid):
         return None
+
     score_arrays = [
-        [a for a in parts if len(a) == len(code) and a.shape[1] != wide] for code in codes
+        [a for a in parts if len(a) == len(code) and a.shape[1] != box_width] for code in codes
     ]
-    width = _class_count(kind, score_arrays, classes or 1)
+    class_count = _class_count(kind, score_arrays, classes or 1)
     layers = []
     for arrays_of_layer in score_arrays:
-        of_layer = [a for a in arrays_of_layer if a.shape[1] in (1, width)]
-        if not any(a.shape[1] == width for a in of_layer):
+        factors = [a for a in arrays_of_layer if a.shape[1] in (1, class_count)]
+        if not any(a.shape[1] == class_count for a in factors):
             return None
         if kind.box_coding == "distances":  # beside scores there may be their sum
-            layers.append(max(of_layer, key=lambda a: a.shape[1]))
-        else:
-            layers.append(np.prod(np.broadcast_arrays(*of_layer), 0) ** (1 / len(of_layer)))
-    raw = kind.activation == "sigmoid"
-    passing_rows, ids, best = best_class(np.concatenate(layers), logit(score) if raw else score)
+            layers.append(max(factors, key=lambda a: a.shape[1]))
+        else:  # the geometric mean of class score and objectness
+            layers.append(np.prod(np.broadcast_arrays(*factors), 0) ** (1 / len(factors)))
+
+    are_logits = kind.activation == "sigmoid"
+    passing_rows, ids, best = best_class(
+        np.concatenate(layers), logit(score) if are_logits else score
+    )
     boxes = np.concatenate([code.astype(np.float32, copy=False) for code in codes])[passing_rows]
-    cells = grid.repeat(rows // len(grid), 0)[passing_rows]
-    scores = sigmoid(best) if raw else best
+    cells = grid.repeat(box_count // len(grid), 0)[passing_rows]
+    scores = sigmoid(best) if are_logits else best
+
     if kind.box_coding == "offsets":
         return from_offsets(boxes, cells), scores, ids
     if kind.bins > 1:
@@ -112,8 +121,8 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min
     """Returns the width of the class scores among each layer's arrays ``[cells, width]``; 0 if none
     fits.
 
-    Labels may name only some classes, so they give the *min_width* width. Beside the scores a model
-    may have their sum or an objectness (width 1), mask coefficients and key points.
+    Labels may name only some classes, so their count is only the *min_width*. Beside the scores, a
+    model may have their sum or an objectness (width 1), mask coefficients and key points.
     """
     widths = [a.shape[1] for a in layers[0]]
     wider = set(widths) - {1}
@@ -125,19 +134,20 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min
     width = min_width if min_width in fitting else max(fitting, default=0)
     if min_width > 1 or 1 not in widths:
         return width
+
     # One class with key points or masks, or several classes: only the values can tell.
     if kind.activation != "none" or (kind.box_coding == "offsets" and widths.count(1) > 1):
         return 1
-    pairs = [
-        (single, wide)
-        for arrays in layers
-        for single in arrays
-        for wide in arrays
-        if (single.shape[1], wide.shape[1]) == (1, width)
-    ]
+    pairs: list[tuple[NDArray[Any], NDArray[Any]]] = []
+    for arrays in layers:
+        singles = [a for a in arrays if a.shape[1] == 1]
+        wides = [a for a in arrays if a.shape[1] == width]
+        pairs += product(singles, wides)
+
     single, wide = max(pairs, key=lambda pair: float(pair[0].max()))
     cell = int(single.argmax())
-    row, total = wide[cell], float(single[cell, 0])
+    row = wide[cell]
+    total = float(single[cell, 0])
     max_value = total + _ROUNDING if kind.box_coding == "distances" else 1.0
     are_scores = row.min() >= -_ROUNDING and row.max() <= max_value and row.sum() >= total / 2
     return width if are_scores else 1
@@ -155,26 +165,40 @@ def decode_anchors_of_cells(
         anchors = kind.anchors or (_TINY if len(maps) == 2 else _ANCHORS[kind.version])
     if not maps or len(anchors) % (2 * len(maps)) or any(len(layer) > 1 for layer in maps.values()):
         return None
-    squared, done = kind.version in ("v5", "v7"), kind.activation == "none"
+
+    is_squared = kind.version in ("v5", "v7")
+    is_activated = kind.activation == "none"
+    anchor_sizes = np.reshape(np.array(anchors, np.float32), (len(maps), -1, 2))
     parts = []
-    for (stride, (cells,)), sizes in zip(
-        maps.items(), np.reshape(np.array(anchors, np.float32), (len(maps), -1, 2)), strict=True
-    ):
+    for (stride, (cells,)), sizes in zip(maps.items(), anchor_sizes, strict=True):
         per_anchor, remainder = divmod(math.prod(cells.shape[2:]), len(sizes))
         if remainder or per_anchor < 5:
             return None
+
         codes = cells.reshape(*cells.shape[:2], len(sizes), per_anchor)
-        y, x, box = np.nonzero(codes[..., 4] >= (score if done else logit(score)))
-        codes = codes[y, x, box].astype(np.float32, copy=False)
-        active = codes if done else sigmoid(codes)
-        scores = active[:, 5:] * active[:, 4:5] if per_anchor > 5 else active[:, 4:]
+        y, x, anchor = np.nonzero(codes[..., 4] >= (score if is_activated else logit(score)))
+        codes = codes[y, x, anchor].astype(np.float32, copy=False)
+        activated = codes if is_activated else sigmoid(codes)
+        scores = activated[:, 5:] * activated[:, 4:5] if per_anchor > 5 else activated[:, 4:]
         rows, ids, best = best_class(scores, score)
-        grid, codes, active = np.stack([x, y], 1)[rows], codes[rows], active[rows]
-        # how far a centre may lie beyond its cell
-        reach = 2.0 if squared else 1 + 1.6 / stride if kind.version == "v4" else 1.0
-        offsets = codes[:, :2] if kind.version == "x" else active[:, :2]
+        grid = np.stack([x, y], 1)[rows]
+        codes = codes[rows]
+        activated = activated[rows]
+
+        # The width, in cells, of the range in which a centre may lie.
+        if is_squared:
+            reach = 2.0
+        elif kind.version == "v4":
+            reach = 1 + 1.6 / stride
+        else:
+            reach = 1.0
+        offsets = codes[:, :2] if kind.version == "x" else activated[:, :2]
         centres = (offsets * reach - (reach - 1) / 2 + grid) * stride
-        factors = (2 * active[:, 2:4]) ** 2 if squared else np.exp(np.minimum(codes[:, 2:4], 50))
-        parts.append((np.concatenate([centres, factors * sizes[box[rows]]], 1), best, ids))
-    boxes, bests, classes = (np.concatenate(part) for part in zip(*parts, strict=True))
-    return boxes, bests, classes
+        if is_squared:
+            factors = (2 * activated[:, 2:4]) ** 2
+        else:
+            factors = np.exp(np.minimum(codes[:, 2:4], 50))
+        parts.append((np.concatenate([centres, factors * sizes[anchor[rows]]], 1), best, ids))
+
+    boxes, best_scores, classes = (np.concatenate(part) for part in zip(*parts, strict=True))
+    return boxes, best_scores, classes

@@ -57,6 +57,7 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
     is_raw_head = codec.features is not None and isinstance(codec.card.decode, Raw)
     if not larger or is_raw_head or isinstance(codec.card.decode, Classify | Embed):
         return dict.fromkeys(sizes, True)  # outputs vary with noise, so the backend's check holds
+
     valid = {1: True}
     probes = _choose_probes(codec, run)
     if probes is None:
@@ -67,6 +68,7 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
             codec.card.name,
         )
         return valid
+
     for size in larger:
         # Each row holds a result once beside equal rows and once beside different ones.
         layouts = product(probes, repeat=2)
@@ -74,12 +76,13 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
             verdicts = [_compare(codec, run, (pair * size)[:size]) for pair in layouts]
             if all(agrees for agrees, _ in verdicts):
                 valid[size] = all(identical for _, identical in verdicts)
-    if wrong := [size for size in larger if size not in valid]:
+
+    if invalid_sizes := [size for size in larger if size not in valid]:
         log.warning(
             "%s runs without batches of %s: batched results differ from single-image results; to "
             "enable them, export the model without built-in NMS",
             codec.card.name,
-            ", ".join(map(str, wrong)),
+            ", ".join(map(str, invalid_sizes)),
         )
     return valid
 
@@ -105,6 +108,7 @@ def _choose_probes(codec: Codec, run: Run) -> tuple[_Probe, _Probe] | None:
         outputs = run(feeds)
         boxes = [] if is_raw else probe_boxes(codec, outputs, geometries)[0]
         probes.append(_Probe(image, outputs, boxes))
+
     if is_raw:  # where an output differs between two images, it is not empty for both
         first = probes[0]
         return next(((first, other) for other in probes if _all_differ(first, other)), None)
@@ -125,14 +129,15 @@ def _compare(codec: Codec, run: Run, rows: Sequence[_Probe]) -> tuple[bool, bool
         len({a.shape[1:] for a in arrays}) > 1 or not arrays[0].ndim for arrays in expected.values()
     ):
         return False, False
+
     pairs = [(outputs[name], np.concatenate(arrays)) for name, arrays in expected.items()]
     # A file exported for several images has padding rows, which a batch lays out differently.
-    comparable = codec.batch == 1
-    identical = comparable and all(np.array_equal(*pair) for pair in pairs)
+    is_comparable = codec.batch == 1
+    is_identical = is_comparable and all(np.array_equal(*pair) for pair in pairs)
     if isinstance(codec.card.decode, Raw):
-        return comparable and all(close(*pair) for pair in pairs), identical
+        return is_comparable and all(close(*pair) for pair in pairs), is_identical
     decoded = probe_boxes(codec, outputs, geometries)
-    return all(map(_same_boxes, (row.boxes for row in rows), decoded)), identical
+    return all(map(_same_boxes, (row.boxes for row in rows), decoded)), is_identical
 
 
 def _same_boxes(single: list[ProbeBox], batched: list[ProbeBox]) -> bool:

@@ -26,7 +26,7 @@ _MARGIN = 0.1  # annotation tools let a box extend a little beyond the image
 
 
 class TrueObject(NamedTuple):
-    """Holds one labelled object. box: x, y, width, height. area: of its mask, if known."""
+    """Holds one labelled object. *box* is x, y, width, height; *area* is its mask's, if known."""
 
     class_id: int
     box: tuple[float, float, float, float]
@@ -36,8 +36,11 @@ class TrueObject(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DatasetImage:
-    """Describes one image. normalised: its boxes are fractions of its size, not pixels. size: the
-    width and height that the labels state, if they do."""
+    """Describes one image.
+
+    If *normalised*, its boxes are fractions of its size, not pixels. *size* is the width and height
+    that the labels state, if they do.
+    """
 
     path: Path
     objects: list[TrueObject]
@@ -59,7 +62,7 @@ class DatasetImage:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """Holds images, and class names by id. source: the annotation file or the image folder."""
+    """Holds images, and class names by id. *source* is the annotation file or the image folder."""
 
     source: Path
     format: str
@@ -70,8 +73,8 @@ class Dataset:
 def read_dataset(path: Path, images: Path | None, model_labels: Mapping[int, str]) -> Dataset:
     """Reads a COCO ``.json``, a YOLO ``data.yaml``, or a folder with either or with YOLO labels.
 
-    images: the image folder, if it is not in a usual place. model_labels: name the classes of YOLO
-    labels that come without names. Raises UsageError.
+    *images* is the image folder, if it is not in a usual place. *model_labels* name the classes of
+    YOLO labels that come without names. Raises UsageError.
     """
     if not path.exists():
         raise UsageError(f"{path}: no such file or folder")
@@ -152,6 +155,7 @@ def _read_coco(file: Path, folder: Path | None) -> Dataset:
         coco = msgspec.json.decode(_read(file, _MAX_JSON_BYTES), type=_Coco, strict=False)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise UsageError(f"{file} is not a COCO annotation file: {error}") from None
+
     classes = {category.id: category.name for category in coco.categories}
     objects: dict[str, list[TrueObject]] = {str(image.id): [] for image in coco.images}
     if len(objects) < len(coco.images):
@@ -160,23 +164,20 @@ def _read_coco(file: Path, folder: Path | None) -> Dataset:
         if str(annotation.image_id) not in objects or annotation.category_id not in classes:
             raise UsageError(
                 f"{file}: annotations[{index}] has image_id {annotation.image_id!r} and "
-                "category_id "
-                f"{annotation.category_id}; both must be listed in the file"
+                f"category_id {annotation.category_id}; both must be listed in the file"
             )
         true_object = TrueObject(
             annotation.category_id, annotation.bbox, bool(annotation.iscrowd), annotation.area
         )
         objects[str(annotation.image_id)].append(true_object)
-    parent, split = file.absolute().parent, file.stem.rpartition("_")[2]
-    image_folders = [
-        r / name for r in (parent, parent.parent) for name in (split, f"images/{split}", "images")
-    ]
-    folders = [folder] if folder else [parent, *image_folders, parent / "data", parent.parent]
+
+    folders = [folder] if folder else _usual_coco_folders(file)
     images = []
     for image in coco.images:
         name = image.file_name.replace("\\", "/")
-        places = (place / n for n in (name, name.rpartition("/")[2]) for place in folders)
-        path = next(filter(os.path.isfile, places), None)
+        bare_name = name.rpartition("/")[2]
+        candidates = [root / name for root in folders] + [root / bare_name for root in folders]
+        path = next(filter(os.path.isfile, candidates), None)
         if path is None:
             raise UsageError(f"{file}: the image {name!r} was not found; name its folder: --images")
         size = (round(image.width), round(image.height)) if image.width and image.height else None
@@ -184,20 +185,32 @@ def _read_coco(file: Path, folder: Path | None) -> Dataset:
     return Dataset(file, "coco", images, classes)
 
 
+def _usual_coco_folders(file: Path) -> list[Path]:
+    """Returns where the images of the annotation *file* may be, the likeliest first."""
+    parent = file.absolute().parent
+    split = file.stem.rpartition("_")[2]
+    folders = [parent]
+    for root in (parent, parent.parent):
+        folders += [root / name for name in (split, f"images/{split}", "images")]
+    return [*folders, parent / "data", parent.parent]
+
+
 def _read_yolo(path: Path, folder: Path | None, model_labels: Mapping[int, str]) -> Dataset:
     if path.is_dir():
         splits = (path / name for name in ("images/val", "valid/images", "val/images", "images"))
-        places = [folder or next(filter(Path.is_dir, splits), path)]
+        sources = [folder or next(filter(Path.is_dir, splits), path)]
         classes = _names_near(path)
     else:
-        classes, places = _read_yaml(path, folder)
+        classes, sources = _read_yaml(path, folder)
+
     images = []
-    for file in (file for place in places for file in _images_in(place)):
+    for file in (file for image_source in sources for file in _images_in(image_source)):
         label_candidates = (
             [path / "labels" / f"{file.stem}.txt", path / f"{file.stem}.txt"] if folder else []
         )
         labels = next(filter(os.path.isfile, [*_label_files(file), *label_candidates]), None)
         images.append(DatasetImage(file, _yolo_objects(labels) if labels else [], normalised=True))
+
     classes = classes or dict(enumerate(name for _, name in sorted(model_labels.items())))
     used = {true_object.class_id for image in images for true_object in image.objects}
     if classes and (unnamed := used - classes.keys()):
@@ -205,7 +218,7 @@ def _read_yolo(path: Path, folder: Path | None, model_labels: Mapping[int, str])
             f"{path}: the labels use class {min(unnamed)}, but only {len(classes)} classes have "
             "names; list all of them in data.yaml or classes.txt"
         )
-    source = places[0] if len(places) == 1 else path
+    source = sources[0] if len(sources) == 1 else path
     return Dataset(source, "yolo", images, classes or {number: str(number) for number in used})
 
 
@@ -222,7 +235,8 @@ def _names_near(folder: Path) -> dict[int, str]:
 
 
 def _read_yaml(file: Path, folder: Path | None) -> tuple[dict[int, str], list[Path]]:
-    """Returns the class names and the places of the validation images; *folder* replaces those."""
+    """Returns the class names, and the folders or list files of the validation images, which
+    *folder* replaces."""
     try:
         # This loader keeps every scalar as text: "no" and "null" can be class names.
         document: Any = yaml.load(_text(file), yaml.BaseLoader)  # noqa: S506
@@ -242,23 +256,24 @@ def _read_yaml(file: Path, folder: Path | None) -> tuple[dict[int, str], list[Pa
         raise UsageError(f"{file} is not valid YAML: {' '.join(str(error).split())}") from None
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
         raise UsageError(f"{file}: expected class names in 'names' and images in 'val'") from None
+
     if folder is not None:
         return classes, [folder]
-    places = []
+    sources = []
     for entry in entries or [Path("images")]:
         inside = Path(*(part for part in entry.parts if part != ".."))  # as Roboflow exports it
-        place = next(filter(os.path.exists, (r / e for r in roots for e in (entry, inside))), None)
-        if place is None:
+        source = next(filter(os.path.exists, (r / e for r in roots for e in (entry, inside))), None)
+        if source is None:
             raise UsageError(f"{file}: {entry} was not found; name the image folder: --images")
-        places.append(place)
-    return classes, places
+        sources.append(source)
+    return classes, sources
 
 
-def _images_in(place: Path) -> list[Path]:
+def _images_in(source: Path) -> list[Path]:
     """Lists the images below a folder, or those that a text file names."""
-    if not place.is_dir():
-        return [place.parent / line.strip() for line in _text(place).splitlines() if line.strip()]
-    images = (p for p in place.rglob("*") if p.suffix.lower() in READABLE_SUFFIXES and p.is_file())
+    if not source.is_dir():
+        return [source.parent / line.strip() for line in _text(source).splitlines() if line.strip()]
+    images = (p for p in source.rglob("*") if p.suffix.lower() in READABLE_SUFFIXES and p.is_file())
     return sorted(path for path in images if not path.name.startswith("."))
 
 
@@ -290,7 +305,8 @@ def _yolo_object(numbers: list[float]) -> TrueObject:
     if not (normalised and math.isfinite(class_id) and class_id >= 0 and class_id.is_integer()):
         raise ValueError
     if len(values) >= 6 and len(values) % 2 == 0:
-        xs, ys = values[::2], values[1::2]
+        xs = values[::2]
+        ys = values[1::2]
         return TrueObject(int(class_id), (min(xs), min(ys), max(xs) - min(xs), max(ys) - min(ys)))
     x, y, width, height = values[:4] if len(values) == 5 else values  # a fifth is a confidence
     return TrueObject(int(class_id), (x - width / 2, y - height / 2, width, height))

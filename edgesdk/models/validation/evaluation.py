@@ -38,8 +38,11 @@ class EvalTarget(NamedTuple):
 class ClassAccuracy:
     """Holds the figures of a class that has objects in the dataset.
 
-    known: the model has the class; else its figures are 0. ap: over IoU 0.5 to 0.95. recall: at
-    IoU 0.5 and the evaluation's score. curve: the precision at IoU 0.5, at recall 0, 0.01, ... 1.
+    Attributes:
+        known: Whether the model has the class. If not, its figures are 0.
+        ap: The average precision over IoU 0.5 to 0.95.
+        recall: The recall at IoU 0.5 and the evaluation's score.
+        curve: The precision at IoU 0.5, at recall 0, 0.01, ... 1.
     """
 
     name: str
@@ -55,8 +58,9 @@ class ClassAccuracy:
 class ModelAccuracy:
     """Holds the figures of one target.
 
-    map, map50, recall: means over *classes*. map_known: over those that the model has.
-    milliseconds: the median per image of preprocessing, inference and decoding at the score.
+    *map*, *map50* and *recall* are means over *classes*, and *map_known* is the mean over those
+    that the model has. *milliseconds* is the median time per image for preprocessing, inference and
+    decoding at the evaluation's score.
     """
 
     precision: str
@@ -82,9 +86,8 @@ def targets_of(card: ModelCard, backends: Sequence[str] = ()) -> Iterator[EvalTa
     for variant in filter(card.is_present, card.variants):
         for entry in discover():
             runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
-            is_selected = runnable_backends & set(variant.backends) and (
-                not backends or entry.name in backends
-            )
+            runs_variant = bool(runnable_backends & set(variant.backends))
+            is_selected = runs_variant and (not backends or entry.name in backends)
             if is_selected and entry.backend is not None and entry.probe().available:
                 try:
                     devices = entry.backend.devices()
@@ -104,27 +107,30 @@ def evaluate_model(
 ) -> ModelAccuracy:
     """Runs *target* on every image, loaded as a node loads it. Classes match by name, in any case.
 
-    score: the threshold for recall. progress: receives the fraction of the images that is done.
+    *score* is the threshold for recall. *progress* receives the fraction of images done.
 
     :raises UsageError: an image cannot be read, or the model has none of the dataset's classes.
     :raises ModelError, BackendError: the model does not run on this target.
     """
-    ids = {name.casefold(): number for number, name in reversed(dataset.classes.items())}
-    merged = {number: ids[name.casefold()] for number, name in dataset.classes.items()}
+    # Classes of the dataset whose names differ only in case are merged under the first id.
+    ids_by_name = {name.casefold(): number for number, name in reversed(dataset.classes.items())}
+    merged_ids = {number: ids_by_name[name.casefold()] for number, name in dataset.classes.items()}
     model_classes = {name.casefold() for name in card.classes}
-    if model_classes and not model_classes & ids.keys():
+    if model_classes and not model_classes & ids_by_name.keys():
+        examples = ", ".join(list(ids_by_name)[:8])
         raise UsageError(
-            f"{card.name} has none of the dataset's classes ({', '.join(list(ids)[:8])}); it has "
+            f"{card.name} has none of the dataset's classes ({examples}); it has "
             f"{', '.join(card.classes[:8])}. Classes match by name"
         )
+
     truths: list[dict[str, Any]] = []
     predictions: list[dict[str, Any]] = []
     seconds = []
     options = LoadOptions(threads, precision="fast")
     session = open_session(target.backend, card.model_file(target.variant), target.device, options)
     try:
-        described = session.describe()
-        codec = Codec(card, target.variant, described)
+        spec = session.describe()
+        codec = Codec(card, target.variant, spec)
         for image_id, image in enumerate(dataset.images):
             pixels = image.read()
             start_s = time.perf_counter()
@@ -132,29 +138,26 @@ def evaluate_model(
             outputs = session.infer(feeds)
             codec.decode(outputs, geometries, score=score)
             seconds.append(time.perf_counter() - start_s)
+
             (value,) = codec.decode(outputs, geometries, score=min(score, LOWEST_SCORE))
             assert isinstance(value, Detections)
-            model_classes |= {
-                label.casefold() for label in value.labels
-            }  # a card may have no labels
-            predictions += _rows(value, image_id, ids)
+            # The card may have no labels.
+            model_classes |= {label.casefold() for label in value.labels}
+            predictions += _rows(value, image_id, ids_by_name)
             scale = np.tile(pixels.shape[1::-1], 2) if image.normalised else 1
             for true_object in image.objects:
-                row = _row(
-                    image_id,
-                    merged[true_object.class_id],
-                    (np.array(true_object.box) * scale).tolist(),
-                )
-                truths.append(
-                    row
-                    | {"iscrowd": int(true_object.crowd), "area": true_object.area or row["area"]}
-                )
+                box = (np.array(true_object.box) * scale).tolist()
+                row = _row(image_id, merged_ids[true_object.class_id], box)
+                row["iscrowd"] = int(true_object.crowd)
+                row["area"] = true_object.area or row["area"]
+                truths.append(row)
             progress((image_id + 1) / len(dataset.images))
     finally:
         session.unload()
+
     classes = _class_figures(dataset, truths, predictions, model_classes, score)
     return ModelAccuracy(
-        precision=described.precision,
+        precision=spec.precision,
         milliseconds=round(statistics.median(seconds) * 1e3, 2),
         map=_mean([class_result.ap for class_result in classes]),
         map50=_mean([class_result.ap50 for class_result in classes]),
@@ -172,9 +175,8 @@ def _rows(value: Detections, image_id: int, ids: dict[str, int]) -> Iterator[dic
     rows = zip(value.labels, value.scores.tolist(), value.boxes.tolist(), strict=True)
     for label, score, (x1, y1, x2, y2) in rows:
         if label.casefold() in ids:
-            yield _row(image_id, ids[label.casefold()], [x1, y1, x2 - x1, y2 - y1]) | {
-                "score": score
-            }
+            row = _row(image_id, ids[label.casefold()], [x1, y1, x2 - x1, y2 - y1])
+            yield row | {"score": score}
 
 
 def _class_figures(
@@ -233,7 +235,8 @@ def _coco_eval(
     evaluator.params.maxDets = [_MAX_DETECTIONS]
     evaluator.evaluate()
     evaluator.accumulate()
-    precision, recall = evaluator.eval["precision"], evaluator.eval["recall"]
+    precision = evaluator.eval["precision"]
+    recall = evaluator.eval["recall"]
     return np.maximum(precision[..., 0, -1], 0), np.maximum(recall[..., 0, -1], 0)
 
 

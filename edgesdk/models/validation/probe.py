@@ -27,7 +27,7 @@ _SAME_OBJECT = 0.4  # IoU; NMS may keep either of two boxes that overlap by its 
 
 @dataclass(frozen=True)
 class ProbeBox:
-    """Holds one detection in a test image. box: x1, y1, x2, y2 as shares of the image's sides."""
+    """Holds one detection in a test image. *box* is x1, y1, x2, y2 as fractions of its sides."""
 
     label_id: int
     score: float
@@ -88,7 +88,9 @@ def golden_image(width: int, height: int) -> NDArray[np.uint8]:
     It shows two figures in front of a wall, which person detectors detect.
     """
     y, x = np.mgrid[0:height, 0:width].astype(np.int64)
-    v, u = y * 1000 // max(1, height), x * 1000 // max(1, width)
+    # Coordinates in thousandths of the image.
+    v = y * 1000 // max(1, height)
+    u = x * 1000 // max(1, width)
     texture = (x * x * 7 + y * y * 13 + x * y * 3) % 23
     wall = np.where(v < 700, 190 - v // 20, 110 - v // 30) + texture
     image = np.stack([wall, wall, wall], axis=-1)
@@ -102,10 +104,12 @@ def distant_image(width: int, height: int, distance: int) -> NDArray[np.uint8]:
     """Draws :func:`golden_image` *distance* times smaller, in the middle of an image of the same
     size. Some detectors take the figures for people only when they are small.
     """
-    w, h = max(1, width // distance), max(1, height // distance)
-    left, top = (width - w) // 2, (height - h) // 2
-    margins = (top, height - h - top), (left, width - w - left), (0, 0)
-    return np.pad(golden_image(w, h), margins, "edge")
+    small_width = max(1, width // distance)
+    small_height = max(1, height // distance)
+    left = (width - small_width) // 2
+    top = (height - small_height) // 2
+    margins = (top, height - small_height - top), (left, width - small_width - left), (0, 0)
+    return np.pad(golden_image(small_width, small_height), margins, "edge")
 
 
 def _figure(
@@ -113,19 +117,19 @@ def _figure(
 ) -> list[tuple[NDArray[np.bool_], tuple[int, int, int]]]:
     """Masks and colours of a standing figure around u = 0, in thousandths of the image."""
     distance = abs(u)
+    head = u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600
+    neck = (distance < 14) & (v > 160) & (v < 200)
+    torso = (distance * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480)
+    arms = (abs(distance * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490)
+    legs = (abs(distance * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840)
+    shoes = (abs(distance - 48) < 36) & (v >= 820) & (v < 860)
     return [
-        (u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600, (190, 150, 125)),
-        ((distance < 14) & (v > 160) & (v < 200), (180, 140, 115)),
-        ((distance * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480), (45, 60, 110)),
-        (
-            (abs(distance * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490),
-            (45, 60, 105),
-        ),
-        (
-            (abs(distance * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840),
-            (40, 40, 48),
-        ),
-        ((abs(distance - 48) < 36) & (v >= 820) & (v < 860), (20, 20, 20)),
+        (head, (190, 150, 125)),
+        (neck, (180, 140, 115)),
+        (torso, (45, 60, 110)),
+        (arms, (45, 60, 105)),
+        (legs, (40, 40, 48)),
+        (shoes, (20, 20, 20)),
     ]
 
 

@@ -61,8 +61,8 @@ class GoldenOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class GoldenDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Holds outputs by role, and a detector's boxes, best first. made_by: the backend and version
-    that gave them."""
+    """Holds outputs by role, and a detector's boxes, best first. *made_by* names the backend and
+    version that produced them."""
 
     schema: Literal[1]
     made_by: str
@@ -101,8 +101,8 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
     names.
 
     Outputs and decoded detections are compared with the card's golden ones; where it has none, with
-    the first run. recording: the golden file is about to be written, so it may be missing. Yields
-    as each run ends; failures are yielded as results, not raised.
+    the first run. If *recording*, the golden file is about to be written, so it may be missing.
+    Yields as each run ends; failures are yielded as results, not raised.
     """
     golden_entry = card.document.golden
     is_new = (
@@ -116,11 +116,11 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
             if verdict.outcome == "runs":
                 verdict = judged(card, verdict, reference)
             if verdict.outcome in ("runs", "agrees"):
-                own = golden_of(verdict)
+                as_golden = golden_of(verdict)
                 if reference is None:
-                    reference = own
+                    reference = as_golden
                 elif reference.detections is None:  # recorded by a release that kept none
-                    reference = msgspec.structs.replace(reference, detections=own.detections)
+                    reference = msgspec.structs.replace(reference, detections=as_golden.detections)
             yield verdict
 
 
@@ -128,8 +128,10 @@ def check(card: ModelCard) -> None:
     """Loads every present variant, in the first of its backends that has a free device on this
     machine, and checks the card against it.
 
-    :raises CardError: the card does not fit the model. :raises ModelInvalid, ModelUnsupported: the
-    model cannot be loaded.
+    Raises:
+        CardError: The card does not fit the model.
+        ModelInvalid: The model file is damaged.
+        ModelUnsupported: The backend cannot load the model.
     """
     entries = {entry.name: entry for entry in discover()}
     for variant in filter(card.is_present, card.variants):
@@ -167,17 +169,20 @@ def judged(
     """Returns *verdict*, which ran, with the outcome of comparing it with *reference*, within the
     card's tolerance or *min_tolerance*, whichever is larger.
     """
-    expected, actual = None if reference is None else reference.detections, verdict.detections
+    expected = None if reference is None else reference.detections
+    actual = verdict.detections
     has_boxes = actual is not None and any(box.score >= EVIDENT for box in expected or ())
     tolerance = max(
         min_tolerance, card.document.golden.tolerance if card.document.golden else TOLERANCE
     )
+
     difference = None
     if reference is not None and reference.outputs and verdict.outputs:
         difference = largest_difference(reference.outputs, verdict.outputs)
     if difference == math.inf and has_boxes:  # a variant may lay out its outputs differently
         difference = None
     verdict = replace(verdict, difference=None if difference == math.inf else difference)
+
     if reference is not None:
         fault = ""
         if expected is not None and actual is not None:
@@ -192,6 +197,7 @@ def judged(
         if fault:
             detail = f"differs from {reference.made_by} {fault}"
             return replace(verdict, outcome="disagrees", detail=detail)
+
     if actual == []:
         if verdict.outputs and not isinstance(card.decode, BUILT_IN_NMS):
             detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
@@ -226,12 +232,14 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
         return VerifyResult(variant.file, backend, outcome, detail)
 
     entries = {entry.name: entry for entry in discover()}
-    others = [
+    # Backends that the card does not name, but that run the variants of one that it names.
+    extra_backends = [
         name
         for name, entry in entries.items()
         if set(getattr(entry.backend, "runs_variants_of", ())) & set(variant.backends)
     ]
-    for name in (*variant.backends, *others):
+
+    for name in (*variant.backends, *extra_backends):
         if not card.is_present(variant):
             remedy = (
                 f"edgesdk models pull {card.name}" if variant.source else "copy it to that path"
@@ -242,19 +250,23 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
             available = ", ".join(entries)
             yield not_run(name, "unavailable", f"no such backend; available: {available}")
             continue
-        backend, probe = entries[name].backend, entries[name].probe()
+
+        backend = entries[name].backend
+        probe = entries[name].probe()
         if backend is None or not probe.available:
-            if name not in others:
+            if name not in extra_backends:
                 detail = f"{probe.detail}; {probe.next_step}" if probe.next_step else probe.detail
                 yield not_run(name, "unavailable", detail)
             continue
+
         try:
             devices = [device.name for device in backend.devices()]
-            why_none = probe.detail or "none of its devices is available"
+            no_device_reason = probe.detail or "none of its devices is available"
         except EdgeError as error:
-            devices, why_none = [], str(error)
-        if not devices and name not in others:
-            yield not_run(name, "unavailable", why_none)
+            devices = []
+            no_device_reason = str(error)
+        if not devices and name not in extra_backends:
+            yield not_run(name, "unavailable", no_device_reason)
         for device in devices:
             verdict = run_variant(card, variant, backend, device, threads)
             yield replace(verdict, backend_version=probe.version, device=device)
@@ -292,13 +304,14 @@ def measure(
 
     With a *distance* above 1, the input is :func:`~edgesdk.models.validation.probe.distant_image`.
     """
-    described = session.describe()
-    codec = Codec(card, variant, described)
-    image: Any = codec.features and codec.features.example()
+    spec = session.describe()
+    codec = Codec(card, variant, spec)
+    image: Any = None if codec.features is None else codec.features.example()
     if image is None and distance > 1:
         image = distant_image(*codec.size, distance), "RGB", None
     elif image is None:
         image = input_image(card, *codec.size), "RGB", None
+
     feeds, geometries = codec.encode([image], codec.batch)
     outputs = session.infer(feeds)
     detections = None
@@ -307,23 +320,25 @@ def measure(
     else:
         (boxes,) = probe_boxes(codec, outputs, geometries)
         detections = boxes[:1] + [box for box in boxes[1:] if box.score >= EVIDENT / 2]
+
     durations = []
     for _ in range(rounds):
         start_s = time.perf_counter()
         session.infer(feeds)
         durations.append(time.perf_counter() - start_s)
+
     roles = codec.by_role(outputs)
     return VerifyResult(
         variant.file,
-        backend or described.backend,
+        backend or spec.backend,
         "runs",
         "no golden outputs to compare with",
-        executed_on=described.executed_on,
-        precision=described.precision,
+        executed_on=spec.executed_on,
+        precision=spec.precision,
         milliseconds=round(min(durations) * 1e3, 2) if durations else None,
         inferred=dict(codec.inferred),
         # Boxes that a runtime decodes itself correspond to no output of the file.
-        outputs={} if described.decoded else sample_outputs(card, roles),
+        outputs={} if spec.decoded else sample_outputs(card, roles),
         detections=detections,
     )
 
@@ -356,11 +371,11 @@ def sample_outputs(card: ModelCard, roles: Mapping[str, NDArray[Any]]) -> dict[s
     For a model with built-in NMS only the scores are sampled, because rows with similar scores can
     swap.
     """
-    thinned = isinstance(card.decode, SsdNms | TflitePostprocess)
+    has_nms = isinstance(card.decode, SsdNms | TflitePostprocess)
     return {
-        role: _sample(array, ranked=thinned)
+        role: _sample(array, ranked=has_nms)
         for role, array in roles.items()
-        if array.size and (not thinned or role == "scores")
+        if array.size and (not has_nms or role == "scores")
     }
 
 
@@ -387,8 +402,7 @@ def largest_difference(
         ):
             return float("inf")
         extent = max(reference.high - reference.low, 1e-6)
-        difference = np.abs(np.array(measured.samples) - np.array(reference.samples)).max(
-            initial=0.0
-        )
+        errors = np.abs(np.array(measured.samples) - np.array(reference.samples))
+        difference = errors.max(initial=0.0)
         worst = max(worst, float(difference) / extent) if np.isfinite(difference) else float("inf")
     return worst
