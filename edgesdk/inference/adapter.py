@@ -142,8 +142,8 @@ class PackageBackend(BaseBackend):
     def failure(cls, error: BaseException, device: str = "") -> BackendError:
         """Returns the error of an inference that failed."""
         text = str(error)
-        memory = isinstance(error, MemoryError) or _NO_MEMORY.search(text)
-        kind = OutOfMemory if memory else InferFailed
+        is_out_of_memory = isinstance(error, MemoryError) or _NO_MEMORY.search(text)
+        kind = OutOfMemory if is_out_of_memory else InferFailed
         return kind(
             f"{cls.title}: {cls.brief(error)}", backend=cls.name, device=device, detail=text
         )
@@ -272,7 +272,8 @@ class CompilerBackend(PackageBackend, Generic[M]):
     def _from_cache(
         self, artifact: Artifact, device: str, options: LoadOptions, batch: int
     ) -> M | None:
-        store, key = options.store, artifact.keys.get(batch)
+        store = options.store
+        key = artifact.keys.get(batch)
         path = None if store is None or key is None else store.get(key)
         if store is None or key is None or path is None:
             return None

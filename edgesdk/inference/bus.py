@@ -17,17 +17,19 @@ from edgesdk.inference import nvidia
 from edgesdk.inference.discovery import discover
 from edgesdk.inference.selftest import run_self_test
 
-_USB, _PCI = "sys/bus/usb/devices", "sys/bus/pci/devices"
+_USB = "sys/bus/usb/devices"
+_PCI = "sys/bus/pci/devices"
 
 
 class _Kind(NamedTuple):
     """A type of accelerator.
 
-    ids: (vendor, product) on USB; (vendor, class prefix or product) on PCI.
-    node: the device node patterns under /dev, separated by spaces.
-    driver: the remedy if that node is missing.
-    device: the prefix of the device's name in *backend*.
-    runtime: the remedy if the runtime does not list the device.
+    Attributes:
+        ids: (vendor, product) on USB; (vendor, class prefix or product) on PCI.
+        node: The device node patterns under /dev, separated by spaces.
+        driver: The remedy if that node is missing.
+        device: The prefix of the device's name in *backend*.
+        runtime: The remedy if the runtime does not list the device.
     """
 
     name: str
@@ -116,11 +118,13 @@ _ROCKCHIP = _Kind(
 class Accelerator(NamedTuple):
     """An accelerator that is present.
 
-    where: its bus addresses.
-    backend: the backend that usually runs it.
-    routes: the backends and devices that list it.
-    obstacle, remedy: why it cannot be used, and what to do; empty if no obstacle is visible.
-    closed: the device node that this user may not open, if that is the obstacle.
+    Attributes:
+        where: Its bus addresses.
+        backend: The backend that usually runs it.
+        routes: The backends and devices that list it.
+        obstacle: Why it cannot be used; empty if no obstacle is visible.
+        remedy: What to do about the obstacle.
+        closed: The device node that this user may not open, if that is the obstacle.
     """
 
     name: str
@@ -136,26 +140,32 @@ def find_accelerators(
     root: Path,
     unavailable: Mapping[str, str],
     devices: Mapping[str, Sequence[str]],
-    places: Mapping[str, tuple[str, str]],
+    routes_by_pci: Mapping[str, tuple[str, str]],
 ) -> Iterator[Accelerator]:
     """Yields each accelerator found in ``dev``, ``etc``, ``proc`` and ``sys`` under *root*.
 
-    unavailable: ``REASON; next: REMEDY`` for each backend that does not work.
-    devices: the devices that each working backend lists.
-    places: the backend and device for each known PCI address.
+    Args:
+        root: The root of the file system.
+        unavailable: ``REASON; next: REMEDY`` for each backend that does not work.
+        devices: The devices that each working backend lists.
+        routes_by_pci: The backend and device for each known PCI address.
     """
     for kind, where, nodes in _find_accelerators(root):
-        routes = [route for address, route in places.items() if address in where]
+        routes = [route for address, route in routes_by_pci.items() if address in where]
         routes += [
             (kind.backend, d) for d in devices.get(kind.backend, ()) if d.startswith(kind.device)
         ]
         closed = next((node for node in nodes if not os.access(node, os.R_OK | os.W_OK)), None)
-        obstacle = remedy = ""
+
+        obstacle = ""
+        remedy = ""
         if kind.node and not nodes:
             patterns = " or ".join(f"/dev/{pattern}" for pattern in kind.node.split())
-            obstacle, remedy = f"no driver ({patterns})", kind.driver
+            obstacle = f"no driver ({patterns})"
+            remedy = kind.driver
         elif not nodes and where.startswith("USB"):
-            obstacle, remedy = "its device is not in /dev/bus/usb", _WHOLE_BUS
+            obstacle = "its device is not in /dev/bus/usb"
+            remedy = _WHOLE_BUS
         elif closed is not None:
             obstacle = f"no permission for /{closed.relative_to(root)}"
             remedy = "add this user to the group that owns it"
@@ -167,6 +177,7 @@ def find_accelerators(
             if kind.device == "CUDA":
                 remedy = nvidia.remedy(nvidia.first_gpu())
             remedy = remedy or kind.runtime or _RECONNECT_ADVICE
+
         unique = list(dict.fromkeys(routes))
         yield Accelerator(kind.name, where, kind.backend, unique, obstacle, remedy, closed)
 
@@ -181,9 +192,10 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
     """
     if not any(_find_accelerators(root)):
         return ()
+
     unavailable: dict[str, str] = {}
     devices: dict[str, list[str]] = {}
-    places: dict[str, tuple[str, str]] = {}
+    routes_by_pci: dict[str, tuple[str, str]] = {}
     backends = {}
     with suppress(EdgeError):  # two backends of one name; the node reports that itself
         for entry in discover():
@@ -197,10 +209,11 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
                     device for device in entry.backend.devices() if device.kind != "cpu"
                 ]
                 devices[entry.name] = [device.name for device in accelerators]
-                places |= {d.pci: (entry.name, d.name) for d in accelerators if d.pci}
+                routes_by_pci |= {d.pci: (entry.name, d.name) for d in accelerators if d.pci}
+
     unusable = []
-    for accelerator in find_accelerators(root, unavailable, devices, places):
-        reason = accelerator.obstacle and f"{accelerator.obstacle}; {accelerator.remedy}"
+    for accelerator in find_accelerators(root, unavailable, devices, routes_by_pci):
+        reason = f"{accelerator.obstacle}; {accelerator.remedy}" if accelerator.obstacle else ""
         for backend, device in accelerator.routes[::-1]:  # its usual backend first
             result = run_self_test(backends[backend], device)
             if result is not None and result.outcome == "agrees":
@@ -220,9 +233,8 @@ def _find_accelerators(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
         addresses = _bus_addresses(kind, root)
         nodes = _nodes(kind, root) if kind.node else _usb_nodes(addresses, root)
         # Only the bus shows which GPU a render node belongs to, and a Jetson has /dev/nvidia0 too.
-        if addresses or (
-            nodes and kind.node != _RENDER and not (is_jetson and kind.device == "CUDA")
-        ):
+        is_ambiguous = kind.node == _RENDER or (is_jetson and kind.device == "CUDA")
+        if addresses or (nodes and not is_ambiguous):
             yield kind, ", ".join(addresses) or f"/dev/{nodes[0].name}", nodes
     if is_jetson:
         yield _JETSON, "on this board", []
@@ -242,18 +254,19 @@ def _is_npu(node: Path, root: Path) -> bool:
 
 def _bus_addresses(accelerator_kind: _Kind, root: Path) -> list[str]:
     """Returns the bus addresses of the accelerator."""
-    addresses = [
-        f"USB {folder.name}"
-        for folder in sorted((root / _USB).glob("*"))
-        if (_read_attribute(folder / "idVendor"), _read_attribute(folder / "idProduct"))
-        in accelerator_kind.ids
-    ]
+    addresses = []
+    for folder in sorted((root / _USB).glob("*")):
+        usb_id = _read_attribute(folder / "idVendor"), _read_attribute(folder / "idProduct")
+        if usb_id in accelerator_kind.ids:
+            addresses.append(f"USB {folder.name}")
+
     for folder in sorted((root / _PCI).glob("*")):
-        vendor, kind, product = (
-            _read_attribute(folder / key) for key in ("vendor", "class", "device")
-        )
-        for vendor_id, second in accelerator_kind.ids:
-            if vendor == f"0x{vendor_id}" and (kind.startswith(second) or product == f"0x{second}"):
+        vendor = _read_attribute(folder / "vendor")
+        pci_class = _read_attribute(folder / "class")
+        product = _read_attribute(folder / "device")
+        for vendor_id, class_or_product in accelerator_kind.ids:
+            is_match = pci_class.startswith(class_or_product) or product == f"0x{class_or_product}"
+            if vendor == f"0x{vendor_id}" and is_match:
                 addresses.append(f"PCI {folder.name}")
     return addresses
 
@@ -263,7 +276,8 @@ def _usb_nodes(addresses: Sequence[str], root: Path) -> list[Path]:
     nodes = []
     for name in addresses:
         folder = root / _USB / name.removeprefix("USB ")
-        bus, number = _read_attribute(folder / "busnum"), _read_attribute(folder / "devnum")
+        bus = _read_attribute(folder / "busnum")
+        number = _read_attribute(folder / "devnum")
         if bus.isdigit() and number.isdigit():
             nodes.append(root / f"dev/bus/usb/{int(bus):03}/{int(number):03}")
     return [node for node in nodes if node.exists()]

@@ -30,8 +30,9 @@ _NAMES = (
 )
 _VERSIONS = {"CUDA": "cudaRuntimeGetVersion", "driver for CUDA": "cudaDriverGetVersion"}
 _NO_MEMORY = 2  # cudaErrorMemoryAllocation
-# Of cudaDeviceAttr: ComputeCapabilityMajor and Minor; PciDomainId, PciBusId and PciDeviceId.
-_CAPABILITY, _PCI = (75, 76), (50, 33, 34)
+# Values of cudaDeviceAttr.
+_CAPABILITY = (75, 76)  # ComputeCapabilityMajor and Minor
+_PCI = (50, 33, 34)  # PciDomainId, PciBusId and PciDeviceId
 _MAPPED = 2  # cudaHostAllocMapped
 _BLOCKING_SYNC = 4  # cudaDeviceScheduleBlockingSync
 # The errors after which, by driver_types.h of CUDA 13, the process must be relaunched; an
@@ -60,11 +61,14 @@ class SharedArray:
     def __init__(self, runtime: Cuda, shape: Sequence[int], dtype: Any) -> None:
         kind = np.dtype(dtype)
         size = max(1, math.prod(shape)) * kind.itemsize
-        host, device = ctypes.c_void_p(), ctypes.c_void_p()
+
+        host = ctypes.c_void_p()
+        device = ctypes.c_void_p()
         runtime.call("cudaHostAlloc", ctypes.byref(host), ctypes.c_size_t(size), _MAPPED)
         weakref.finalize(self, runtime.free, host)
         runtime.call("cudaHostGetDevicePointer", ctypes.byref(device), host, 0)
         self.address = int(device.value or 0)
+
         memory = (ctypes.c_uint8 * size).from_address(host.value or 0)
         flat = np.frombuffer(memory, kind)[: math.prod(shape)]
         self.array: NDArray[Any] = flat.reshape(tuple(shape))
@@ -99,10 +103,12 @@ class Cuda:
             ) from None
         if code:
             message = self._library.cudaGetErrorString(code).decode("utf-8", "replace")
-            kind = OutOfMemory if code == _NO_MEMORY else InferFailed
-            raise (DeviceLost if code in _FATAL else kind)(
-                f"CUDA: {message} ({function})", detail=f"error {code}"
-            )
+            error_type: type[DeviceLost | OutOfMemory | InferFailed] = InferFailed
+            if code in _FATAL:
+                error_type = DeviceLost
+            elif code == _NO_MEMORY:
+                error_type = OutOfMemory
+            raise error_type(f"CUDA: {message} ({function})", detail=f"error {code}")
 
     def versions(self) -> dict[str, str]:
         """Returns the release of the runtime, and the newest one that the driver supports."""

@@ -94,17 +94,19 @@ def discover() -> list[BackendEntry]:
     """
     points: dict[str, EntryPoint] = {}
     for point in _installed_entry_points(tuple(sys.path)):
-        other = points.setdefault(point.name, point)
-        if other.value != point.value:
+        first = points.setdefault(point.name, point)
+        if first.value != point.value:
             raise BackendError(
-                f"two backends are named {point.name!r}: {other.value} of {_origin(other)} and "
+                f"two backends are named {point.name!r}: {first.value} of {_origin(first)} and "
                 f"{point.value} of {_origin(point)}; uninstall one of them",
                 backend=point.name,
             )
+
     by_name: dict[str, EntryPoint | Backend] = {**points, **_registered}
     allowed = _allowed_backends()
     if allowed is None:
         return [_load(point) for _, point in sorted(by_name.items())]
+
     entries = []
     for name in allowed:
         if name in by_name:
@@ -113,10 +115,11 @@ def discover() -> list[BackendEntry]:
             detail = f"{ALLOW} lists it, but no installed package provides it"
             step = f"remove it from {ALLOW}, or install the package that provides it"
             entries.append(_refused_entry(name, "", "package", detail, step))
-    for name, brought in sorted(by_name.items()):
+
+    for name, provider in sorted(by_name.items()):
         if name not in allowed:
             refusal = f"{ALLOW} does not allow it", f"add it to {ALLOW}"
-            entries.append(_refused_entry(name, _origin(brought), "permission", *refusal))
+            entries.append(_refused_entry(name, _origin(provider), "permission", *refusal))
     return entries
 
 
@@ -186,6 +189,7 @@ def _load(point: EntryPoint | Backend) -> BackendEntry:
         detail = f"{point.value} cannot be imported: {type(error).__name__}: {error}"
         step = f"reinstall {origin or point.value}"
         return _refused_entry(point.name, origin, "package", detail, step)
+
     api = getattr(backend, "api", None)
     if api != API:
         detail = f"it was written for version {api} of the backend API; this is version {API}"

@@ -71,7 +71,8 @@ def cpu_seconds(pid: int) -> float:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return 0.0
-    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+    user_and_system_ticks = fields[11:15]  # utime, stime, cutime and cstime
+    return sum(map(int, user_and_system_ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 helpers: set[int] = set()
@@ -167,6 +168,6 @@ def _folders(root: Path, controller: str) -> Iterator[Path]:
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or controller in controllers.split(","):
-                mount = root / "sys/fs/cgroup" / (controllers and controller)
+                mount = root / "sys/fs/cgroup" / (controller if controllers else "")  # v1 or v2
                 group = PurePosixPath(path.lstrip("/"))
                 yield from (mount / part for part in (group, *group.parents))

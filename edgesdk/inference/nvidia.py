@@ -19,7 +19,9 @@ INSTALL = f"in the edgesdk clone, run: {_REPLACE} '.[cuda]'"
 _INSTALL_12 = f"run: {_REPLACE} 'onnxruntime-gpu[cuda,cudnn]<1.27' 'nvidia-cudnn-cu12<9.11'"
 DRIVER = "install NVIDIA's driver; in a container: --gpus all"
 NO_TENSORRT = "TensorRT's libraries (libnvinfer) are not installed; CUDA does not need them"
-_OLDEST_FOR_12, _OLDEST_FOR_13 = 6.0, 7.5
+# The lowest compute capability that the builds for CUDA 12 and 13 support.
+_OLDEST_FOR_12 = 6.0
+_OLDEST_FOR_13 = 7.5
 
 _FAILED_CALL = re.compile(r"(CUDA|CUDNN\w*|CUBLAS) (failure|error)|cudaError|Cuda Runtime", re.I)
 _NO_MEMORY = re.compile(r"out of memory|ALLOC_FAILED|failed to allocate", re.I)
@@ -51,13 +53,17 @@ def first_gpu() -> tuple[str, float] | None:
 
 def remedy(gpu: tuple[str, float] | None) -> str:
     """Returns what to install so that ONNX Runtime uses *gpu*, as :func:`first_gpu` returns it."""
-    if gpu is None or gpu[1] >= _OLDEST_FOR_13:
+    if gpu is None:
         return INSTALL
+    name, capability = gpu
+    if capability >= _OLDEST_FOR_13:
+        return INSTALL
+
     text = (
-        f"{gpu[0]} has compute capability {gpu[1]}, which is not supported by the current "
+        f"{name} has compute capability {capability}, which is not supported by the current "
         f"onnxruntime-gpu ({_OLDEST_FOR_13} and newer)"
     )
-    if gpu[1] >= _OLDEST_FOR_12:
+    if capability >= _OLDEST_FOR_12:
         return f"{text}; for its CUDA 12 build, {_INSTALL_12}"
     return f"{text} or its CUDA 12 build; to use Vulkan, run: pip install onnxruntime-ep-webgpu"
 
@@ -76,11 +82,12 @@ def explain(error: EdgeError, output: str) -> EdgeError:
     """
     if not isinstance(error, BackendError):
         return error
+
     message = f"{error}\n{error.detail}"
     # The last missing library is the provider's own; preloading reports optional ones too.
-    missing = _NO_LIBRARY.findall(f"{output}\n{message}")[-1:]
-    if not isinstance(error, DeviceUnavailable):
-        missing = _NO_LIBRARY.findall(message)[-1:]
+    searched = f"{output}\n{message}" if isinstance(error, DeviceUnavailable) else message
+    missing = _NO_LIBRARY.findall(searched)[-1:]
+
     if _NO_KERNEL.search(message):
         cause = f"this GPU is not supported by the installed onnxruntime-gpu; {remedy(first_gpu())}"
     elif _NO_DRIVER.search(" ".join([message, *missing])):

@@ -32,7 +32,8 @@ from edgesdk.inference.session import samples
 
 # As a fraction of the output's range. It admits float16 and bfloat16 arithmetic.
 TOLERANCE = 0.02
-_SIZE, _CHANNELS = 16, 8
+_SIZE = 16
+_CHANNELS = 8
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,7 @@ def run_self_test(
     test = self_test_of(backend, device)
     if test is None:
         return None
+
     with test.file() as model:
         options = LoadOptions(threads=1, precision="fast", store=store)
         try:
@@ -113,6 +115,7 @@ def run_self_test(
             return SelfTestResult(test.name, "failed", str(error))
         finally:
             session.unload()
+
     precision = session.describe().precision
     if difference > TOLERANCE:
         detail = f"its result differs from the CPU's by {difference:.2g} of the range"
@@ -147,35 +150,45 @@ def _convolution() -> SelfTest:
     kernel = np.sin(np.arange(_CHANNELS * 27) ** 2).astype("<f4").reshape(_CHANNELS, 3, 3, 3)
 
     def tensor(name: bytes, *shape: int) -> bytes:
-        sizes = [_message((2, b"n")), *(_message((1, size)) for size in shape)]
-        kind = _message((1, 1), (2, _message(*((1, size) for size in sizes))))
-        return _message((1, name), (2, _message((1, kind))))
+        batch = _message((2, b"n"))  # a named dimension is dynamic
+        dimensions = [batch, *(_message((1, size)) for size in shape)]
+        tensor_shape = _message(*((1, dimension) for dimension in dimensions))
+        float_tensor = _message((1, 1), (2, tensor_shape))
+        return _message((1, name), (2, _message((1, float_tensor))))
 
+    convolution = _message((1, b"image"), (1, b"kernel"), (2, b"sums"), (4, b"Conv"))
+    relu = _message((1, b"sums"), (2, b"features"), (4, b"Relu"))
+    weights = _message(*((1, n) for n in kernel.shape), (2, 1), (8, b"kernel"), (9, bytes(kernel)))
+    graph_input = tensor(b"image", 3, _SIZE, _SIZE)
+    graph_output = tensor(b"features", _CHANNELS, _SIZE - 2, _SIZE - 2)
     graph = _message(
-        (1, _message((1, b"image"), (1, b"kernel"), (2, b"sums"), (4, b"Conv"))),
-        (1, _message((1, b"sums"), (2, b"features"), (4, b"Relu"))),
+        (1, convolution),
+        (1, relu),
         (2, b"self-test"),
-        (5, _message(*((1, n) for n in kernel.shape), (2, 1), (8, b"kernel"), (9, bytes(kernel)))),
-        (11, tensor(b"image", 3, _SIZE, _SIZE)),
-        (12, tensor(b"features", _CHANNELS, _SIZE - 2, _SIZE - 2)),
+        (5, weights),
+        (11, graph_input),
+        (12, graph_output),
     )
 
     def answer(image: NDArray[Any]) -> NDArray[Any]:
         windows = np.lib.stride_tricks.sliding_window_view(image, (3, 3), axis=(2, 3))
         return np.asarray(np.maximum(np.einsum("nchwij,ocij->nohw", windows, kernel), 0))
 
-    content = _message((1, 8), (2, b"edgesdk"), (7, graph), (8, _message((2, 17))))
+    ir_version = 8
+    opset = _message((2, 17))
+    content = _message((1, ir_version), (2, b"edgesdk"), (7, graph), (8, opset))
     return SelfTest("self-test.onnx", content, answer)
 
 
 def _message(*fields: tuple[int, int | bytes]) -> bytes:
     """Encodes a Protocol Buffers message of (field number, value)."""
-    return b"".join(
-        _varint(number << 3) + _varint(value)
-        if isinstance(value, int)
-        else _varint(number << 3 | 2) + _varint(len(value)) + value
-        for number, value in fields
-    )
+    encoded = b""
+    for number, value in fields:
+        if isinstance(value, int):
+            encoded += _varint(number << 3) + _varint(value)
+        else:  # wire type 2: length-delimited
+            encoded += _varint(number << 3 | 2) + _varint(len(value)) + value
+    return encoded
 
 
 def _varint(number: int) -> bytes:

@@ -31,7 +31,7 @@ from edgesdk.inference.backend import (
 Run = Callable[[Tensors], Tensors]
 Same = Callable[[NDArray[Any], NDArray[Any]], bool]
 _T = TypeVar("_T")
-_SHAPES = 64
+_MAX_CACHED_SHAPES = 64
 
 
 class CheckedSession(ABC):
@@ -48,7 +48,7 @@ class CheckedSession(ABC):
         self._spec = spec
         self._checker = InputChecker(spec)
         self._parallel = parallel
-        # A semaphore that runs no Python code: it holds one token per free place.
+        # A semaphore that runs no Python code: it holds one token per inference that may start.
         self._places: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._free(parallel)
         self._unloaded = False
@@ -65,7 +65,7 @@ class CheckedSession(ABC):
         """Runs one inference on validated inputs (C-contiguous, canonical names) and returns new
         arrays.
 
-        Up to *parallel* threads call it at once. Exceptions other than EdgeError become
+        Up to ``parallel`` threads call it at once. Exceptions other than EdgeError become
         InferFailed.
         """
 
@@ -182,9 +182,9 @@ class CheckedSession(ABC):
         with self._counts:
             previous = self._stats
             self._stats = Stats(
-                previous.inferences + (batch > 0),
+                previous.inferences + (1 if batch > 0 else 0),
                 previous.items + batch,
-                previous.failures + (batch == 0),
+                previous.failures + (1 if batch == 0 else 0),
                 previous.busy_ns + busy_ns,
             )
 
@@ -201,7 +201,8 @@ class RenewableSession:
     def __init__(self, session: Session, load: Callable[[], Session]) -> None:
         self._session = session
         self._load = load
-        self.describe, self.stats = session.describe, session.stats
+        self.describe = session.describe
+        self.stats = session.stats
 
     def renew(self) -> None:
         """Replaces the session. If loading raises an exception, the old session remains."""
@@ -214,17 +215,18 @@ class RenewableSession:
 
     def _switch(self, new: Session) -> None:
         old, self._session = self._session, new
-        self.describe, self.stats = new.describe, new.stats
+        self.describe = new.describe
+        self.stats = new.stats
         # Unloading may hang, as the device did.
         threading.Thread(target=old.unload, name="unload", daemon=True).start()
 
     def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Tensors:
-        return self._on_present(lambda session: session.infer(inputs))
+        return self._on_current_session(lambda session: session.infer(inputs))
 
     def submit(
         self, inputs: Mapping[str, NDArray[Any]], done: Callable[[Ticket], None] | None = None
     ) -> Ticket:
-        return self._on_present(lambda session: session.submit(inputs, done))
+        return self._on_current_session(lambda session: session.submit(inputs, done))
 
     def warm(self, batches: Sequence[int] = (), rounds: int = 3) -> dict[int, int]:
         return self._session.warm(batches, rounds)
@@ -232,7 +234,7 @@ class RenewableSession:
     def unload(self) -> None:
         self._session.unload()
 
-    def _on_present(self, call: Callable[[Session], _T]) -> _T:
+    def _on_current_session(self, call: Callable[[Session], _T]) -> _T:
         while True:
             session = self._session
             try:
@@ -272,13 +274,15 @@ class InputChecker:
                 )
             if array.dtype != self._dtypes[spec.name]:
                 raise self._error(f"input {name!r} is {array.dtype}; the model takes {spec.dtype}")
+
             count = self._batches.get((name, array.shape)) or self._batch(spec, array.shape)
-            if len(self._batches) < _SHAPES:
+            if len(self._batches) < _MAX_CACHED_SHAPES:
                 self._batches[name, array.shape] = count
             if batch and count != batch:
                 raise self._error(f"input {name!r} is a batch of {count}, another of {batch}")
             batch = count
             arrays[spec.name] = np.asarray(array, order="C")  # ascontiguousarray has no scalars
+
         for spec in self._spec.inputs:
             if spec.name not in arrays:
                 raise self._error(
@@ -287,17 +291,18 @@ class InputChecker:
         return arrays, batch or 1  # a model without inputs
 
     def _batch(self, spec: TensorSpec, shape: tuple[int, ...]) -> int:
+        """Returns the batch size of an input of *shape*. Raises InputMismatch."""
         expected = spec.shape
         fits = len(shape) == len(expected) and all(
-            w is None or w == n for w, n in zip(expected[1:], shape[1:], strict=True)
+            expected_size is None or expected_size == size
+            for expected_size, size in zip(expected[1:], shape[1:], strict=True)
         )
-        if not expected and fits:
+        if fits and (not expected or expected[0] is None):
             return 1
-        first = expected[0] if expected else None
-        if fits and first is None:
-            return 1
-        if fits and first is not None and first > 0 and shape[0] % first == 0:
-            count = shape[0] // first
+
+        rows_per_item = (expected[0] or 0) if fits else 0
+        if rows_per_item > 0 and shape[0] % rows_per_item == 0:
+            count = shape[0] // rows_per_item
             if count in self._spec.batches:
                 return count
             raise self._error(
@@ -306,7 +311,7 @@ class InputChecker:
             )
         raise self._error(
             f"input {spec.name!r} has shape {list(shape)}; the model takes "
-            f"{['any' if n is None else n for n in expected]}"
+            f"{['any' if size is None else size for size in expected]}"
         )
 
     def _listing(self) -> str:
@@ -371,13 +376,15 @@ def rows_agree(
         batch_outputs = together(stacked)
     except EdgeError:
         return False
+
     for name, first in expected[0].items():
         array = batch_outputs[name]
         if first.ndim == 0 or array.shape != batched(first.shape, batch):
             return False
-        step = first.shape[0]
+        rows_per_item = first.shape[0]
         for row, single_outputs in enumerate(expected):
-            if not same(array[row * step : (row + 1) * step], single_outputs[name]):
+            start = row * rows_per_item
+            if not same(array[start : start + rows_per_item], single_outputs[name]):
                 return False
     return True
 

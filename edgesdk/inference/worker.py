@@ -67,7 +67,9 @@ class WorkerSession(CheckedSession):
         seconds: float = 2.0,
         compiles: bool = False,
     ) -> None:
-        self._worker, self._seconds, self._compiles = worker, seconds, compiles
+        self._worker = worker
+        self._seconds = seconds
+        self._compiles = compiles
         self._shapes: set[tuple[tuple[int, ...], ...]] = set()
         worker.join()
         self._line = worker.new_line() if compiles else None
@@ -119,12 +121,10 @@ class DeviceWorkers:
         *,
         compiles: bool = False,
     ) -> None:
-        self._device_title, self._load, self._explain, self._compiles = (
-            device_title,
-            load,
-            explain,
-            compiles,
-        )
+        self._device_title = device_title
+        self._load = load
+        self._explain = explain
+        self._compiles = compiles
         self._lock = threading.Lock()
         self._workers: dict[str, Worker] = {}
 
@@ -137,9 +137,8 @@ class DeviceWorkers:
             if worker is None or not worker.join():
                 if worker is not None:
                     worker.leave()
-                worker = self._workers[device] = Worker(
-                    f"{self._device_title} {device}", self._explain
-                )
+                worker = Worker(f"{self._device_title} {device}", self._explain)
+                self._workers[device] = worker
                 worker.join()
         try:
             return WorkerSession(
@@ -174,7 +173,7 @@ class WorkerBackend(BaseBackend):
     install: str
     comes_later = True
     caps = Caps(isolation="required", exclusive_device=True)
-    _fresh_s = 2.0
+    _fresh_s = 2.0  # how long the list of devices is cached
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -56,7 +56,8 @@ class Worker:
     """
 
     def __init__(self, name: str, explain: Explain | None = None) -> None:
-        self._name, self._explain = name, explain
+        self._name = name
+        self._explain = explain
         self._users = 0
         self._ended = False
         self._state = threading.RLock()
@@ -106,7 +107,7 @@ class Worker:
                 error = DeviceLost(f"{self._name} did not respond within {seconds:g} s")
             except (OSError, EOFError):
                 self._kill()
-                text = f"the process of {self._name} {self._end()}"
+                text = f"the process of {self._name} {self._exit_description()}"
                 error = WorkerCrashed(text, detail=self._output_since(0))
             except BaseException:  # its answer would be taken for that of the next call
                 self._kill()
@@ -149,13 +150,14 @@ class Worker:
         progress: Progress | None,
         cancel: threading.Event | None,
     ) -> tuple[EdgeError | None, Any]:
-        ends = time.monotonic() + seconds
+        """Waits for the outcome of a call, and returns its error or its result."""
+        deadline_s = time.monotonic() + seconds
         while True:
             if cancel is not None:
-                waiting = select.poll()
-                waiting.register(connection, select.POLLIN)
-                while not cancel.is_set() and not waiting.poll(_CANCEL_POLL_S * 1000):
-                    if time.monotonic() > ends:
+                poller = select.poll()
+                poller.register(connection, select.POLLIN)
+                while not cancel.is_set() and not poller.poll(_CANCEL_POLL_S * 1000):
+                    if time.monotonic() > deadline_s:
                         raise TimeoutError
                 if cancel.is_set():
                     raise Cancelled(f"{self._name} was cancelled")
@@ -177,7 +179,7 @@ class Worker:
             self._process.kill()
             self._process.wait()
 
-    def _end(self) -> str:
+    def _exit_description(self) -> str:
         code = self._process.returncode
         if code is not None and code < 0:
             return f"was terminated by {signal.Signals(-code).name}"
@@ -302,7 +304,8 @@ def receive(source: socket.socket) -> Any:
 
 
 def _read(source: socket.socket, size: int) -> memoryview:
-    buffer = unfilled = np.empty(size, np.uint8).data
+    buffer = np.empty(size, np.uint8).data
+    unfilled = buffer
     while unfilled.nbytes:
         count = source.recv_into(unfilled)
         if not count:
