@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # Time reserved for delivering the result from the device to the client's socket.
-_WAY_BACK_NS = 5_000_000
+_DELIVERY_NS = 5_000_000
 # Long, because Frigate sends no requests while there is no motion.
 _GONE_NS = 3600 * 1_000_000_000
 _RETRY_S = 30.0
@@ -50,10 +50,11 @@ _REASONS = {
 class Answer:
     """The result of one request: *detections*, or the *reason* why there are none.
 
-    reason: one of the values that :class:`~edgesdk.support.snapshot.PoolView` counts.
-    message: the reason as a readable message.
-    node: the peer that computed the result; empty for this node.
-    elapsed_ns: the time from request to answer.
+    Attributes:
+        reason: One of the values that :class:`~edgesdk.support.snapshot.PoolView` counts.
+        message: The reason as a readable message.
+        node: The peer that computed the result; empty for this node.
+        elapsed_ns: The time from request to answer.
     """
 
     detections: Detections | None
@@ -77,13 +78,14 @@ class _Client:
 class DetectionService:
     """Submits images from external clients to *node*'s cluster or its local executors. Thread-safe.
 
-    node: must be running for the lifetime of this service.
-    weight: each client's scheduling weight, relative to the node's applications. Every client has
-    its own share, so one that sends too much does not starve the others.
+    *node* must be running for the lifetime of this service. *weight* is each client's scheduling
+    weight, relative to the node's applications. Every client has its own share, so one that sends
+    too much does not starve the others.
     """
 
     def __init__(self, node: Node, *, weight: float = 1.0) -> None:
-        self._node, self._weight = node, weight
+        self._node = node
+        self._weight = weight
         self._lock = threading.Lock()
         self._models: dict[str, KnownModel] = {}
         self._errors: dict[str, str] = {}
@@ -91,6 +93,7 @@ class DetectionService:
         self._run_errors: dict[str, str] = {}  # of models that have loaded, but never worked
         self._worked: set[str] = set()  # digests of models that have produced a result on any node
         self._clients: dict[str, _Client] = {}
+
         self.departed_counts: Counter[str] = Counter()
         """Empty responses of disconnected clients, by reason."""
         self.latency = LatencyHistogram()
@@ -119,8 +122,8 @@ class DetectionService:
         *retry*, a load that has failed is repeated.
         """
         with self._lock:
-            failed = retry and self._errors.pop(card.digest, None) is not None
-            if card.digest in self._models and not failed:
+            is_retry = retry and self._errors.pop(card.digest, None) is not None
+            if card.digest in self._models and not is_retry:
                 return
             self._models[card.digest] = KnownModel.of(card)
         try:
@@ -190,12 +193,14 @@ class DetectionService:
             has_tried = any(card.name in device.unused for device in box.device_status)
             if not has_tried or card.name in (*box.possible, *box.loading):
                 return ""
-        return error and explain_failure(card, error, [self._node.inference.box(), *self.peers])
+        if not error:
+            return ""
+        return explain_failure(card, error, [self._node.inference.box(), *self.peers])
 
     def run_error(self, model: str) -> str:
         """Returns why the required *model* has failed on every request although it is loaded."""
         cards = [required for required in self.required if required.name == model]
-        error = cards and self._run_errors.get(cards[0].digest)
+        error = self._run_errors.get(cards[0].digest) if cards else None
         return with_remedy(cards[0], error) if error else ""
 
     def has_worked(self, card: ModelCard) -> bool:
@@ -238,38 +243,44 @@ class DetectionService:
     ) -> None:
         """Detects objects in *image* with the model *card*, which was passed to :meth:`load`.
 
-        client: the requester's name, used for fair scheduling.
-        deadline_ns: the latest useful time for the answer, on the ``time.monotonic_ns()`` clock.
-        done: called exactly once, from another thread, at the latest shortly after the deadline. It
-        must not block.
-        score: the minimum confidence; the card's by default.
-        tiles: split a large image into overlapping tiles.
-        regions: chooses other parts of the image instead. What it raises, this call raises.
+        Args:
+            card: The model.
+            image: The image.
+            client: The requester's name, used for fair scheduling.
+            deadline_ns: The latest useful time for the answer, on the ``time.monotonic_ns()``
+                clock.
+            done: Is called exactly once, from another thread, at the latest shortly after the
+                deadline. It must not block.
+            score: The minimum confidence; the card's by default.
+            tiles: Whether to split a large image into overlapping tiles.
+            regions: Chooses other parts of the image instead. Its exceptions are propagated.
         """
         start_ns = time.monotonic_ns()
         with self._lock:
             self._counts(client).model = card.name
 
-        def ended(outcome: Outcome) -> None:
+        def on_outcome(outcome: Outcome) -> None:
             done(self._answer(outcome, client, card, start_ns, deadline_ns))
 
         model = self._node.model_manager.models.get(card.digest) or self._models.get(card.digest)
         member = self._node.inference.member
         if model is None or (member is None and not self.is_loaded(card)):
-            ended(Outcome(dropped="failed" if card.digest in self._errors else "loading"))
+            on_outcome(Outcome(dropped="failed" if card.digest in self._errors else "loading"))
             return
+
         request = Request(
             stream=-1,
             model=model,
             images=[image],
-            deadline_ns=deadline_ns - _WAY_BACK_NS,
-            done=ended,
+            deadline_ns=deadline_ns - _DELIVERY_NS,
+            done=on_outcome,
             options=() if score is None else (("score", score),),
             captured_ns=start_ns,
             terms=Terms(
                 client, client, frozenset((client,)), self._weight, card.digest, interactive=True
             ),
         )
+
         if (tiles or regions) and isinstance(image, ImageRegion) and card.backbone is None:
             requests = TiledRequest(request, image, card.input_size, regions or Layout.tiles).parts
         else:
@@ -296,12 +307,10 @@ class DetectionService:
         """Returns the clients that were active in the last hour, and drops the others."""
         with self._lock:
             cutoff_ns = time.monotonic_ns() - _GONE_NS
-            for name in [
-                name for name, c in self._clients.items() if c.last_request_ns < cutoff_ns
-            ]:
-                self.departed_counts = (
-                    self.departed_counts + self._clients.pop(name).empty_by_reason
-                )
+            for name, client in list(self._clients.items()):
+                if client.last_request_ns < cutoff_ns:
+                    del self._clients[name]
+                    self.departed_counts = self.departed_counts + client.empty_by_reason
             return [
                 ClientView(
                     name=name,
@@ -314,7 +323,7 @@ class DetectionService:
             ]
 
     def _counts(self, client: str) -> _Client:
-        """The caller must hold the lock."""
+        """Returns the counters of *client*, and marks it as active. The caller holds the lock."""
         counts = self._clients.setdefault(client, _Client())
         counts.last_request_ns = time.monotonic_ns()
         return counts
@@ -332,13 +341,15 @@ class DetectionService:
                 self.latency.add(elapsed_ns)
                 self._worked.add(card.digest)
                 self._run_errors.pop(card.digest, None)
-                counts.offloaded += bool(node)
+                if node:
+                    counts.offloaded += 1
                 return Answer(outcome.values[0], node=node, elapsed_ns=elapsed_ns)
+
             if outcome.error is not None and card.digest not in self._worked:
                 self._run_errors[card.digest] = str(outcome.error)
             reason = "busy"
-            broken = card.digest in self._errors and card.digest not in self._worked
-            if broken or outcome.error is not None or outcome.dropped == "failed":
+            is_broken = card.digest in self._errors and card.digest not in self._worked
+            if is_broken or outcome.error is not None or outcome.dropped == "failed":
                 reason = "failed"
             elif outcome.dropped == "loading" or self._node.model_manager.ready_ns(card.digest):
                 reason = "loading"
@@ -389,10 +400,8 @@ class TiledRequest:
             if not self._failed and len(self._outcomes) < len(self.parts):
                 return
         if outcome.values is not None:
-            per_tile = [
-                detections
-                for _, part in sorted(self._outcomes.items())
-                for detections in part.values or ()
-            ]
+            per_tile: list[Detections] = []
+            for _, part in sorted(self._outcomes.items()):
+                per_tile += part.values or ()
             outcome = replace(outcome, values=[merge(per_tile, self._regions, self._layout)])
         self._request.done(outcome)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.values import Detections
@@ -23,7 +23,8 @@ TrackKey = tuple[Hashable, int]
 
 
 class ObjectEvent(NamedTuple):
-    """attributes: what Home Assistant receives. box: the object's in pixels, if visible."""
+    """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
+    is visible."""
 
     attributes: dict[str, Any]
     box: list[float] | None
@@ -71,38 +72,23 @@ class ObjectEvents:
         events = []
         are_known = self._is_continued and app not in self._started_apps
         self._started_apps.add(app)
+
         stages = {stage.index: stage for stage in origin.stages}
         operators = {index: stage.planned for index, stage in stages.items()}
         for output, index in origin.outputs.items():
             tracked = _tracked_inputs(index, operators, origin)
             if not tracked:
                 continue
-            operator = operators[index]
+
             tracker = _identity(stages[tracked[-1]])
-            tracks, value = origin.values[tracked[0]], origin.values[index]
+            tracks = origin.values[tracked[0]]
+            value = origin.values[index]
             rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
-            candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
-            for track in rows:
-                candidates.append((None, track, {"event_type": "appeared"}))
-            if operator.is_zone:
-                for track in tracks_inside(value.fields):
-                    candidates.append((output, track, {"event_type": "entered", "zone": output}))
-            elif operator.counts == "line":
-                totals = (output, operator.key, value.fields["in"], value.fields["out"])
-                for crossing in outputs[output].fields["crossings"]:
-                    direction = crossing["direction"]
-                    details = {
-                        "event_type": "crossed",
-                        "class": crossing["label"],
-                        "line": output,
-                        "direction": direction,
-                    }
-                    candidates.append(((*totals, direction), crossing["track_id"], details))
+            candidates = _candidates(output, operators[index], value, outputs, rows)
             for place, track, details in candidates:
                 # What a pan brings into view has not arrived.
-                is_suspended = (origin.view_moves or are_known) and details[
-                    "event_type"
-                ] != "crossed"
+                is_crossing = details["event_type"] == "crossed"
+                is_suspended = (origin.view_moves or are_known) and not is_crossing
                 if self._is_new((tracker, place, track)) and not is_suspended:
                     events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
         return events
@@ -113,6 +99,38 @@ class ObjectEvents:
         if len(self._reported) > _MAX_REMEMBERED:
             del self._reported[next(iter(self._reported))]
         return is_new
+
+
+def _candidates(
+    output: str,
+    operator: PlannedOperator,
+    value: Any,
+    outputs: Mapping[str, Any],
+    tracks: Iterable[int],
+) -> list[tuple[Hashable, int, dict[str, Any]]]:
+    """Returns the events that one output shows, whether or not they have been reported.
+
+    Each is a key of where it happens, the track id, and the event's attributes.
+    """
+    candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
+    for track in tracks:
+        candidates.append((None, track, {"event_type": "appeared"}))
+
+    if operator.is_zone:
+        for track in tracks_inside(value.fields):
+            candidates.append((output, track, {"event_type": "entered", "zone": output}))
+    elif operator.counts == "line":
+        totals = (output, operator.key, value.fields["in"], value.fields["out"])
+        for crossing in outputs[output].fields["crossings"]:
+            direction = crossing["direction"]
+            details = {
+                "event_type": "crossed",
+                "class": crossing["label"],
+                "line": output,
+                "direction": direction,
+            }
+            candidates.append(((*totals, direction), crossing["track_id"], details))
+    return candidates
 
 
 def _identity(tracker: Stage) -> Hashable:

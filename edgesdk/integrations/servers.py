@@ -29,29 +29,31 @@ log = logging.getLogger(__name__)
 class IntegrationServers:
     """Serves *node* to external clients as set in *config*. Close it before stopping the node.
 
-    member: the node's, if any. Raises UsageError, leaving nothing running, if an address is in
-    use or a URL is invalid.
+    *member* is the node's cluster membership, if any. Raises UsageError, leaving nothing running,
+    if an address is in use or a URL is invalid.
     """
 
     def __init__(self, node: Node, config: ServeConfig, *, member: Member | None = None) -> None:
         self.detection = DetectionService(node)
         self.pool = PoolMonitor(node, self.detection, member)
-        self._node, self._config = node, config
+        self._node = node
+        self._config = config
         self._default: ModelCard | None = None
-        self._why_none = "the model is still downloading; try again in a minute"
+        self._no_default_reason = "the model is still downloading; try again in a minute"
         self._closed = threading.Event()
         self._closing = ExitStack()
-        with ExitStack() as failed:
-            failed.callback(self._closing.close)
+        with ExitStack() as on_failure:
+            on_failure.callback(self._closing.close)
             self._start()
-            failed.pop_all()
+            on_failure.pop_all()
 
     def close(self) -> None:
         self._closed.set()
         self._closing.close()
 
     def _start(self) -> None:
-        config, node = self._config, self._node
+        config = self._config
+        node = self._node
         self.pool.start()
         self._closing.callback(self.pool.close)
         if config.frigate:
@@ -86,7 +88,7 @@ class IntegrationServers:
 
     def _default_model(self) -> ModelCard:
         if self._default is None:
-            raise EdgeError(self._why_none)
+            raise EdgeError(self._no_default_reason)
         return self._default
 
     def _fetch_default(self) -> None:
@@ -112,9 +114,9 @@ class IntegrationServers:
                     return
             except EdgeError as error:
                 message = f"the model for HTTP clients is not available: {error}"
-                if message != self._why_none:
+                if message != self._no_default_reason:
                     log.warning("%s", message)
-                self._why_none = message
+                self._no_default_reason = message
                 self.detection.no_default = message if self._default is None else ""
             if self._closed.wait(backoff.next()):
                 return
@@ -136,6 +138,7 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
         ) from None
     # Inherited by connections. Without it, the body waits 40 ms for the ACK of the headers.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
     server = QuietServer(
         uvicorn.Config(
             app,
@@ -148,6 +151,7 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
             timeout_graceful_shutdown=1,
         )
     )
+
     thread = threading.Thread(
         target=server.run, kwargs={"sockets": [listener]}, name="http", daemon=True
     )

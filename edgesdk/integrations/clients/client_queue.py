@@ -33,7 +33,8 @@ class ClientQueue:
                 (until_ns - time.monotonic_ns()) / 1e9,
             )
             has_turn = self._running < MAX_RUNNING
-            self._running += has_turn
+            if has_turn:
+                self._running += 1
             return has_turn
 
     def end_turn(self) -> None:

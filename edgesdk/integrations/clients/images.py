@@ -15,7 +15,8 @@ from edgesdk.integrations.clients.protocol import Refusal, RequestFields, Reques
 _MAX_PIXELS = 36_000_000  # 8K fits
 # Each scan of a progressive JPEG is a pass over the whole image. Encoders write about ten.
 _MAX_SCANS = 100
-_START_OF_SCAN, _END_OF_IMAGE = b"\xff\xda", b"\xff\xd9"
+_START_OF_SCAN = b"\xff\xda"
+_END_OF_IMAGE = b"\xff\xd9"
 
 
 def new_jpeg_check() -> JpegCheck:
@@ -29,7 +30,8 @@ def stated_size(request: RequestFields, data: bytes) -> tuple[int, int]:
         return _jpeg_size(data)
     if request.format != PixelFormat.NV12:
         raise Refusal(Status.INVALID, f"the format is {request.format}; expected JPEG or NV12")
-    width, height = request.width, request.height
+    width = request.width
+    height = request.height
     if not data or width % 2 or height % 2 or len(data) != width * height * 3 // 2:
         raise Refusal(
             Status.INVALID,
@@ -79,7 +81,8 @@ def choose_regions(options: RequestOptions, layout: Layout) -> list[Region]:
     boxes = [box for box in options.rectangles if box[0] < box[2] and box[1] < box[3]]
     boxes = [box for box in boxes if intersects(box, layout.area)]
     if not boxes:
-        size = "{2}x{3}".format(*layout.area)
+        _, _, width, height = layout.area
+        size = f"{width}x{height}"
         raise Refusal(Status.INVALID, f"no rectangle has any pixels within the image of {size}")
     if layout.is_small:
         return [layout.whole]

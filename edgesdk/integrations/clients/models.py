@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 _TASKS = ("detect", "classify")
 _REUSE_S = 30.0  # then a model that was replaced under its name takes over
 _MAX_REFERENCES = 1024
-_MAX_MODELS, _IDLE_S = 8, 60.0
-_WAIT_S, _SEARCH_AGAIN_S = 0.2, 10.0
+_MAX_MODELS = 8  # that are loaded for clients at one time
+_IDLE_S = 60.0  # without a request, after which such a model may make room for another
+_WAIT_S = 0.2  # for a search, before the request is refused as loading
+_SEARCH_AGAIN_S = 10.0  # from the start of a search until its result is dropped
 
 
 class _Search(NamedTuple):
@@ -40,7 +42,9 @@ class ClientModels:
     """
 
     def __init__(self, node: Node, member: Member, detection: DetectionService) -> None:
-        self._node, self._member, self._detection = node, member, detection
+        self._node = node
+        self._member = member
+        self._detection = detection
         # An announcement would store the client's text in the cache.
         self._registry = ModelRegistry(node.registry.cache, announces=False)
         self._lock = threading.Lock()
@@ -62,6 +66,7 @@ class ClientModels:
                 if previous.digest in self._in_use:
                     self._in_use[previous.digest] = previous, now
             return previous
+
         try:
             card = self._local(reference, previous) or previous
             card = card or self._await_search(reference, client, now)
@@ -118,7 +123,9 @@ class ClientModels:
             )
             if search is None and not is_waiting:
                 result = in_daemon_thread(partial(self._search, reference), "model-search")
-                search = self._searches[reference] = _Search(client, result, now)
+                search = _Search(client, result, now)
+                self._searches[reference] = search
+
         if search is None or not wait([search.result], search.started_s + _WAIT_S - now).done:
             raise Refusal(Status.LOADING, "the model is being fetched")
         return search.result.result()

@@ -46,7 +46,8 @@ _VALUE_COUNTS = struct.Struct("!IB")
 _VALUE = struct.Struct("!B?qd")
 _LABEL_BYTES = 63
 _NAME_BYTES = 31
-_U16, _U32 = 0xFFFF, 0xFFFFFFFF
+_U16 = 0xFFFF
+_U32 = 0xFFFFFFFF
 
 
 class MessageKind(IntEnum):

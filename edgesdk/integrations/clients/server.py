@@ -59,7 +59,8 @@ class ClientServer(NodeService):
     """
 
     def __init__(self, node: Node, member: Member) -> None:
-        self._node, self._member = node, member
+        self._node = node
+        self._member = member
         self._detection = DetectionService(node)
         self._models = ClientModels(node, member, self._detection)
         self._quota = ClientQuota(member.config.client_rate, time.monotonic_ns())
@@ -88,7 +89,8 @@ class ClientServer(NodeService):
         self._models.close()
         self._cameras.close()
         with self._lock:
-            self._closed, sessions = True, list(self._sessions)
+            self._closed = True
+            sessions = list(self._sessions)
         for session in sessions:
             session.abort()
 

@@ -36,7 +36,7 @@ _UNRESPONSIVE_S = 12.0  # a client sends a ping at least every 10 s
 _UPKEEP_S = 1.0
 _MAX_UNSENT_BYTES = 1 << 20
 _REQUESTS = (MessageKind.REQUEST, MessageKind.REQUEST_WITH_OPTIONS)
-_OVERHEAD_A_SECOND = 1000
+_OVERHEAD_PER_SECOND = 1000  # pings and refused requests that a client may send without a delay
 
 
 class RequestHandler(Protocol):
@@ -80,7 +80,9 @@ class ClientSession:
     ) -> None:
         self.client = connection.subject.node_id
         self.is_open = True
-        self._connection, self._member, self._handler = connection, member, handler
+        self._connection = connection
+        self._member = member
+        self._handler = handler
         self._stream = ServedStream(connection, lambda: math.inf)
         self._lock = threading.Lock()
         self._admitted: set[ClientRequest] = set()
@@ -88,7 +90,9 @@ class ClientSession:
         self._announced_nodes = b""
         self._next_upkeep_s = 0.0
         self._heard_s = time.monotonic()
-        self._overhead = TokenBucket(_OVERHEAD_A_SECOND, _OVERHEAD_A_SECOND, time.monotonic_ns())
+        self._overhead = TokenBucket(
+            _OVERHEAD_PER_SECOND, _OVERHEAD_PER_SECOND, time.monotonic_ns()
+        )
 
     @property
     def is_responsive(self) -> bool:
@@ -165,6 +169,7 @@ class ClientSession:
         self._next_upkeep_s = time.monotonic() + _UPKEEP_S
         if time.time() > self._connection.certificate.not_valid_after_utc.timestamp():
             raise ConnectionAbortedError("its certificate has expired")
+
         addresses = []
         for peer in self._member.peers():
             with suppress(ValueError):  # an IPv6 address
@@ -184,6 +189,7 @@ class ClientSession:
         deadline_s = self._heard_s + _SILENCE_S
         if length < 1 or (kind not in _REQUESTS and length > protocol.MAX_MESSAGE_BYTES):
             raise MalformedMessage(f"a message of kind {kind} has {length} bytes")
+
         if kind == MessageKind.REQUEST:
             self._read_request(length - 1, None, deadline_s)
             return
@@ -209,7 +215,8 @@ class ClientSession:
 
     def _read_request(self, size: int, options: RequestOptions | None, deadline_s: float) -> None:
         fields = self._stream.read(min(size, protocol.REQUEST.size), deadline_s)
-        header, now_ns = RequestFields.unpack(fields, size), time.monotonic_ns()
+        header = RequestFields.unpack(fields, size)
+        now_ns = time.monotonic_ns()
         has_options = options is not None
         options = options or RequestOptions()
         request = ClientRequest(
@@ -224,6 +231,7 @@ class ClientSession:
             options=options,
             has_options=has_options,
         )
+
         try:
             self._admit(request)
         except Refusal as refusal:
@@ -232,6 +240,7 @@ class ClientSession:
             self.refuse(request, refusal)
             self._throttle()
             return
+
         image = bytearray(request.image_bytes)
         try:
             self._stream.read_into(memoryview(image), deadline_s)
@@ -255,4 +264,4 @@ class ClientSession:
     def _throttle(self) -> None:
         """Delays a client that floods the node with pings or refused requests."""
         while not self._overhead.take(time.monotonic_ns()):
-            time.sleep(1 / _OVERHEAD_A_SECOND)
+            time.sleep(1 / _OVERHEAD_PER_SECOND)

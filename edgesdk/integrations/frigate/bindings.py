@@ -71,7 +71,7 @@ class ModelBinding:
 
 @dataclass(eq=False)
 class _Handshake:
-    """A handshake that waits for its model. certain: the requests will use *card*."""
+    """A handshake that waits for its model. If *is_certain*, the requests will use *card*."""
 
     binding: ModelBinding
     reply: Callable[[bool], object]
@@ -84,11 +84,13 @@ class ModelBindings:
     """Does the slow work of handshakes on its own thread, one step at a time. Thread-safe.
 
     Only that thread uses *models*, so no upload is pruned while another step needs it.
-    record: the file in which the detectors are remembered across restarts.
+    *record* is the file in which the detectors are remembered across restarts.
     """
 
     def __init__(self, service: DetectionService, models: FrigateModels, record: Path) -> None:
-        self._service, self._models, self._record = service, models, record
+        self._service = service
+        self._models = models
+        self._record = record
         uploads = [KnownDetector(name, models[name], expected=False) for name in models.names()]
         self._outage = OutageWatch(record, uploads)
         self._work: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
@@ -117,7 +119,8 @@ class ModelBindings:
 
     def upload(self, binding: ModelBinding, data: bytes, reply: Callable[[bool], object]) -> None:
         """Binds *binding* to the file *data*, and calls *reply* with whether the model can run."""
-        binding.handshake_s, binding.active = 0.0, True
+        binding.handshake_s = 0.0
+        binding.active = True
         self._work.put(partial(self._store, self._begin(binding, reply), data))
 
     def select(self, binding: ModelBinding, reply: Callable[[bool], object]) -> None:
@@ -131,18 +134,21 @@ class ModelBindings:
     def resume(self, binding: ModelBinding, form: InputForm) -> bool:
         """Binds a detector that outlived the previous process and made no handshake with this one.
         Returns False unless exactly one earlier model fits its requests."""
-        fitting = {
-            detector_record.key: detector_record
-            for detector_record in self._outage.earlier
-            if not (detector_record.received and detector_record.received.form)
-            or detector_record.received.form[:5] == form[:5]
-        }
+        fitting = {}
+        for earlier in self._outage.earlier:
+            earlier_form = earlier.received.form if earlier.received else None
+            # The scale, which is the last field, cannot be read from every image.
+            if earlier_form is None or earlier_form[:-1] == form[:-1]:
+                fitting[earlier.key] = earlier
         if len(fitting) != 1:
             return False
+
         (record,) = fitting.values()
         if record.received is not None and not self._models.has_file(record.received):
             return False
-        binding.name, binding.detector = record.name, KnownDetector(record.name, record.received)
+        detector = KnownDetector(record.name, record.received)
+        binding.name = record.name
+        binding.detector = detector
         binding.expected = record.received.form if record.received else None
         return True
 
@@ -172,21 +178,26 @@ class ModelBindings:
                 self._end(handshake)
 
     def _begin(self, binding: ModelBinding, reply: Callable[[bool], object]) -> _Handshake:
-        binding.detector, binding.cards, binding.refusal = None, {}, ""
+        binding.detector = None
+        binding.cards = {}
+        binding.refusal = ""
         binding.requested = None
         handshake = _Handshake(binding, reply, time.monotonic() + _CONFIRM_S)
         self._handshakes.append(handshake)
         return handshake
 
     def _end(self, handshake: _Handshake, refusal: str = "") -> None:
+        """Confirms *handshake*, or refuses it for the reason *refusal*."""
         binding = handshake.binding
         try:
             self._handshakes.remove(handshake)
         except ValueError:  # already confirmed
             if not refusal:
                 return
-            handshake.reply = bool
-        binding.refusal, self._refused = refusal, binding if refusal else None
+            handshake.reply = lambda _is_loaded: None  # Frigate has had its reply
+
+        binding.refusal = refusal
+        self._refused = binding if refusal else None
         if not refusal:
             for other in list(self._bindings):
                 if other.name == binding.name:
@@ -195,7 +206,7 @@ class ModelBindings:
         handshake.reply(not refusal)
 
     def _run(self) -> None:
-        reviewed = time.monotonic()
+        reviewed_s = time.monotonic()
         while True:
             with suppress(queue.Empty):
                 work = self._work.get(timeout=_LOADING_POLL_S if self._handshakes else _REVIEW_S)
@@ -204,8 +215,8 @@ class ModelBindings:
                 self._attempt(work)
             for handshake in list(self._handshakes):
                 self._attempt(partial(self._advance, handshake))
-            if time.monotonic() - reviewed >= _REVIEW_S:
-                reviewed = time.monotonic()
+            if time.monotonic() - reviewed_s >= _REVIEW_S:
+                reviewed_s = time.monotonic()
                 self._attempt(self._review)
 
     def _attempt(self, step: Callable[[], object]) -> None:
@@ -219,13 +230,15 @@ class ModelBindings:
             self._last_error = str(error)
 
     def _preload(self) -> None:
-        for detector_record in self._outage.earlier:
-            if detector_record.expected or detector_record is self._outage.earlier[-1]:
+        for detector in self._outage.earlier:
+            if detector.expected or detector is self._outage.earlier[-1]:
                 with suppress(EdgeError):  # the handshake reports it
-                    self._load(self._card_for(detector_record, None))
+                    self._load(self._card_for(detector, None))
 
     def _store(self, handshake: _Handshake, data: bytes) -> None:
-        binding, models = handshake.binding, self._models
+        """Stores the upload *data*, and starts loading it with the likeliest card."""
+        binding = handshake.binding
+        models = self._models
         self._outage.returned(binding.name)
         try:
             received = models.store(binding.name, data)
@@ -240,6 +253,7 @@ class ModelBindings:
         except EdgeError as error:
             self._end(handshake, str(error))
             return
+
         binding.cards = {**binding.cards, binding.expected: card}
         # Without a size, a failure of the predicted card says nothing about the real one.
         handshake.is_certain = bool(received.form or input_size(signature))
@@ -248,6 +262,7 @@ class ModelBindings:
             handshake.is_certain |= not (
                 received.suffix == ".rknn" and self._service.has_backend("rknn")
             )
+
         self._attempt(self._clean_up)  # first: an accelerator may have no room for two models
         self._load(card, retry=True)
         handshake.card = card
@@ -268,12 +283,15 @@ class ModelBindings:
         except EdgeError as error:
             self._end(handshake, str(error))
             return
-        binding.cards, binding.expected = {_ANY_FORM: card}, _ANY_FORM
+        binding.cards = {_ANY_FORM: card}
+        binding.expected = _ANY_FORM
         self._attempt(self._clean_up)
         self._load(card, retry=True)
-        handshake.card, handshake.is_certain = card, True
+        handshake.card = card
+        handshake.is_certain = True
 
     def _advance(self, handshake: _Handshake) -> None:
+        """Ends *handshake* if its model has loaded or failed."""
         if (card := handshake.card) is None:
             return
         self._service.announce(handshake.binding.client, card)
@@ -298,7 +316,9 @@ class ModelBindings:
         except EdgeError as error:
             binding.cards = {**binding.cards, form: error}
         else:
-            binding.cards, binding.expected, binding.requested = {form: prepared}, form, form
+            binding.cards = {form: prepared}
+            binding.expected = form
+            binding.requested = form
 
     def _card_for(self, detector: KnownDetector, form: InputForm | None) -> ModelCard:
         if (received := detector.received) is None:
@@ -315,7 +335,7 @@ class ModelBindings:
         self._service.load(card, retry=retry)
 
     def _review(self) -> None:
-        """Runs every second."""
+        """Follows the variants, saves the records and unloads unused models. Runs every second."""
         for binding in list(self._bindings):
             detector = binding.detector
             if detector is None or binding.refusal:
@@ -331,6 +351,7 @@ class ModelBindings:
                 form = binding.requested
                 if list(binding.cards) == [form] and any(map(self._service.has_worked, cards)):
                     received.form = form
+
         self._save()
         self._report()
         if any(binding.cards for binding in list(self._bindings)):
@@ -347,7 +368,9 @@ class ModelBindings:
         self._load(card)
         binding.upcoming = card
         if self._service.can_run(card) or not any(map(self._service.can_run, _cards_of(binding))):
-            binding.cards, binding.variants, binding.upcoming = {form: card}, variants, None
+            binding.cards = {form: card}
+            binding.variants = variants
+            binding.upcoming = None
             self._service.announce(binding.client, card)
 
     def _is_idle(self) -> bool:
@@ -361,17 +384,19 @@ class ModelBindings:
         self._outage.save(working, idle=self._is_idle())
 
     def _report(self) -> None:
-        bindings, now = list(self._bindings), time.monotonic()
+        bindings = list(self._bindings)
+        now = time.monotonic()
         refusals = [
             binding.refusal for binding in (self._refused, *bindings) if binding and binding.refusal
         ]
-        silent = [
+        without_upload = [
             binding.name
             for binding in bindings
             if binding.handshake_s and now - binding.handshake_s > _UPLOAD_S
         ]
         missing = self._outage.missing(idle=self._is_idle())
         errors = [c for b in bindings for c in list(b.cards.values()) if isinstance(c, EdgeError)]
+
         problem = ""
         if refusals:
             problem = f"Frigate has given up until it is restarted: {refusals[0]}"
@@ -383,27 +408,31 @@ class ModelBindings:
                 f"started; restart Frigate (if it no longer uses this pool, stop edgesdk and "
                 f"delete {self._record})"
             )
-        elif silent:
-            missing = (silent[0],)
+        elif without_upload:
+            missing = (without_upload[0],)
             problem = (
-                f"Frigate asked for the model {silent[0]} but did not upload it; restart Frigate, "
-                "and check that model.path exists in its container"
+                f"Frigate asked for the model {without_upload[0]} but did not upload it; restart "
+                "Frigate, and check that model.path exists in its container"
             )
-        self._service.given_up, self._service.missing = problem, missing
+
+        self._service.given_up = problem
+        self._service.missing = missing
         self._service.required = [card for b in bindings if not b.refusal for card in _cards_of(b)]
 
     def _unload_unused(self) -> None:
         bindings = list(self._bindings)
-        used = {card.digest for b in bindings for card in (*_cards_of(b), b.upcoming) if card}
-        awaited = {
-            self._models.file(detector_record.received).parent.resolve()
-            for detector_record in self._outage.awaited(idle=self._is_idle())
-            if detector_record.received
+        used_digests = {
+            card.digest for b in bindings for card in (*_cards_of(b), b.upcoming) if card
+        }
+        awaited_folders = {
+            self._models.file(detector.received).parent.resolve()
+            for detector in self._outage.awaited(idle=self._is_idle())
+            if detector.received
         }
         for digest, card in list(self._cards.items()):
             # A model of the registry may also serve HTTP clients.
             is_upload = self._models.owns(card)
-            if digest not in used and card.directory not in awaited and is_upload:
+            if digest not in used_digests and card.directory not in awaited_folders and is_upload:
                 self._unload(card)
 
     def _unload(self, card: ModelCard) -> bool:
@@ -418,14 +447,8 @@ class ModelBindings:
         self._unload_unused()
         detectors = [binding.detector for binding in list(self._bindings)]
         detectors += self._outage.awaited(idle=self._is_idle())
-        self._models.prune(
-            [
-                detector_record.received
-                for detector_record in detectors
-                if detector_record and detector_record.received
-            ],
-            self._unload,
-        )
+        uploads = [detector.received for detector in detectors if detector and detector.received]
+        self._models.prune(uploads, self._unload)
 
 
 def _cards_of(binding: ModelBinding) -> list[ModelCard]:

@@ -19,12 +19,12 @@ from edgesdk.models.drafting.file_format import BACKENDS, EDGE_TPU, Signature, T
 from edgesdk.models.input_range import convention_of, input_range
 from edgesdk.models.postprocess.detection import boxes_of_strides
 
-_BEST = {"score": 0.4, "max_detections": 20}
-_NMS = {**_BEST, "iou": 0.4, "agnostic": True}
+_TOP_BOXES = {"score": 0.4, "max_detections": 20}
+_NMS = {**_TOP_BOXES, "iou": 0.4, "agnostic": True}
 MODEL_TYPES: dict[str, dict[str, Any]] = {
     "yologeneric": {"kind": "yolo-v8", **_NMS},
     "yolox": {"kind": "yolox", **_NMS},
-    "yolonas": {"kind": "yolo-nmsfree", "columns": "image x1 y1 x2 y2 score class", **_BEST},
+    "yolonas": {"kind": "yolo-nmsfree", "columns": "image x1 y1 x2 y2 score class", **_TOP_BOXES},
     "rfdetr": {
         "kind": "boxes-scores",
         "box_order": "centre",
@@ -36,7 +36,7 @@ MODEL_TYPES: dict[str, dict[str, Any]] = {
     },
     # NMS follows when the response is encoded, so more than 20 boxes must remain.
     "dfine": {"kind": "ssd-nms", "box_order": "xyxy", "normalised": False, "score": 0.4},
-    "ssd": {"kind": "tflite-postprocess", **_BEST},
+    "ssd": {"kind": "tflite-postprocess", **_TOP_BOXES},
 }
 """The ``[decode]`` table for the usual outputs of each of Frigate's model types."""
 
@@ -48,7 +48,7 @@ _MAX_CLASSES = 10_000
 
 
 class InputForm(NamedTuple):
-    """The tensor format that a client sends. scale: 255 if its floats are in [0, 1], else 1."""
+    """The tensor format that a client sends. *scale* is 255 for floats in [0, 1], else 1."""
 
     model_type: str
     height: int
@@ -59,7 +59,7 @@ class InputForm(NamedTuple):
 
 
 class VariantFile(NamedTuple):
-    """One file of a model. format: a key of ``BACKENDS``. signature: None if it is unknown."""
+    """One file of a model. *format* is a key of ``BACKENDS``; *signature* is None if unknown."""
 
     file: str
     format: str
@@ -78,12 +78,17 @@ def card_document(name: str, files: Sequence[VariantFile], form: InputForm) -> d
             f"Frigate requested the unsupported model type {form.model_type!r}; supported "
             f"types: {', '.join(MODEL_TYPES)}"
         )
+
     # A runtime that returns finished boxes ignores the decoder, so the other files select it.
-    raw = [file for file in files if not (file.signature is None or file.signature.decoded)]
-    raw = raw or [file for file in files if file.format != ".hef"]
-    outputs = raw[0].signature.outputs if raw and raw[0].signature else ()
-    decode = _decoder(form.model_type, raw[0].format, outputs) if raw else MODEL_TYPES["ssd"]
-    size = next(filter(None, (input_size(file.signature) for file in files)), form[1:3])
+    undecoded = [file for file in files if not (file.signature is None or file.signature.decoded)]
+    undecoded = undecoded or [file for file in files if file.format != ".hef"]
+    outputs = undecoded[0].signature.outputs if undecoded and undecoded[0].signature else ()
+    decode = (
+        _decoder(form.model_type, undecoded[0].format, outputs) if undecoded else MODEL_TYPES["ssd"]
+    )
+
+    request_size = form.height, form.width
+    size = next(filter(None, (input_size(file.signature) for file in files)), request_size)
     variants = [
         {
             "file": file.file,
@@ -99,6 +104,7 @@ def card_document(name: str, files: Sequence[VariantFile], form: InputForm) -> d
     if decode["kind"] == "anchor-free":  # the count tells the scores from their maximum
         classes = max(t.shape[-1] for t in outputs if t.shape[-1] != _DFL_WIDTH)
         card["labels"] = [str(number) for number in range(min(classes, _MAX_CLASSES))]
+
     digest = hashlib.sha256(json.dumps(card, sort_keys=True).encode()).hexdigest()[:8]
     stem = re.sub(r"[^A-Za-z0-9._-]+", "-", PurePosixPath(name).stem)[:32].strip("-._") or "model"
     return {"name": f"frigate-{stem}-{digest}", "description": "Uploaded by Frigate.", **card}
@@ -116,18 +122,18 @@ def input_size(signature: Signature | None) -> tuple[int, int] | None:
 def likely_form(file: VariantFile, configured: InputForm | None = None) -> InputForm:
     """Predicts the requests for *file*, so that it can be loaded before the first one arrives.
 
-    configured: what Frigate's configuration once said about a file of that name. The file may have
-    been replaced since, so this applies only if the file does not reveal its size.
+    *configured* is what Frigate's configuration once stated for a file of that name. The file may
+    have been replaced since, so it applies only if the file does not reveal its size.
     """
     if configured and input_size(file.signature) is None:
         return configured
     height, width = input_size(file.signature) or (DEFAULT_SIDE, DEFAULT_SIDE)
     kind = _likely_type(file, boxes_of_strides((width, height)))
     image = _image_input(file.signature)
-    first = file.format == ".onnx" if image is None else _channels_first(image)
-    floats = file.format == ".onnx" if image is None else image.dtype.startswith("float")
-    dtype, scale = ("float32", usual_scale(kind)) if floats else ("uint8", 1)
-    return InputForm(kind, height, width, first, dtype, scale)
+    channels_first = file.format == ".onnx" if image is None else _channels_first(image)
+    takes_floats = file.format == ".onnx" if image is None else image.dtype.startswith("float")
+    dtype, scale = ("float32", usual_scale(kind)) if takes_floats else ("uint8", 1)
+    return InputForm(kind, height, width, channels_first, dtype, scale)
 
 
 def usual_scale(model_type: str) -> int:
@@ -173,7 +179,7 @@ def _decoder(model_type: str, file_format: str, outputs: Sequence[TensorShape]) 
                 f"{list(outputs[0].shape)}; set model_type in its configuration, such as "
                 "yolo-generic"
             )
-        return {"kind": "openvino-detection-output", **_BEST}
+        return {"kind": "openvino-detection-output", **_TOP_BOXES}
     return MODEL_TYPES[model_type]
 
 
@@ -187,17 +193,21 @@ def _inputs(file: VariantFile, form: InputForm, size: tuple[int, int]) -> list[d
     """Describes the inputs of *file*. They may differ from the request, which is then converted."""
     tensor = _image_input(file.signature)
     if tensor is not None:
-        first, floats = _channels_first(tensor), tensor.dtype.startswith("float")
+        channels_first = _channels_first(tensor)
+        takes_floats = tensor.dtype.startswith("float")
     elif file.format in (".hef", ".rknn", EDGE_TPU):
-        first = floats = False
+        channels_first = False
+        takes_floats = False
     else:
-        first, floats = form.channels_first, form.dtype == "float32"
+        channels_first = form.channels_first
+        takes_floats = form.dtype == "float32"
+
     image: dict[str, Any] = {
-        "shape": [1, 3, *size] if first else [1, *size, 3],
-        "dtype": "float32" if floats else "uint8",
+        "shape": [1, 3, *size] if channels_first else [1, *size, 3],
+        "dtype": "float32" if takes_floats else "uint8",
     }
     scale = form.scale if form.dtype == "float32" else usual_scale(form.model_type)
-    if floats and scale != 1:
+    if takes_floats and scale != 1:
         image["scale"] = scale
     elif tensor and tensor.quantisation and tensor.dtype in ("uint8", "int8"):
         convention = convention_of(MODEL_TYPES[form.model_type]["kind"])
@@ -205,6 +215,7 @@ def _inputs(file: VariantFile, form: InputForm, size: tuple[int, int]) -> list[d
         if convention and not real_range.is_plain:
             for key, numbers in real_range.normalisation._asdict().items():
                 image[key] = list(numbers) if len(numbers) > 1 else numbers[0]
+
     if form.model_type != "dfine":
         return [image]
     sizes = {"name": "orig_target_sizes", "shape": [1, 2], "dtype": "int64", "constant": list(size)}

@@ -72,11 +72,13 @@ class _Sections(msgspec.Struct):
 class FrigateConfig:
     """Holds each model of the file with its detectors.
 
-    folder: the file's directory, which is ``/config`` in Frigate's container.
-    lists_models: whether this Frigate takes ``models:`` instead of ``detectors:`` and ``model:``.
-    predates_zmq: whether the file's ``version`` is of a Frigate without the ``zmq`` detector.
-    tracked: the classes in ``objects.track``, of all cameras.
-    owner: the id of the user who owns the file, or else its directory; 0 if root owns both.
+    Attributes:
+        folder: The file's directory, which is ``/config`` in Frigate's container.
+        lists_models: Whether this Frigate takes ``models:`` instead of ``detectors:`` and
+            ``model:``.
+        predates_zmq: Whether the file's ``version`` is of a Frigate without the ``zmq`` detector.
+        tracked: The classes in ``objects.track``, of all cameras.
+        owner: The id of the user who owns the file, or else its directory; 0 if root owns both.
     """
 
     folder: Path
@@ -88,9 +90,9 @@ class FrigateConfig:
 
     def on_host(self, path: str) -> Path | None:
         """Returns the file of this machine that Frigate knows as *path*, if it can be found."""
-        inside = path.lstrip("/")
-        places = (self.folder / inside.removeprefix("config/"), self.folder.parent / inside)
-        return next(filter(os.path.isfile, (*places, Path("/", inside))), None)
+        relative = path.lstrip("/")
+        candidates = (self.folder / relative.removeprefix("config/"), self.folder.parent / relative)
+        return next(filter(os.path.isfile, (*candidates, Path("/", relative))), None)
 
 
 class _Loader(yaml.SafeLoader):
@@ -135,13 +137,16 @@ def read_frigate_config(path: Path) -> FrigateConfig:
         raise UsageError(f"cannot read Frigate's configuration {path}: {error.strerror}") from None
     if len(raw) > _MAX_BYTES:
         raise UsageError(f"{path} is larger than {_MAX_BYTES >> 20} MiB; expected config.yml")
+
     document = _parse(path, raw)
     try:
         sections = msgspec.convert(document, _Sections, strict=False)
     except msgspec.ValidationError as error:
         key = str(error).rpartition(" `$.")[2].rstrip("`").replace("[...]", ".*")
         raise UsageError(f"{path}: {key} has a value that Frigate does not accept") from None
-    folder, tracked = path.absolute().parent, document["tracked"]
+
+    folder = path.absolute().parent
+    tracked = document["tracked"]
     if sections.models:
         models_with_detectors = [
             (model_entry, list(map(_detector_of, model_entry.devices or ["cpu"])))
@@ -150,6 +155,7 @@ def read_frigate_config(path: Path) -> FrigateConfig:
         return FrigateConfig(
             folder, models_with_detectors, lists_models=True, tracked=tracked, owner=owner
         )
+
     detectors = [entry or DetectorEntry() for entry in (sections.detectors or {"": None}).values()]
     version = document.get("version")
     numbers = re.findall(r"\d{1,4}", str(version)) if isinstance(version, str | float) else []
@@ -158,7 +164,7 @@ def read_frigate_config(path: Path) -> FrigateConfig:
         folder,
         [(sections.model or ModelSection(), detectors)],
         lists_models=release >= _MODELS_FORM,
-        predates_zmq=() < release < _ZMQ_DETECTOR,
+        predates_zmq=bool(release) and release < _ZMQ_DETECTOR,
         tracked=tracked,
         owner=owner,
     )
@@ -167,9 +173,9 @@ def read_frigate_config(path: Path) -> FrigateConfig:
 def _parse(path: Path, raw: bytes) -> dict[str, Any]:
     """Returns the top-level sections that concern detection, and the classes as ``tracked``. The
     other sections are never constructed."""
-    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    is_utf16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        loader = _Loader(raw.decode("utf-16" if is_wide else "utf-8-sig", errors="replace"))
+        loader = _Loader(raw.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace"))
         root = loader.get_single_node()
         nodes = loader.children(root)
         if not nodes.keys() & {"detectors", "model", "models", *_OTHER_SECTIONS}:
@@ -191,7 +197,9 @@ def _tracked_classes(loader: _Loader, root: yaml.Node | None) -> tuple[str, ...]
     classes: dict[str, None] = {}
     for section in (root, *cameras[:_MAX_TRACKED]):
         track = loader.children(loader.children(section).get("objects")).get("track")
-        for item in track.value[:_MAX_TRACKED] if isinstance(track, yaml.SequenceNode) else ():
+        if not isinstance(track, yaml.SequenceNode):
+            continue
+        for item in track.value[:_MAX_TRACKED]:
             if isinstance(item, yaml.ScalarNode) and re.fullmatch(r"[\w .'-]{1,64}", item.value):
                 classes[item.value] = None
     return tuple(classes) or ("person",)  # Frigate's default

@@ -48,8 +48,10 @@ _T = TypeVar("_T")
 class ReceivedModel(msgspec.Struct):
     """An uploaded model file.
 
-    suffix: its format. form: that in which it last ran. has_run: whether a node of the pool
-    has ever loaded it.
+    Attributes:
+        suffix: Its format.
+        form: The request format in which it last ran.
+        has_run: Whether a node of the pool has ever loaded it.
     """
 
     sha256: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -107,6 +109,7 @@ class FrigateModels:
                 f"Frigate's model {name} is damaged, or is not an ONNX, TensorFlow Lite, OpenVINO, "
                 "Hailo or RKNN file; edgesdk serve --frigate-config prints settings that work"
             )
+
         weights = self._weights_of(name, data) if suffix == ".xml" else b""
         digest = hashlib.sha256(data)
         digest.update(weights)
@@ -115,6 +118,7 @@ class FrigateModels:
         write_if_changed(target, data)
         if weights:
             write_if_changed(target.with_suffix(".bin"), weights)
+
         if self._signatures.get(target) is None:
             self._signatures.pop(target, None)  # its accelerator may have become available
         try:
@@ -123,6 +127,7 @@ class FrigateModels:
             self._delete(target.parent)
             message = str(error).replace(str(target), name)
             raise ModelInvalid(f"Frigate's model {name} is damaged: {message}") from None
+
         self._adopt_waiting(name, target)
         return next(
             (stored for stored in self._received.values() if _is_same_file(stored, received)),
@@ -247,7 +252,7 @@ class FrigateModels:
     def prune(self, used: Collection[ReceivedModel], unload: Callable[[ModelCard], bool]) -> None:
         """Deletes the uploads that are not *used* and have no added variants.
 
-        unload: takes a card out of service; if it returns False, the upload stays.
+        *unload* takes a card out of service; if it returns False, the upload stays.
         """
         used_folders = {self.file(received).parent for received in used}
         with suppress(OSError):

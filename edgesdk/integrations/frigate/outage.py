@@ -31,8 +31,10 @@ _HEARTBEAT_S = 15.0
 class KnownDetector(msgspec.Struct):
     """The model of one or more detectors.
 
-    name: the file name that they sent. received: None for a model of the registry.
-    expected: False once another model has probably replaced it.
+    Attributes:
+        name: The file name that they sent.
+        received: The upload; None for a model of the registry.
+        expected: False once another model has probably replaced it.
     """
 
     name: str
@@ -47,13 +49,15 @@ class KnownDetector(msgspec.Struct):
 class OutageWatch:
     """Compares the detectors of this process with those in *file*. Not thread-safe.
 
-    The file's modification time is when every detector was last accounted for.
-    unlisted: the detectors to assume if there is no file, as after an upgrade.
+    The file's modification time is when every detector was last accounted for. *unlisted* are the
+    detectors to assume if there is no file. In all methods, ``idle`` means that some detectors are
+    connected but silent.
     """
 
     def __init__(self, file: Path, unlisted: Sequence[KnownDetector] = ()) -> None:
         self._file = file
-        self._started = self._touched = time.monotonic()
+        self._started_s = time.monotonic()
+        self._touched_s = self._started_s
         saved = read_json(file, list[KnownDetector])
         self.earlier = list(unlisted) if saved is None else saved
         """The detectors of the previous process, which may send requests without a handshake."""
@@ -71,8 +75,8 @@ class OutageWatch:
         self._absent = [other for other in self._absent if other != name]
 
     def missing(self, *, idle: bool) -> tuple[str, ...]:
-        """Returns the models whose detectors are overdue. idle: some are connected but silent."""
-        if time.monotonic() - self._started < GRACE_S or (idle and self._was_brief):
+        """Returns the models whose detectors are overdue."""
+        if time.monotonic() - self._started_s < GRACE_S or (idle and self._was_brief):
             return ()
         return tuple(dict.fromkeys(self._absent))
 
@@ -90,15 +94,15 @@ class OutageWatch:
                 for detector in self.awaited(idle=idle)
             }
             by_key |= {detector.key: detector for detector in connected}
-            alive = self._modified_time()
+            modified_s = self._modified_time()
             try:
                 write_if_changed(self._file, msgspec.json.encode(list(by_key.values())))
             except EdgeError as error:
                 log.debug("Frigate's detectors were not recorded: %s", error)
-            if alive and self._is_waiting(idle):
-                self._touch(alive)
-        if time.monotonic() - self._touched >= _HEARTBEAT_S and not self._is_waiting(idle):
-            self._touched = time.monotonic()
+            if modified_s and self._is_waiting(idle):
+                self._touch(modified_s)
+        if time.monotonic() - self._touched_s >= _HEARTBEAT_S and not self._is_waiting(idle):
+            self._touched_s = time.monotonic()
             self._touch(time.time())
 
     def _is_waiting(self, idle: bool) -> bool:

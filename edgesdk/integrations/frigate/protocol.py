@@ -80,17 +80,19 @@ def read_tensor(header: RequestHeader, frames: Sequence[memoryview]) -> NDArray[
 def scale_of(tensor: NDArray[Any]) -> int:
     """Returns what the pixels of a float *tensor* were divided by, 1 or 255; 0 if the image is
     black or white, which does not reveal it."""
-    rows = tensor.reshape(-1, max(tensor.shape[2:]))[::8]
-    return 1 if rows.max() > 1 else 255 if (rows % 1).any() else 0
+    sampled_rows = tensor.reshape(-1, max(tensor.shape[2:]))[::8]
+    if sampled_rows.max() > 1:
+        return 1
+    return 255 if (sampled_rows % 1).any() else 0
 
 
 def form_of(header: RequestHeader, tensor: NDArray[Any], scale: int) -> InputForm:
     """Describes a request. *scale* applies only to floats."""
     shape = tensor.shape
-    first = shape[1] == 3 and shape[3] != 3
-    height, width = shape[2:] if first else shape[1:3]
+    channels_first = shape[1] == 3 and shape[3] != 3
+    height, width = shape[2:] if channels_first else shape[1:3]
     dtype, scale = ("float32", scale) if tensor.dtype.kind == "f" else ("uint8", 1)
-    return InputForm(header.model_type, height, width, first, dtype, scale)
+    return InputForm(header.model_type, height, width, channels_first, dtype, scale)
 
 
 def image_of(tensor: NDArray[Any], form: InputForm, card: ModelCard) -> InputImage | ImageRegion:
@@ -121,7 +123,8 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
     best = sorted(entries, key=itemgetter(0), reverse=True)
     if form.model_type == "dfine":
         best = _apply_nms(best)
-    height, width = form.height, form.width
+    height = form.height
+    width = form.width
     rows = [
         _ROW.pack(label, score, y1 / height, x1 / width, y2 / height, x2 / width)
         for score, label, (x1, y1, x2, y2) in best[:_ROWS]
@@ -144,5 +147,7 @@ def _overlap(a: _Box, b: _Box) -> float:
     """Returns the IoU as Frigate computes it: it passes corners to OpenCV's ``NMSBoxes``, which
     reads the second corner as width and height."""
     width, height = (min(a[i] + a[i + 2], b[i] + b[i + 2]) - max(a[i], b[i]) for i in (0, 1))
-    common = max(0.0, width) * max(0.0, height)
-    return common and common / (a[2] * a[3] + b[2] * b[3] - common)
+    intersection = max(0.0, width) * max(0.0, height)
+    if not intersection:
+        return 0.0
+    return intersection / (a[2] * a[3] + b[2] * b[3] - intersection)

@@ -56,8 +56,8 @@ def check_readiness(
 ) -> list[ReadinessCheck]:
     """Returns a check for each model of *settings*, and one for each of their obstacles.
 
-    A device that another program has open is left alone. backends: those that the node may use; by
-    default all. May take seconds per model.
+    A device that another program has open is left alone. *backends* are those that the node may
+    use, by default all. May take seconds per model.
     """
     limit_ms = answer_limit_ms or settings.timeout_ms - MARGIN_MS
     if settings.lists_models:  # Frigate does not wait longer, whatever the limit
@@ -92,12 +92,15 @@ class _Tester:
     """Runs models on this machine's devices, which must answer within *limit_ms*."""
 
     def __init__(self, registry: ModelRegistry, backends: Collection[str], limit_ms: float) -> None:
-        self._registry, self._allowed, self._limit_ms = registry, backends, limit_ms
+        self._registry = registry
+        self._allowed = backends
+        self._limit_ms = limit_ms
         self._entries = {entry.name: entry for entry in discover()}
 
     def attempts(self, config: FrigateConfig, model: ModelSection) -> Iterator[ReadinessCheck]:
         """Tests *model*, then its variants, one device at a time. Yields at least once."""
-        path, name = model.path or "", upload_name(model)
+        path = model.path or ""
+        name = upload_name(model)
         if path.endswith(REGISTRY_SUFFIX):
             yield from self._check_registered_model(name.removesuffix(REGISTRY_SUFFIX))
             return
@@ -106,39 +109,44 @@ class _Tester:
         if file is None and name in models:
             file = models.file(models[name])
         if file is not None:
-            yield from self._file(name, file, model)
+            yield from self._check_file(name, file, model)
         elif path in _IMAGE_MODELS:
-            yield from self._runtime(name, _IMAGE_MODELS[path])
+            yield from self._check_runtime(name, _IMAGE_MODELS[path])
         else:
             yield ReadinessCheck(False, _not_found(config, path))
         for variant in models.variants_for(name):
-            yield from self._file(f"the variant of {name}", variant, model)
+            yield from self._check_file(f"the variant of {name}", variant, model)
 
     def _check_registered_model(self, name: str) -> Iterator[ReadinessCheck]:
         try:
-            yield from self._card(f"{name}{REGISTRY_SUFFIX}", self._registry.obtain(name).card)
+            yield from self._check_card(
+                f"{name}{REGISTRY_SUFFIX}", self._registry.obtain(name).card
+            )
         except EdgeError as error:
             yield ReadinessCheck(False, f"the model {name} is not available: {error}")
 
-    def _file(self, name: str, file: Path, model: ModelSection) -> Iterator[ReadinessCheck]:
+    def _check_file(self, name: str, file: Path, model: ModelSection) -> Iterator[ReadinessCheck]:
         try:
             with tempfile.TemporaryDirectory() as folder:
-                yield from self._card(name, trial_card(file, configured_form(model), Path(folder)))
+                yield from self._check_card(
+                    name, trial_card(file, configured_form(model), Path(folder))
+                )
         except (EdgeError, OSError) as error:
             yield ReadinessCheck(False, f"{name} cannot be used: {error}")
 
-    def _card(self, name: str, card: ModelCard) -> Iterator[ReadinessCheck]:
+    def _check_card(self, name: str, card: ModelCard) -> Iterator[ReadinessCheck]:
         for variant in card.variants:
-            others = [
-                other
-                for other, entry in self._entries.items()
+            # Backends that the card does not name, but that run the variants of one that it names.
+            extra_backends = [
+                backend_name
+                for backend_name, entry in self._entries.items()
                 if set(getattr(entry.backend, "runs_variants_of", ())) & set(variant.backends)
             ]
-            for backend_name in (*variant.backends, *others):
+            for backend_name in (*variant.backends, *extra_backends):
                 try:
                     backend, devices = self._devices(backend_name)
                 except EdgeError as error:
-                    if backend_name not in others:
+                    if backend_name not in extra_backends:
                         yield ReadinessCheck(False, f"{name} needs {backend_name}: {error}")
                     continue
                 for device in devices:
@@ -147,7 +155,7 @@ class _Tester:
     def _run(
         self, name: str, card: ModelCard, variant: Variant, backend: Backend, device: str
     ) -> ReadinessCheck:
-        place = f"{backend.name}:{device}"
+        target = f"{backend.name}:{device}"
         try:
             options = LoadOptions(precision="fast")
             session = open_session(backend, card.model_file(variant), device, options)
@@ -158,17 +166,17 @@ class _Tester:
         except EdgeError as error:
             return self._failure(name, backend, device, error)
         if result.milliseconds is None or result.outcome == "failed":
-            return ReadinessCheck(False, f"{name} fails on {place}: {result.detail}")
+            return ReadinessCheck(False, f"{name} fails on {target}: {result.detail}")
         if result.milliseconds > self._limit_ms:
             return ReadinessCheck(
                 False,
-                f"{name} takes {result.milliseconds:.0f} ms on {place}, but the answer limit is "
+                f"{name} takes {result.milliseconds:.0f} ms on {target}, but the answer limit is "
                 f"{self._limit_ms:.0f} ms; make an accelerator work (see edgesdk doctor), or raise "
                 "--answer-limit",
             )
-        return ReadinessCheck(True, f"{name} ran on {place} in {result.milliseconds:.1f} ms")
+        return ReadinessCheck(True, f"{name} ran on {target} in {result.milliseconds:.1f} ms")
 
-    def _runtime(self, name: str, backend_name: str) -> Iterator[ReadinessCheck]:
+    def _check_runtime(self, name: str, backend_name: str) -> Iterator[ReadinessCheck]:
         """Tests the runtime for a model in Frigate's image, whose file is out of reach."""
         try:
             backend, devices = self._devices(backend_name)  # LiteRT's probe runs a small model
@@ -189,18 +197,18 @@ class _Tester:
         self, name: str, backend: Backend, device: str, error: EdgeError
     ) -> ReadinessCheck:
         """Judges a device that failed. One that Frigate has open passes if all else is in place."""
-        place = f"{backend.name}:{device}"
+        target = f"{backend.name}:{device}"
         if not isinstance(error, DeviceUnavailable) or backend.name not in _SINGLE_USER:
-            return ReadinessCheck(False, f"{name} fails on {place}: {error}")
+            return ReadinessCheck(False, f"{name} fails on {target}: {error}")
         for accelerator in find_accelerators(Path("/"), {}, {backend.name: [device]}, {}):
             if accelerator.routes and accelerator.obstacle:
                 cause = f"{accelerator.obstacle}; {accelerator.remedy}"
-                return ReadinessCheck(False, f"{name} needs {place}: {cause}")
+                return ReadinessCheck(False, f"{name} needs {target}: {cause}")
         if hasattr(backend, "doubt_about") and (concern := backend.doubt_about(device)):
-            return ReadinessCheck(False, f"{name} needs {place}: {error}; {concern}")
+            return ReadinessCheck(False, f"{name} needs {target}: {error}; {concern}")
         return ReadinessCheck(
             True,
-            f"{name} has its runtime, which lists {place}. The model was not run: the device does "
+            f"{name} has its runtime, which lists {target}. The model was not run: the device does "
             "not open, as expected while Frigate or the pool uses it",
         )
 

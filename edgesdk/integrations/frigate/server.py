@@ -52,12 +52,19 @@ log = logging.getLogger(__name__)
 ANSWER_S = 0.185
 """Frigate's default ``request_timeout_ms``, minus the time to deliver a response."""
 # libzmq's constants as integers: pyzmq's enums take a tenth of a request's CPU time.
-_FD, _EVENTS, _POLLIN, _DONTWAIT, _SNDMORE = 14, 15, 1, 1, 2
+_FD = 14
+_EVENTS = 15
+_POLLIN = 1
+_DONTWAIT = 1
+_SNDMORE = 2
 _LOG_INTERVAL_NS = 60_000_000_000
 _UNKNOWN_MODEL_NS = 2_000_000_000  # doubled until it exceeds the client's request_timeout_ms
 _MAX_DOUBLINGS = 9
 _CARD_WAIT_S = 0.03  # enough to look up a card that exists, and short for the other clients
 _MONITOR_EVENT = struct.Struct("=HI")  # its type and a file descriptor
+
+_ClientKey = tuple[int, bytes]
+"""The index of a listening socket, and ZeroMQ's routing id of a client on it."""
 
 
 @dataclass(slots=True)
@@ -79,12 +86,15 @@ class _Client:
 class FrigateServer:
     """Serves Frigate's requests from a dedicated thread.
 
-    endpoints: ZeroMQ addresses, such as ``tcp://127.0.0.1:5555`` or
-    ``ipc:///tmp/cache/zmq_detector``.
-    answer_s: seconds after a request at which an empty response is sent. It must be less than the
-    client's ``request_timeout_ms``.
-    record: the file that remembers the detectors across restarts; by default in the cache.
-    users: the ids of further users who may connect to an ``ipc://`` socket.
+    Args:
+        service: Runs the detections.
+        models: Stores the uploads.
+        endpoints: ZeroMQ addresses, such as ``tcp://127.0.0.1:5555`` or
+            ``ipc:///tmp/cache/zmq_detector``.
+        answer_s: The seconds after a request at which an empty response is sent. It must be less
+            than the client's ``request_timeout_ms``.
+        record: The file that remembers the detectors across restarts; by default in the cache.
+        users: The ids of further users who may connect to an ``ipc://`` socket.
     """
 
     def __init__(
@@ -97,20 +107,21 @@ class FrigateServer:
         record: Path | None = None,
         users: Sequence[int] = (),
     ) -> None:
-        self._service, self._users = service, users
+        self._service = service
+        self._users = users
         record = record or models.registry.cache / "frigate-detectors.json"
         self._bindings = ModelBindings(service, models, record)
         self._endpoints = list(endpoints)
         self._answer_ns = round(answer_s * 1e9)
-        self._clients: dict[tuple[int, bytes], _Client] = {}
-        self._deadlines: list[tuple[int, int, tuple[int, bytes]]] = []
+        self._clients: dict[_ClientKey, _Client] = {}
+        self._deadlines: list[tuple[int, int, _ClientKey]] = []  # a heap: time, request number, key
         self._numbers = count(1)
         self._finished: deque[Callable[[], object]] = deque()
         self._logged_ns: dict[str, int] = {}
         self._stopping = False
-        self._wake, self._woken = socket.socketpair()
-        self._wake.setblocking(False)
-        self._woken.setblocking(False)
+        self._wake_sender, self._wake_receiver = socket.socketpair()
+        self._wake_sender.setblocking(False)
+        self._wake_receiver.setblocking(False)
         self._lock = threading.Lock()  # guards the sockets and the clients
         self._sockets: list[Any] = []
         self._monitors: list[Any] = []
@@ -132,6 +143,7 @@ class FrigateServer:
             self._sockets.append(router)
             events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
             self._monitors.append(router.get_monitor_socket(events, f"inproc://{uuid4()}"))
+
             try:
                 file = socket_file(endpoint)
                 router.bind(endpoint)
@@ -143,13 +155,14 @@ class FrigateServer:
                     f"cannot listen for Frigate on {endpoint}: {error.strerror or error}; "
                     "stop the program that uses it, or choose another address with --frigate"
                 ) from None
+
         self._bindings.start()
         self._thread.start()
 
     def close(self) -> None:
         self._stopping = True
         self._bindings.close()
-        self._ring()
+        self._wake_thread()
         if self._thread.is_alive():
             self._thread.join(2)
 
@@ -158,20 +171,20 @@ class FrigateServer:
         Thread-safe."""
         if not self._lock.acquire(blocking=False):
             self._finished.append(work)
-            self._ring()
+            self._wake_thread()
             return
         try:
             if self._sockets:
                 work()
             # Sending may have consumed the signal of a request that the server's thread waits for.
             if any([router.get(_EVENTS) & _POLLIN for router in self._sockets]):  # noqa: C419
-                self._ring()
+                self._wake_thread()
         finally:
             self._lock.release()
 
-    def _ring(self) -> None:
+    def _wake_thread(self) -> None:
         with contextlib.suppress(OSError):  # already awake, or closed
-            self._wake.send(b"\0")
+            self._wake_sender.send(b"\0")
 
     def _close_sockets(self) -> None:
         for router, monitor in zip(self._sockets, self._monitors, strict=True):
@@ -183,11 +196,14 @@ class FrigateServer:
 
     def _run(self) -> None:
         # Waiting on the sockets' descriptors, not in ZeroMQ, leaves the sockets to other threads.
-        poller, woken = select.poll(), self._woken.fileno()
+        poller = select.poll()
+        wake_descriptor = self._wake_receiver.fileno()
         monitors = {monitor.get(_FD) for monitor in self._monitors}
-        for descriptor in (woken, *monitors, *(router.get(_FD) for router in self._sockets)):
+        routers = [router.get(_FD) for router in self._sockets]
+        for descriptor in (wake_descriptor, *monitors, *routers):
             poller.register(descriptor, select.POLLIN)
         self._empty_ns = dict.fromkeys(range(len(self._sockets)), time.monotonic_ns())
+
         ready = monitors
         while not self._stopping:
             self._bindings.confirm_overdue()
@@ -198,40 +214,43 @@ class FrigateServer:
                     pass
                 timeout_ms = self._poll_timeout_ms()
             ready = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
-            if woken in ready:
-                self._woken.recv(4096)
+            if wake_descriptor in ready:
+                self._wake_receiver.recv(4096)
             self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
+
         with self._lock:
             self._close_sockets()
 
     def _serve_sockets(self) -> bool:
         """Sends what is due and reads one request per socket. Returns False if there was nothing
         to do, and only then is it safe to wait on the descriptors."""
-        busy = False
-        for number, router in enumerate(self._sockets):
+        has_worked = False
+        for socket_index, router in enumerate(self._sockets):
             # Send due responses first: reading the next request is slow on a busy machine.
             while self._finished:
                 self._finished.popleft()()
-                busy = True
-            busy |= self._send_overdue()
+                has_worked = True
+            has_worked |= self._send_overdue()
             if router.get(_EVENTS) & _POLLIN:
-                self._receive(number, router)
-                busy = True
+                self._receive(socket_index, router)
+                has_worked = True
             else:
-                self._empty_ns[number] = time.monotonic_ns()
-        return busy
+                self._empty_ns[socket_index] = time.monotonic_ns()
+        return has_worked
 
     def _poll_timeout_ms(self) -> int:
-        while self._deadlines and not self._is_open(*self._deadlines[0][1:]):
+        while self._deadlines:
+            deadline_ns, number, client_key = self._deadlines[0]
+            if self._is_unanswered(number, client_key):
+                remaining_ns = deadline_ns - time.monotonic_ns()
+                return max(0, -(-remaining_ns // 1_000_000))  # rounded up
             heapq.heappop(self._deadlines)  # it would only cause a needless wake-up
-        if not self._deadlines:
-            return 1000
-        return max(0, -(-(self._deadlines[0][0] - time.monotonic_ns()) // 1_000_000))
+        return 1000
 
-    def _is_open(self, number: int, client_key: tuple[int, bytes]) -> bool:
+    def _is_unanswered(self, number: int, client_key: _ClientKey) -> bool:
         return client_key in self._clients and self._clients[client_key].waiting == number
 
-    def _receive(self, number: int, router: Any) -> None:
+    def _receive(self, socket_index: int, router: Any) -> None:
         import zmq
 
         try:
@@ -240,25 +259,25 @@ class FrigateServer:
                 frames.append(router.recv(_DONTWAIT, copy=False))
         except zmq.Again:
             return
-        client_key = number, bytes(frames[0].buffer)
+
+        client_key = socket_index, bytes(frames[0].buffer)
         try:
             if client_key not in self._clients:
                 self._admit(client_key, frames[-1].get(zmq.SRCFD))
-            self._take(
-                client_key, self._clients[client_key], [frame.buffer for frame in frames[2:]]
-            )
+            # The routing id and an empty delimiter precede the message.
+            message = [frame.buffer for frame in frames[2:]]
+            self._handle_message(client_key, self._clients[client_key], message)
         except Exception:
             # Even after a bug, this client needs a response and the others must be served.
             log.exception("internal error while handling a request from Frigate")
             self._reply(client_key, EMPTY_RESPONSE)
 
-    def _admit(self, client_key: tuple[int, bytes], descriptor: int) -> None:
+    def _admit(self, client_key: _ClientKey, descriptor: int) -> None:
         self._follow_connections()  # the descriptor and the name may be those of a closed one
-        self._clients[client_key] = _Client(
-            self._bindings.open(self._free_name(client_key)), descriptor
-        )
+        binding = self._bindings.open(self._free_name(client_key))
+        self._clients[client_key] = _Client(binding, descriptor)
 
-    def _free_name(self, client_key: tuple[int, bytes]) -> str:
+    def _free_name(self, client_key: _ClientKey) -> str:
         used_names = {client.name for other, client in self._clients.items() if other != client_key}
         return next(name for n in count(1) if (name := f"frigate/{n}") not in used_names)
 
@@ -273,18 +292,17 @@ class FrigateServer:
                     self._descriptors.add(descriptor)
                 else:
                     self._descriptors.discard(descriptor)
-                    for client_key in [
-                        a for a, c in self._clients.items() if c.descriptor == descriptor
-                    ]:
-                        self._forget(client_key)
+                    for client_key, client in list(self._clients.items()):
+                        if client.descriptor == descriptor:
+                            self._forget(client_key)
         self._bindings.connections = len(self._descriptors)
 
-    def _forget(self, client_key: tuple[int, bytes]) -> None:
+    def _forget(self, client_key: _ClientKey) -> None:
         if (client := self._clients.pop(client_key, None)) is not None:
             self._bindings.release(client.binding)
 
-    def _take(
-        self, client_key: tuple[int, bytes], client: _Client, frames: Sequence[memoryview]
+    def _handle_message(
+        self, client_key: _ClientKey, client: _Client, frames: Sequence[memoryview]
     ) -> None:
         try:
             header = read_header(frames)
@@ -296,8 +314,10 @@ class FrigateServer:
             earliest_arrival_ns = max(self._empty_ns[client_key[0]], client.answered_ns)
             self._detect(client_key, client, header, frames, earliest_arrival_ns + self._answer_ns)
             return
+
         binding = client.binding
-        binding.name, client.scale = header.model_name, 0
+        binding.name = header.model_name
+        client.scale = 0
         if header.model_data:
             # After a timeout, the detector's previous connection may have closed only just now.
             binding.client = self._free_name(client_key)
@@ -306,35 +326,36 @@ class FrigateServer:
         elif binding.name.endswith(REGISTRY_SUFFIX):
             self._bindings.select(binding, partial(self._confirm, client_key, "model_available"))
         else:
-            binding.detector, binding.handshake_s = None, time.monotonic()
+            now_s = time.monotonic()
+            binding.detector = None
+            binding.handshake_s = now_s
             self._reply(client_key, _handshake_reply("model_available", False))
 
-    def _confirm(self, client_key: tuple[int, bytes], field: str, loaded: bool) -> None:
+    def _confirm(self, client_key: _ClientKey, field: str, loaded: bool) -> None:
         """Ends a handshake. Thread-safe."""
         self._finish(partial(self._reply, client_key, _handshake_reply(field, loaded)))
 
-    def _refuse(
-        self, client_key: tuple[int, bytes], client: _Client, reason: str, message: str
-    ) -> None:
+    def _refuse(self, client_key: _ClientKey, client: _Client, reason: str, message: str) -> None:
         self._service.refuse(client.name, reason)
         self._log_throttled(message, message)
         self._reply(client_key, EMPTY_RESPONSE)
 
     def _detect(
         self,
-        client_key: tuple[int, bytes],
+        client_key: _ClientKey,
         client: _Client,
         header: RequestHeader,
         frames: Sequence[memoryview],
-        deadline: int,
+        deadline_ns: int,
     ) -> None:
         binding = client.binding
-        if deadline <= time.monotonic_ns():
+        if deadline_ns <= time.monotonic_ns():
             message = (
                 "Frigate received an empty response: this machine was too busy to read its request"
             )
             self._refuse(client_key, client, "busy", message)
             return
+
         try:
             tensor = read_tensor(header, frames)
         except UsageError as error:
@@ -343,6 +364,7 @@ class FrigateServer:
         if not client.scale and tensor.dtype.kind == "f":
             client.scale = scale_of(tensor)
         form = form_of(header, tensor, client.scale or _assumed_scale(binding, header))
+
         if not binding.name and not self._bindings.resume(binding, form):
             self._force_handshake(client_key, client)
             return
@@ -350,6 +372,7 @@ class FrigateServer:
             message = binding.refusal or f"Frigate has not uploaded {binding.name}; restart Frigate"
             self._refuse(client_key, client, "failed" if binding.refusal else "no model", message)
             return
+
         try:
             card = self._bindings.card(binding, form, _CARD_WAIT_S)
         except EdgeError as error:
@@ -359,23 +382,25 @@ class FrigateServer:
             message = f"Frigate received an empty response: {binding.name} is being loaded"
             self._refuse(client_key, client, "loading", message)
             return
+
         self._service.detect(
             card,
             image_of(tensor, form, card),
             client=client.name,
-            deadline_ns=deadline,
+            deadline_ns=deadline_ns,
             done=partial(
-                self._on_done, client_key, self._expect(client_key, client, deadline), form
+                self._on_done, client_key, self._expect(client_key, client, deadline_ns), form
             ),
         )
 
-    def _expect(self, client_key: tuple[int, bytes], client: _Client, deadline: int) -> int:
+    def _expect(self, client_key: _ClientKey, client: _Client, deadline_ns: int) -> int:
         """Schedules the empty response for a request, and returns the request's number."""
-        number = client.waiting = next(self._numbers)
-        heapq.heappush(self._deadlines, (deadline, number, client_key))
+        number = next(self._numbers)
+        client.waiting = number
+        heapq.heappush(self._deadlines, (deadline_ns, number, client_key))
         return number
 
-    def _force_handshake(self, client_key: tuple[int, bytes], client: _Client) -> None:
+    def _force_handshake(self, client_key: _ClientKey, client: _Client) -> None:
         """Responds too late to a detector whose model is unknown. Only a timeout makes Frigate
         repeat the handshake."""
         self._service.refuse(client.name, "no model")
@@ -386,7 +411,7 @@ class FrigateServer:
         client.delays = min(client.delays + 1, _MAX_DOUBLINGS)
 
     def _on_done(
-        self, client_key: tuple[int, bytes], number: int, form: InputForm, answer: Answer
+        self, client_key: _ClientKey, number: int, form: InputForm, answer: Answer
     ) -> None:
         """Runs in one of the node's threads."""
         if answer.detections is None:
@@ -395,16 +420,16 @@ class FrigateServer:
             )
         self._finish(partial(self._answer, client_key, number, rows_of(answer, form)))
 
-    def _answer(self, client_key: tuple[int, bytes], number: int, rows: bytes) -> bool:
+    def _answer(self, client_key: _ClientKey, number: int, rows: bytes) -> bool:
         """Responds to request *number*. Returns False if it was already answered."""
-        if not self._is_open(number, client_key):
+        if not self._is_unanswered(number, client_key):
             return False
         self._clients[client_key].waiting = 0
         self._reply(client_key, rows)
         return True
 
     def _send_overdue(self) -> bool:
-        sent = False
+        has_sent = False
         while self._deadlines and self._deadlines[0][0] <= time.monotonic_ns():
             _, number, client_key = heapq.heappop(self._deadlines)
             is_bound = (
@@ -412,20 +437,21 @@ class FrigateServer:
                 and self._clients[client_key].binding.detector is not None
             )
             if self._answer(client_key, number, EMPTY_RESPONSE):
-                sent = True
+                has_sent = True
                 if is_bound:
                     message = "Frigate received an empty response: no node finished in time"
                     self._log_throttled("late", message)
-        return sent
+        return has_sent
 
-    def _reply(self, client_key: tuple[int, bytes], body: bytes) -> None:
+    def _reply(self, client_key: _ClientKey, body: bytes) -> None:
         import zmq
 
         if client_key in self._clients:
             self._clients[client_key].answered_ns = time.monotonic_ns()
         try:
-            router = self._sockets[client_key[0]]
-            router.send(client_key[1], _DONTWAIT | _SNDMORE)
+            socket_index, routing_id = client_key
+            router = self._sockets[socket_index]
+            router.send(routing_id, _DONTWAIT | _SNDMORE)
             router.send(b"", _DONTWAIT | _SNDMORE)
             router.send(body, _DONTWAIT)
         except zmq.ZMQError as error:

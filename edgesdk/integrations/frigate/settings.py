@@ -54,7 +54,8 @@ _OPENVINO_MODEL = ModelSection(
 _CACHE = "/config/model_cache"
 _COCO_80 = "/labelmap/coco-80.txt"
 _COCO_DETECTOR = "detect, has class car"
-_HAILO_MODEL, _HAILO_SIDE = "yolov6n.hef", 640
+_HAILO_MODEL = "yolov6n.hef"
+_HAILO_SIDE = 640
 _RKNN_PRESET = "deci-fp16-yolonas_s"
 _RKNN_TYPES = {"frigate": "yolo-generic", "deci": "yolonas", "rock": "yolox"}
 _ACCELERATORS = {"edgetpu": "Coral", "hailo8l": "Hailo", "hailo": "Hailo", "rknn": "Rockchip NPU"}
@@ -122,13 +123,14 @@ class FrigateSettings:
             count = max(2, len(endpoints), detectors)
             used = [endpoints[number % len(endpoints)] for number in range(count)]
             if self.lists_models:
-                first, *rest = _lines(
-                    replace(model, devices=[f"zmq:{endpoint}" for endpoint in used])
-                )
+                devices = [f"zmq:{endpoint}" for endpoint in used]
+                first, *rest = _lines(replace(model, devices=devices))
                 lines += [f"  - {first}", *(f"    {line}" for line in rest)]
                 continue
-            timeout = f", request_timeout_ms: {self.timeout_ms}"
-            timeout *= self.timeout_ms != DEFAULT_TIMEOUT_MS
+
+            timeout = ""
+            if self.timeout_ms != DEFAULT_TIMEOUT_MS:
+                timeout = f", request_timeout_ms: {self.timeout_ms}"
             for number, endpoint in enumerate(used):
                 quoted = msgspec.json.encode(endpoint).decode()
                 lines.append(f"  pool{number}: {{type: zmq, endpoint: {quoted}{timeout}}}")
@@ -159,6 +161,7 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
             "This file was written for a Frigate that has no zmq detector. First upgrade Frigate "
             "to 0.17 or later and start it once, then run this command again."
         )
+
     converter = _Converter(config, registry, settings)
     for model, detectors in config.models:
         new = converter.convert(replace(model, devices=None), detectors)
@@ -167,23 +170,29 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
         if form := configured_form(new):
             with suppress(EdgeError):  # the first request reveals it too
                 FrigateModels(registry).add_form(upload_name(new), form)
-    remote = [
-        detector
-        for _, detectors in config.models
-        for detector in detectors
-        if detector.type == "zmq"
-    ]
-    if remote and not config.lists_models:
-        timeouts = [detector.request_timeout_ms or DEFAULT_TIMEOUT_MS for detector in remote]
+
+    _take_over_servers(config, settings)
+    settings.notes[:] = dict.fromkeys(settings.notes)
+    return settings
+
+
+def _take_over_servers(config: FrigateConfig, settings: FrigateSettings) -> None:
+    """Copies the timeout and the remote servers of Frigate's ``zmq`` detectors to *settings*."""
+    zmq_detectors: list[DetectorEntry] = []
+    for _, detectors in config.models:
+        zmq_detectors += [detector for detector in detectors if detector.type == "zmq"]
+
+    if zmq_detectors and not config.lists_models:
+        timeouts = [detector.request_timeout_ms or DEFAULT_TIMEOUT_MS for detector in zmq_detectors]
         settings.timeout_ms = max(2 * MARGIN_MS, *timeouts)
-    settings.servers = [*dict.fromkeys(filter(_is_remote, (d.endpoint or "" for d in remote)))]
+
+    endpoints = [detector.endpoint or "" for detector in zmq_detectors]
+    settings.servers = list(dict.fromkeys(filter(_is_remote, endpoints)))
     for server in settings.servers:
         settings.notes.append(
             f"The detector server {server} is now a device of the pool. After you have changed "
             f"Frigate's file, start edgesdk serve with --detector-server {server} to keep it."
         )
-    settings.notes[:] = dict.fromkeys(settings.notes)
-    return settings
 
 
 def _detector_count(detectors: Sequence[DetectorEntry]) -> int:
@@ -206,8 +215,10 @@ class _Converter:
     def __init__(
         self, config: FrigateConfig, registry: ModelRegistry, settings: FrigateSettings
     ) -> None:
-        self._config, self._registry = config, registry
-        self._note, self._obstacle = settings.notes.append, settings.obstacles.append
+        self._config = config
+        self._registry = registry
+        self._add_note = settings.notes.append
+        self._add_obstacle = settings.obstacles.append
 
     def convert(self, model: ModelSection, detectors: Sequence[DetectorEntry]) -> ModelSection:
         # An accelerator's file is the one to upload; the others become its variants.
@@ -218,25 +229,29 @@ class _Converter:
             if detector.type in _SUPPORTED or detector.type.endswith("_tfl")
         ]
         for kind in dict.fromkeys(detector.type for detector in ranked if detector not in usable):
-            self._note(f"The pool cannot use the model or the hardware of the {kind} detector.")
+            self._add_note(f"The pool cannot use the model or the hardware of the {kind} detector.")
         if not usable:
             return self._substitute(model)
+
         kind = usable[0].type
-        new = self._for_detector(replace(model, path=usable[0].model_path or model.path), kind)
-        if new.input_tensor in ("hwnc", "hwcn"):
-            new = replace(new, input_tensor="nhwc")  # the pool transposes it as the file requires
+        path = usable[0].model_path or model.path
+        converted = self._for_detector(replace(model, path=path), kind)
+        if converted.input_tensor in ("hwnc", "hwcn"):
+            # The pool transposes it as the file requires.
+            converted = replace(converted, input_tensor="nhwc")
         if kind in _ACCELERATORS:
-            self._note(f"The pool takes over the {_ACCELERATORS[kind]} when Frigate restarts.")
-        twins = [
+            self._add_note(f"The pool takes over the {_ACCELERATORS[kind]} when Frigate restarts.")
+
+        variant_paths = [
             detector.model_path
             for detector in usable[1:]
-            if detector.model_path not in (None, new.path)
+            if detector.model_path not in (None, converted.path)
         ]
-        if new.path == CORAL_MODEL and CPU_MODEL not in twins:
-            twins.append(CPU_MODEL)
-        for variant_path in dict.fromkeys(twins):
-            self._offer_variant(new.path or "", variant_path or "")
-        return new
+        if converted.path == CORAL_MODEL and CPU_MODEL not in variant_paths:
+            variant_paths.append(CPU_MODEL)
+        for variant_path in dict.fromkeys(variant_paths):
+            self._offer_variant(converted.path or "", variant_path or "")
+        return converted
 
     def _for_detector(self, model: ModelSection, kind: str) -> ModelSection:
         if model.path and model.path.startswith("plus://"):
@@ -256,17 +271,18 @@ class _Converter:
         """Frigate rejects ``plus://`` unless the model's description lists the ``zmq`` detector."""
         path = f"{_CACHE}/{(model.path or '').removeprefix('plus://')}"
         file = self._config.on_host(f"{path}.json")
-        info = file and read_json(file, _PlusInfo)
+        info = None if file is None else read_json(file, _PlusInfo)
         if not info:
-            self._note(
+            self._add_note(
                 "The description of the Frigate+ model is not in model_cache beside the file. If "
                 "Frigate reports that the model does not support the detector type zmq, run this "
                 "command again with the config.yml in Frigate's own config directory."
             )
             return model
+
         if "zmq" in info.supported_detectors and kind != "rknn":
             return model
-        self._note(
+        self._add_note(
             "Frigate does not allow this plus:// model with a zmq detector, so the settings name "
             "its downloaded file. To update it, let Frigate download the new model with your "
             "previous detector, and run this command again."
@@ -291,11 +307,13 @@ class _Converter:
             return model
         # Only the file's name: a URL may hold credentials.
         name = PurePosixPath(urlsplit(path).path).name if path.endswith(".hef") else _HAILO_MODEL
-        places = (f"{_CACHE}/{name}", f"{_CACHE}/hailo/{name}")
-        host_path = next(filter(self._config.on_host, places), None)
+        candidates = (f"{_CACHE}/{name}", f"{_CACHE}/hailo/{name}")
+        host_path = next(filter(self._config.on_host, candidates), None)
         if host_path is None:
-            self._note(f"Check that Frigate has downloaded {places[0]}; it was not found here.")
-        model = replace(model, path=host_path or places[0])
+            self._add_note(
+                f"Check that Frigate has downloaded {candidates[0]}; it was not found here."
+            )
+        model = replace(model, path=host_path or candidates[0])
         if name != _HAILO_MODEL:
             return model
         labels = model.labelmap_path or _COCO_80
@@ -305,33 +323,37 @@ class _Converter:
         path = model.path or _RKNN_PRESET
         if path.endswith(".rknn") or path.startswith("plus://"):
             return model
-        pixels = replace(model, input_tensor="nhwc", input_dtype=None)
+        with_pixel_input = replace(model, input_tensor="nhwc", input_dtype=None)
         if "/" in path:  # Frigate has converted this ONNX file
             converted = str(PurePosixPath(path).with_suffix(".rknn"))
             if self._config.on_host(converted) is None:
-                self._note(f"Check that Frigate has created {converted}; it was not found here.")
+                self._add_note(
+                    f"Check that Frigate has created {converted}; it was not found here."
+                )
             self._offer_variant(converted, path)
-            return replace(pixels, path=converted)
+            return replace(with_pixel_input, path=converted)
         cache = self._config.folder / "model_cache" / "rknn_cache"
         files = sorted(
             file.name for file in cache.glob("*.rknn") if file.name.startswith(f"{path}-")
         )
         name = files[-1] if files else f"{path}-{_rockchip_soc()}-v2.3.2-2.rknn"
         if not files:
-            self._note(f"Check the name of {name} in {_CACHE}/rknn_cache; it was not found here.")
+            self._add_note(
+                f"Check the name of {name} in {_CACHE}/rknn_cache; it was not found here."
+            )
         kind = _RKNN_TYPES.get(path.partition("-")[0], model.model_type)
-        return replace(pixels, path=f"{_CACHE}/rknn_cache/{name}", model_type=kind)
+        return replace(with_pixel_input, path=f"{_CACHE}/rknn_cache/{name}", model_type=kind)
 
     def _openvino(self, model: ModelSection, path: str) -> ModelSection:
         xml = self._config.on_host(path)
         if xml is not None and self._config.on_host(f"{path[:-4]}.bin") is not None:
             FrigateModels(self._registry).add_weights(xml)
-            self._note(f"The pool reads the model's weights from {xml.with_suffix('.bin')}.")
+            self._add_note(f"The pool reads the model's weights from {xml.with_suffix('.bin')}.")
             return model
         folder = PurePosixPath("/", path).parent
         target = self._config.folder / str(folder).lstrip("/").removeprefix("config").lstrip("/")
         copy = shlex.join(["docker", "cp", f"frigate:{folder}/.", str(target)])
-        self._note(
+        self._add_note(
             f"Frigate does not upload the weights of {PurePosixPath(path).name}, and they were not "
             "found on this machine. To keep that model instead, copy it out of the container and "
             f"run this command again before you change Frigate's file: {copy}"
@@ -341,22 +363,27 @@ class _Converter:
     def _substitute(self, model: ModelSection) -> ModelSection:
         """Returns the section of a COCO detector that the pool provides, or else of Frigate's."""
         if _has_custom_labels(model):
-            self._note("Your label map was left out: the new model has other classes.")
+            self._add_note("Your label map was left out: the new model has other classes.")
+
         coco = self._registry.resolve("yolox-nano")
         try:
             obtained = self._registry.obtain(_COCO_DETECTOR)
         except EdgeError:
-            self._note(
+            self._add_note(
                 "No catalogue model could be downloaded, so the settings use Frigate's CPU model. "
                 "For a GPU or NPU, run edgesdk models pull yolox-nano, then this command again."
             )
             self._check_classes(model, "Frigate's CPU model", coco.classes)
             return ModelSection(scene=model.scene, path=CPU_MODEL, labelmap=self._vehicles(truck=7))
+
         card = obtained.card
         if obtained.fallback:
-            self._note(obtained.fallback)
+            self._add_note(obtained.fallback)
         self._check_classes(model, card.name, card.classes)
-        self._note(f"The settings use the pool's model {card.name}; Frigate needs no file for it.")
+        self._add_note(
+            f"The settings use the pool's model {card.name}; Frigate needs no file for it."
+        )
+
         width, height = card.input_size
         is_bgr = card.inputs_of(card.variants[0])[0].colour.startswith("BGR")
         is_coco = card.labels == coco.labels
@@ -388,9 +415,9 @@ class _Converter:
         coco = self._registry.resolve("yolox-nano").classes
         is_custom = _has_custom_labels(model) or (model.path or "").startswith("plus://")
         if is_custom or any(name in coco for name in missing):
-            self._obstacle(f"{text}; use a model that does, or remove them from objects.track")
+            self._add_obstacle(f"{text}; use a model that does, or remove them from objects.track")
         else:  # the previous model had the COCO classes too
-            self._note(f"{text}.")
+            self._add_note(f"{text}.")
 
     def _offer_variant(self, uploaded: str, variant_path: str) -> None:
         name = PurePosixPath(variant_path).name
@@ -398,9 +425,10 @@ class _Converter:
             return
         file = self._config.on_host(variant_path)
         copy = "" if file else shlex.join(["docker", "cp", f"frigate:{variant_path}", "."]) + " && "
-        add = ["edgesdk", "models", "variant", PurePosixPath(uploaded).name, str(file or name)]
-        if not FrigateModels(self._registry).variants_for(add[3]):
-            self._note(
+        uploaded_name = PurePosixPath(uploaded).name
+        add = ["edgesdk", "models", "variant", uploaded_name, str(file or name)]
+        if not FrigateModels(self._registry).variants_for(uploaded_name):
+            self._add_note(
                 f"If {name} is the same model, other devices can run it. Add it now: "
                 f"{copy}{shlex.join(add)}"
             )
@@ -418,16 +446,17 @@ def upload_name(model: ModelSection) -> str:
 
 def configured_form(model: ModelSection) -> InputForm | None:
     """Returns the format of Frigate's requests for *model*; None if its section does not tell."""
-    path, kind = model.path or "", (model.model_type or "ssd").replace("-", "")
+    path = model.path or ""
+    kind = (model.model_type or "ssd").replace("-", "")
     if kind not in MODEL_TYPES or path.startswith("plus://") or path.endswith(REGISTRY_SUFFIX):
         return None
     return InputForm(
-        kind,
-        model.height or DEFAULT_SIDE,
-        model.width or DEFAULT_SIDE,
-        model.input_tensor == "nchw",
-        "uint8" if model.input_dtype in (None, "int") else "float32",
-        255 if model.input_dtype == "float" else 1,
+        model_type=kind,
+        height=model.height or DEFAULT_SIDE,
+        width=model.width or DEFAULT_SIDE,
+        channels_first=model.input_tensor == "nchw",
+        dtype="uint8" if model.input_dtype in (None, "int") else "float32",
+        scale=255 if model.input_dtype == "float" else 1,
     )
 
 

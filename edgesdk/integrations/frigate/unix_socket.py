@@ -15,8 +15,13 @@ log = logging.getLogger(__name__)
 
 # The kernel's format of an access control list: include/uapi/linux/posix_acl_xattr.h.
 _ACL = "system.posix_acl_access"
-_HEADER, _ENTRY = struct.pack("<I", 2), struct.Struct("<HHI")
-_OWNER, _USER, _GROUP, _MASK, _OTHERS = 0x01, 0x02, 0x04, 0x10, 0x20
+_HEADER = struct.pack("<I", 2)  # the version
+_ENTRY = struct.Struct("<HHI")  # tag, permissions, id
+_OWNER = 0x01
+_USER = 0x02
+_GROUP = 0x04
+_MASK = 0x10
+_OTHERS = 0x20
 _NO_ID = 0xFFFFFFFF
 
 
@@ -71,19 +76,21 @@ def _admit(file: Path, user: int) -> bool:
 def _grant(path: Path, user: int, permissions: int) -> None:
     """Adds *permissions* for *user* to the access control list of *path*, as ``setfacl`` does."""
     mode = path.stat().st_mode
+    group_bits = (mode >> 3) & 0o7  # with a list, these are its mask
     entries = {
-        (_OWNER, _NO_ID): mode >> 6 & 7,
-        (_GROUP, _NO_ID): mode >> 3 & 7,
-        (_OTHERS, _NO_ID): mode & 7,
+        (_OWNER, _NO_ID): (mode >> 6) & 0o7,
+        (_GROUP, _NO_ID): group_bits,
+        (_OTHERS, _NO_ID): mode & 0o7,
     }
     try:
         for tag, allowed, id_ in _ENTRY.iter_unpack(os.getxattr(path, _ACL)[len(_HEADER) :]):
             # The mask is about to widen, which must not revive rights that it has hidden.
-            entries[tag, id_] = allowed if tag in (_OWNER, _OTHERS) else allowed & mode >> 3
+            entries[tag, id_] = allowed if tag in (_OWNER, _OTHERS) else allowed & group_bits
     except OSError as error:
         if error.errno != ENODATA:
             raise
+
     entries[_USER, user] = entries.get((_USER, user), 0) | permissions
-    entries[_MASK, _NO_ID] = mode >> 3 & 7 | permissions
+    entries[_MASK, _NO_ID] = group_bits | permissions
     packed = [_ENTRY.pack(tag, allowed, id_) for (tag, id_), allowed in sorted(entries.items())]
     os.setxattr(path, _ACL, _HEADER + b"".join(packed))

@@ -29,8 +29,10 @@ _CPU_FORMATS = (".onnx", ".tflite", ".xml")
 
 
 class AddedVariant(NamedTuple):
-    """The card with the new variant, and the verification. compared: the new file and an earlier
-    one both ran on this machine, and their results agree."""
+    """Holds the card with the new variant, and the results of its verification.
+
+    If *compared*, the new file and an earlier one both ran on this machine, and agreed.
+    """
 
     card: ModelCard
     results: list[VerifyResult]
@@ -40,15 +42,17 @@ class AddedVariant(NamedTuple):
 def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant:
     """Verifies *file* against the upload *model* on this machine's devices, and stores a copy.
 
-    model: the file name that Frigate sent, or the name of one of its cards. A running pool loads
-    the variant by itself. Raises ModelInvalid, having stored nothing, if the files disagree.
+    *model* is the file name that Frigate sent, or the name of one of its cards. A running pool
+    loads the variant by itself. Raises ModelInvalid, having stored nothing, if the files disagree.
     """
     models = FrigateModels(registry)
     name, received = _find(models, model)
     parts, suffix, digest = _read_model(file)
     if digest == received.sha256:
         raise ModelInvalid(f"{file} is the file that Frigate uploaded; expected another format")
-    folder, form = models.file(received).parent, models.expected_form(received)
+
+    folder = models.file(received).parent
+    form = models.expected_form(received)
     names = (f"variant-{digest}{suffix}", f"variant-{digest}.bin")
     earlier = [stored for stored in models.files(received) if stored.sha256 != digest]
     # The pool watches the upload's folder, so the trial has its own.
@@ -58,6 +62,7 @@ def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant
                 Path(trial, path.name).symlink_to(path.absolute())
         for part, data in zip(names, parts, strict=False):
             write_if_changed(Path(trial, part), data)
+
         try:
             new = VariantFile(names[0], suffix, digest, read_signature(Path(trial, names[0])))
         except ModelInvalid as error:
@@ -66,9 +71,11 @@ def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant
         if len(sizes) > 1:
             size_list = " and ".join(f"{width}x{height}" for height, width in sorted(sizes))
             raise ModelInvalid(f"{file} and {name} have different input sizes: {size_list}")
+
         card = Path(trial, "trial.json")
         write_if_changed(card, json.dumps(card_document(name, [*earlier, new], form)).encode())
         results = list(verify(load_card(card)))
+
     own_results = [result for result in results if result.file == new.file]
     successes = [result for result in own_results if result.outcome in ("runs", "agrees")]
     for result in own_results:
@@ -77,6 +84,7 @@ def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant
         if result.outcome == "disagrees" or is_broken:
             detail = result.detail.replace(f"{trial}/{names[0]}", str(file))
             raise ModelInvalid(f"{file} was not added to {name}: on {result.backend}: {detail}")
+
     for part, data in reversed(list(zip(names, parts, strict=False))):  # the weights first
         write_if_changed(folder / part, data)
     others_ran = any(
@@ -110,6 +118,7 @@ def add_waiting_variant(registry: ModelRegistry, name: str, file: Path) -> list[
                 f"{form.width}x{form.height} for {name}"
             )
         results = [replace(result, file=file.name) for result in verify(card)]
+
     outcomes = {result.outcome for result in results}
     if suffix in _CPU_FORMATS and "failed" in outcomes and not outcomes & {"runs", "agrees"}:
         detail = next(result.detail for result in results if result.outcome == "failed")

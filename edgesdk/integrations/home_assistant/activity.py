@@ -53,8 +53,8 @@ class _Run:
 class ActivityTracker:
     """Collects results on the dispatcher, for the publisher's thread. Thread-safe.
 
-    allows_image: returns whether the frames of a camera's events may be published.
-    feed_of: returns the feed of a shared camera, which is a new one whenever it has moved here.
+    *allows_image* returns whether the frames of a camera's events may be published. *feed_of*
+    returns the feed of a shared camera, which is a new one whenever it has moved here.
     """
 
     def __init__(
@@ -63,7 +63,8 @@ class ActivityTracker:
         clock: Callable[[], float] = time.monotonic,
         feed_of: Callable[[str], CameraFeed | None] = lambda camera: None,
     ) -> None:
-        self._allows_image, self._clock = allows_image, clock
+        self._allows_image = allows_image
+        self._clock = clock
         self._lock = threading.Lock()
         self._objects = NodeObjectEvents(feed_of)
         self._events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=_MAX_EVENTS)
@@ -87,11 +88,12 @@ class ActivityTracker:
         """Returns whether the zone with this :func:`output_name` has an object, or just had one."""
         with self._lock:
             empty = self._empty.get(zone)
-            if empty is None or not empty.frames:
-                return empty is not None
-            return self._clock() - empty.first_s < (
-                _UNCONFIRMED_S if empty.frames == 1 else _VACANT_S
-            )
+            if empty is None:  # it was never occupied
+                return False
+            if not empty.frames:
+                return True
+            hold_s = _UNCONFIRMED_S if empty.frames == 1 else _VACANT_S
+            return self._clock() - empty.first_s < hold_s
 
     def failures(self) -> dict[StreamName, str]:
         """Returns the reason for each stream whose frames have long been dropped or failing."""

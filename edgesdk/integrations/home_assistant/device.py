@@ -98,7 +98,9 @@ class DevicePublisher:
 
     def take(self, message: MQTTMessage) -> None:
         """Notes what the broker holds on one of the device's topics, other than its state."""
-        session, topic, payload = self.session, message.topic, message.payload
+        session = self.session
+        topic = message.topic
+        payload = message.payload
         if topic.endswith("/config"):
             with suppress(msgspec.DecodeError):
                 announced = msgspec.json.decode(payload, type=_Discovery).cmps
@@ -128,7 +130,8 @@ class DevicePublisher:
         numbers = stream_outputs(now)
         state = home_assistant_state(now, streams, details)
         outputs = self._output_entities(streams, numbers, details)
-        values = state["outputs"] = {name: state["outputs"].get(name) for name in outputs}
+        values = {name: state["outputs"].get(name) for name in outputs}
+        state["outputs"] = values
         totals = {n: values[n] for n, (_, kind) in details.numbers.items() if kind == "total"}
         utc_now = datetime.now(timezone.utc)
         state["resets"] = self._resets.update(totals, utc_now, details.counting_since)
@@ -137,7 +140,8 @@ class DevicePublisher:
 
         urgent = {key: value for key, value in state.items() if key not in _RATES}
         if urgent != session.state or time.monotonic() - session.state_s >= HEARTBEAT_S:
-            session.state, session.state_s = urgent, time.monotonic()
+            session.state = urgent
+            session.state_s = time.monotonic()
             payload = json.dumps({**state, **sender()})
             client.publish(state_topic(self.device), payload, qos=1, retain=True)
 
@@ -226,7 +230,8 @@ class DevicePublisher:
                 "stat_t": state_topic(self.device),
             }
             client.publish(discovery_topic(self.device), json.dumps(document), qos=1, retain=True)
-        session.announced, session.announced_s = current, time.monotonic()
+        session.announced = current
+        session.announced_s = time.monotonic()
         session.entities = {
             key: _Component(component["p"], component["name"]) for key, component in current.items()
         }

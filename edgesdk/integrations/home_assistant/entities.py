@@ -153,6 +153,7 @@ def components(
     for key, entity in _ENTITIES.items():
         if key in state:
             by_key[key] = {**entity, "val_tpl": f"{{{{ value_json.{key} }}}}"}
+
     for camera in state.get("cameras", ()):
         name = f"{title_of(now, camera)} problem"
         by_key[f"{_key(camera)}_problem"] = _alarm(device, name, _lookup("cameras", camera))
@@ -170,17 +171,21 @@ def components(
                 "name": f"{title_of(now, camera)} image",
                 "img_t": image_topic(device, camera),
             }
+
     for component in by_key.values():
         component["avty_t"] = availability_topic(device)
+
     for name, stream in outputs.items():
         quantity = details.numbers[name][1] if name in details.numbers else "number"
-        sensor = by_key[_key(name)] = {
+        sensor = {
             **_SENSORS[quantity],
             **_of_stream(device, now, stream, name),
             "val_tpl": f"{{{{ {_lookup('outputs', name)} }}}}",
         }
         if quantity == "total":
             sensor["lrst_val_tpl"] = f"{{{{ {_lookup('resets', name)} or '' }}}}"
+        by_key[_key(name)] = sensor
+
     for zone, stream in details.zones.items():
         by_key[f"{_key(zone)}_occupancy"] = {
             "p": "binary_sensor",
@@ -236,10 +241,11 @@ def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
     by_stream: dict[StreamName, dict[str, float]] = {}
     for app, summary in now.applications.items():
         for camera, frames in summary.cameras.items():
-            numbers = by_stream[app, camera] = {}
+            numbers: dict[str, float] = {}
+            by_stream[app, camera] = numbers
             for output, value in frames.outputs.items():
-                place = output_name((app, camera), output)
-                numbers.update({f"{place} {name}": n for name, n in _numbers(value)})
+                prefix = output_name((app, camera), output)
+                numbers.update({f"{prefix} {name}": n for name, n in _numbers(value)})
     return by_stream
 
 
@@ -250,7 +256,8 @@ def home_assistant_state(
 ) -> dict[str, Any]:
     """Returns the values of all entities: the node's, and those of *streams* (default: all) under
     ``outputs``. The values of a stream that has a problem are None."""
-    details, numbers = details or NodeDetails(), stream_outputs(now)
+    details = details or NodeDetails()
+    numbers = stream_outputs(now)
     problems = {
         stream: stream_problem(now, details.failures, stream)
         for stream in sorted(numbers if streams is None else streams)

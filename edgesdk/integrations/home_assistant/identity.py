@@ -28,9 +28,10 @@ log = logging.getLogger(__name__)
 class StateSender(msgspec.Struct, frozen=True):
     """The sender of a state message.
 
-    since: the Unix time at which its installation first used the id.
-    session: differs between processes, including those of a cloned installation.
-    is_renamed: it has the id from a time when its host had another name.
+    Attributes:
+        since: The Unix time at which its installation first used the id.
+        session: Differs between processes, including those of a cloned installation.
+        is_renamed: Whether it has the id from a time when its host had another name.
     """
 
     since: float
@@ -57,8 +58,8 @@ class _ClaimsFile(msgspec.Struct):
 class DeviceIdentity:
     """The device id of the node *name*, stored in the folder *state* if given. Not thread-safe.
 
-    *is_host_name*: the user has not chosen *name*.
-    Raises UsageError if the stored file has a newer format.
+    *is_host_name* means that the user has not chosen *name*. Raises UsageError if the stored file
+    has a newer format.
     """
 
     def __init__(self, name: str, state: Path | None, *, is_host_name: bool = False) -> None:
@@ -109,9 +110,8 @@ class DeviceIdentity:
     ) -> Literal["own", "stale", "keep", "yield"]:
         """Decides what a message on the device's state topic means.
 
-        cameras: this node's.
-        retained: the broker stored it before this node connected.
-        publishing: this node has already published under the id.
+        *cameras* are this node's. If *retained*, the broker stored the message before this node
+        connected. If *publishing*, this node has already published under the id.
 
         Returns ``own`` for this process's message, and ``stale`` for one that a previous process of
         this node may have left. Otherwise another node uses the id: this one is to ``keep`` it, or
@@ -121,13 +121,17 @@ class DeviceIdentity:
             state = msgspec.json.decode(payload, type=_State)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
             return "own"  # not a node's message
+
         other = state.publisher
         if other is None:  # an earlier release, which cannot step aside
-            own = tuple(f"{camera} " for camera in cameras)
-            is_alike = not state.outputs or any(name.startswith(own) for name in state.outputs)
+            own_prefixes = tuple(f"{camera} " for camera in cameras)
+            is_alike = not state.outputs or any(
+                name.startswith(own_prefixes) for name in state.outputs
+            )
             return "stale" if retained and (is_alike or self._since is not None) else "yield"
         if other.session == self.session:
             return "own"
+
         # The same cameras suggest this node, after it lost its state folder or was restored.
         is_alike = sorted(cameras) == other.cameras or not set(cameras).isdisjoint(other.cameras)
         if self._since is None or (self.is_renamed and not other.is_renamed):

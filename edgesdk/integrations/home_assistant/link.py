@@ -50,7 +50,8 @@ class HomeAssistantLink:
 
     def update(self) -> None:
         """Connects to the configured broker, unless it is the same. Raises EdgeError."""
-        node, config = self._node, self._node.config.effective_home_assistant
+        node = self._node
+        config = self._node.config.effective_home_assistant
         broker = None if config is None else (config.mqtt, config.mqtt_ca)
         if broker == self._broker:
             return
@@ -70,13 +71,15 @@ class HomeAssistantLink:
                 roles=self._roles,
             )
             publisher.start()
-            self._publisher, self._broker = publisher, broker
+            self._publisher = publisher
+            self._broker = broker
 
     def close(self, *, delete_images: bool = False) -> None:
         """Disconnects. Idempotent."""
         if self._publisher is not None:
             self._publisher.close(delete_images=delete_images)
-        self._publisher = self._broker = None
+        self._publisher = None
+        self._broker = None
 
     def problem(self) -> str:
         """Returns why publishing fails; empty if it does not. Thread-safe."""
@@ -104,7 +107,8 @@ class HomeAssistantLink:
 
     def _details(self) -> NodeDetails:
         node = self._node
-        plan, spec = node.plan, node.spec
+        plan = node.plan
+        spec = node.spec
         assert plan is not None
         zones = planned_zones(plan)
         shared = node.host.shared_cameras()

@@ -62,17 +62,20 @@ class HomeAssistant:
 
     An unreachable broker is retried indefinitely. Raises UsageError for an invalid URL or CA file.
 
-    url: ``mqtt://[user:password@]host[:port]`` or ``mqtts://``.
-    node: the device's name.
-    snapshot: returns the node's current state.
-    authorities: the PEM file of a private CA.
-    state: the folder that stores the device's id.
-    is_host_name: *node* is only the host's name, so the device stays the same when that changes.
-    streams: returns the configured streams. Default: all in the snapshot, which keeps removed ones.
-    details: returns what the snapshot lacks.
-    activity: the source of events and images.
-    resets: the restarts of totals, if an earlier publisher has reported the same counters.
-    roles: returns the shared cameras, which are not part of the node's device.
+    Args:
+        url: ``mqtt://[user:password@]host[:port]`` or ``mqtts://``.
+        node: The device's name.
+        snapshot: Returns the node's current state.
+        authorities: The PEM file of a private CA.
+        state: The folder that stores the device's id.
+        is_host_name: Whether *node* is only the host's name, so that the device stays the same
+            when that changes.
+        streams: Returns the configured streams. The default is all in the snapshot, which keeps
+            removed ones.
+        details: Returns what the snapshot lacks.
+        activity: The source of events and images.
+        resets: The restarts of totals, if an earlier publisher has reported the same counters.
+        roles: Returns the shared cameras, which are not part of the node's device.
     """
 
     def __init__(
@@ -92,9 +95,12 @@ class HomeAssistant:
     ) -> None:
         self._broker = MqttBroker(url, authorities, user_of="MQTT broker", option="mqtt_ca")
         self._target = redact_url(url)
-        self._node, self._snapshot = node, snapshot
+        self._node = node
+        self._snapshot = snapshot
         self._streams = streams or (lambda: stream_outputs(snapshot()))
-        self._details, self._activity, self._resets = details, activity, resets or TotalResets()
+        self._details = details
+        self._activity = activity
+        self._resets = resets or TotalResets()
         self._identity = DeviceIdentity(node, state, is_host_name=is_host_name)
         self._roles = roles
         self._device: DevicePublisher | None = None  # None until it has connected
@@ -121,12 +127,13 @@ class HomeAssistant:
     def close(self, *, delete_images: bool = False) -> None:
         """Publishes the offline state and disconnects. Idempotent.
 
-        delete_images: this node will not return to the broker, to delete them later.
+        Set *delete_images* if this node will not return to the broker to delete them later.
         """
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(1)
-        client, device = self._client, self._device
+        client = self._client
+        device = self._device
         if client is not None and device is not None:
             reported = self._roles().reported
             self._camera_devices.go_offline(client, reported, delete_images=delete_images)
@@ -141,11 +148,11 @@ class HomeAssistant:
             raise SinkError(
                 "Home Assistant needs the package paho-mqtt: pip install paho-mqtt"
             ) from None
+
         # Unique, because a broker disconnects the previous client with the same id.
         name = f"{self._identity.id}-{self._identity.session}"
-        client = self._client = Client(
-            CallbackAPIVersion.VERSION2, client_id=name, protocol=MQTTv311
-        )
+        client = Client(CallbackAPIVersion.VERSION2, client_id=name, protocol=MQTTv311)
+        self._client = client
         self._broker.configure(client)
         client.will_set(availability_topic(self._identity.id), "offline", qos=1, retain=True)
         client.reconnect_delay_set(1, 30)
@@ -157,7 +164,8 @@ class HomeAssistant:
         client.loop_start()
 
     def _disconnect(self) -> None:
-        client, self._client, self._device = self._client, None, None
+        client, self._client = self._client, None
+        self._device = None
         if client is not None:
             client.disconnect()
             client.loop_stop()
@@ -200,7 +208,8 @@ class HomeAssistant:
             try:
                 while self._inbox:
                     self._take(self._inbox.popleft())
-                client, device = self._client, self._device
+                client = self._client
+                device = self._device
                 if client and device and client.is_connected():
                     self._publish(client, device)
             except Exception:  # noqa: PERF203
@@ -225,7 +234,8 @@ class HomeAssistant:
             self._camera_devices.take(message)
 
     def _begin_session(self) -> None:
-        client, suffix = self._client, self._identity.suffix
+        client = self._client
+        suffix = self._identity.suffix
         if client is None:
             return
         if self._device is None:
@@ -272,7 +282,9 @@ class HomeAssistant:
         return sorted({camera for _, camera in self._streams()}.difference(self._roles().shared))
 
     def _publish(self, client: Client, device: DevicePublisher) -> None:
-        now, streams, details = self._snapshot(), set(self._streams()), self._details()
+        now = self._snapshot()
+        streams = set(self._streams())
+        details = self._details()
         roles = self._roles()  # after the snapshot, which must not show a reported camera as closed
         self._camera_devices.publish(client, now, streams, details, roles)
         if not self._may_publish(device.session):

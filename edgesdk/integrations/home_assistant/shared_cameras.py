@@ -44,7 +44,7 @@ _EXPIRING = ("sensor", "binary_sensor")
 
 
 class SharedCameraRoles(NamedTuple):
-    """Names the *shared* cameras of a node in *cluster*, and those that it *reports* now.
+    """Names the *shared* cameras of a node in *cluster*, and those that are *reported* by it now.
 
     If it *is_editor*, a camera that is gone from its configuration is gone from every node.
     """

@@ -118,21 +118,20 @@ class Notifier:
         try:
             self._failures.note(result, time.monotonic())
             if result.origin is not None:
-                self._take(result, result.origin)
+                self._notify_of_events(result, result.origin)
         except Exception as error:  # a custom operator's tracks must not stop the dispatcher
             message = f"cannot notify of the events of camera {result.record.camera}"
             _seldom.warn(message, error, time.monotonic_ns())
 
-    def _take(self, result: FrameResult, origin: ResultOrigin) -> None:
+    def _notify_of_events(self, result: FrameResult, origin: ResultOrigin) -> None:
         record = result.record
         camera = record.camera
         rules = {n: r for n, r in self._node.config.notifications.items() if r.covers(camera)}
         events = self._events.update(record.app, camera, origin, result.values or {})
         delay = self._delays[record.app, camera]
 
-        for name, event in delay.update(
-            rules, events, track_boxes(origin), record.captured.mono_ns
-        ):
+        due = delay.update(rules, events, track_boxes(origin), record.captured.mono_ns)
+        for name, event in due:
             rule = rules[name]
             unix_s = record.captured.utc_ns / SECOND
             if not is_within_hours(rule, local_time(unix_s)):

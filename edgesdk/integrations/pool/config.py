@@ -67,6 +67,7 @@ def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
         for marked, item in list(table.value.body):
             if marked is not None and item.trivia.comment == _OUR_LINE:
                 del table[marked]
+
     user_part = tomlkit.parse(tomlkit.dumps(user_part))  # drops the placeholders of deleted keys
     generated_part = tomlkit.parse(f"{_GENERATED_HEADER}\n")
     generated_part["schema"] = _FORMAT
@@ -75,6 +76,7 @@ def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
             generated_part[name] = entries
         elif isinstance(user_part[name], tomlkit.items.Table):
             _add_marked(user_part[name], entries)
+
     text = f"{tomlkit.dumps(generated_part)}\n{MARKER}\n{tomlkit.dumps(user_part)}"
     if file.exists() and file.read_bytes() == text.encode() and not file.stat().st_mode & 0o077:
         return  # a full disk must not prevent a restart
@@ -87,7 +89,8 @@ def _add_marked(table: Any, entries: Mapping[str, Any]) -> None:
     usually describe the next table."""
     import tomlkit
 
-    body, trailing = table.value.body, []
+    body = table.value.body
+    trailing = []
     while body and body[-1][0] is None:
         trailing.append(body.pop())
     for key, value in entries.items():

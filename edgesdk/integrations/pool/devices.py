@@ -21,16 +21,18 @@ _DELIVERY_MS = 5.0  # the part of the answer limit that a device cannot use
 def with_device_status(box: BoxView, model_limits: Mapping[str, float]) -> BoxView:
     """Returns *box* with ``in_use`` and ``problem`` of its devices set.
 
-    model_limits: the clients' models, each with its answer limit in milliseconds, or 0 if it has
-        none.
+    *model_limits* has the clients' models, each with its answer limit in milliseconds, or 0 if it
+    has none.
     """
 
     def judged(device: PoolDevice) -> PoolDevice:
-        problems, in_use = [], False
+        problems = []
+        in_use = False
         for model, limit_ms in model_limits.items():
             inference_ms = device.inference_ms.get(model)
             if inference_ms is None:
-                problems += [device.unused[model]] if model in device.unused else []
+                if model in device.unused:
+                    problems.append(device.unused[model])
             elif _exceeds(inference_ms, limit_ms):
                 problems.append(f"too slow: {_slow_model_warning(model, inference_ms, limit_ms)}")
             else:
@@ -47,26 +49,20 @@ def device_state(device: PoolDevice, model: str) -> str:
     if not device.in_use:
         return f"not in use: {device.problem or 'no requested model is loaded yet'}"
     inference_ms = device.inference_ms.get(model)
-    timing = (
-        ""
-        if inference_ms is None
-        else ", under 1 ms"
-        if inference_ms < 1
-        else f", {inference_ms:.0f} ms"
-    )
+    timing = ""
+    if inference_ms is not None:
+        timing = ", under 1 ms" if inference_ms < 1 else f", {inference_ms:.0f} ms"
     return f"in use{timing}" + (f"; for another model: {device.problem}" if device.problem else "")
 
 
 def too_slow(boxes: Sequence[BoxView], model: str, limit_ms: float) -> str:
     """Returns a message if every device that runs *model* exceeds the answer limit."""
     running = [box for box in boxes if model in box.possible and not box.away]
-    # An older node reports no devices, and may be fast enough.
-    times = [
-        min(
-            (d.inference_ms[model] for d in box.device_status if model in d.inference_ms), default=0
-        )
-        for box in running
-    ]
+    times = []
+    for box in running:
+        timed = [device for device in box.device_status if model in device.inference_ms]
+        # An older node reports no devices, and may be fast enough.
+        times.append(min((device.inference_ms[model] for device in timed), default=0))
     if not times or not _exceeds(min(times), limit_ms):
         return ""
     return f"every device is too slow: {_slow_model_warning(model, min(times), limit_ms)}"
@@ -108,7 +104,6 @@ def _slow_model_warning(model: str, inference_ms: float, limit_ms: float) -> str
     timeout = 100 * math.ceil(1.5 * inference_ms / 100)
     return (
         f"{model} takes {inference_ms:.0f} ms, and the answer limit is {limit_ms:.0f} ms. Use a "
-        "smaller "
-        f"model, or set request_timeout_ms: {timeout} in Frigate and run edgesdk serve with "
-        f"--answer-limit {timeout - 15}ms"
+        f"smaller model, or set request_timeout_ms: {timeout} in Frigate and run edgesdk serve "
+        f"with --answer-limit {timeout - 15}ms"
     )

@@ -13,15 +13,18 @@ _ALL_INTERFACES = ("0.0.0.0", "*")  # noqa: S104
 def frigate_instructions(
     endpoints: Sequence[str], settings: FrigateSettings | None, answer_limit_ms: int | None
 ) -> str:
-    """Returns the text for Frigate's administrator. settings: None if its file was not read."""
+    """Returns the text for Frigate's administrator. *settings* is None without Frigate's file."""
     if not endpoints:
         return ""
-    where = "Frigate, in its config.yml:"
+    heading = "Frigate, in its config.yml:"
     if endpoints[0] == FRIGATE_ENDPOINT and endpoints[-1].endswith(CONTAINER_SOCKET):
         # A container runtime is present, so Frigate probably runs in a container.
         folder = endpoints[-1].removeprefix("ipc://").removesuffix("/zmq_detector")
-        where = f"Frigate: add the volume {folder}:/socket to its container, and in its config.yml:"
+        heading = (
+            f"Frigate: add the volume {folder}:/socket to its container, and in its config.yml:"
+        )
         endpoints = [f"ipc://{CONTAINER_SOCKET}"]
+
     effective = (settings or default_settings()).with_answer_limit(answer_limit_ms)
     sections = effective.to_yaml([_reachable_address(endpoint) for endpoint in endpoints])
     if settings is None:
@@ -29,7 +32,7 @@ def frigate_instructions(
     else:
         replaced = "models:" if effective.lists_models else "detectors: and model:"
         sections = f"# Replaces {replaced}\n{sections}"
-    return "\n\n".join([where, sections, *(f"Note: {note}" for note in effective.notes)])
+    return "\n\n".join([heading, sections, *(f"Note: {note}" for note in effective.notes)])
 
 
 def http_instructions(listen: str) -> str:

@@ -22,12 +22,13 @@ if TYPE_CHECKING:
 
 FRIGATE_ENDPOINT = "tcp://127.0.0.1:5555"
 CONTAINER_SOCKET = "/socket/zmq_detector"
-_RUNTIMES = ("/run/docker.sock", "/run/podman/podman.sock")
+_CONTAINER_RUNTIMES = ("/run/docker.sock", "/run/podman/podman.sock")
 _SOCKET_PATH_MAX = 108
 HTTP_ADDRESS = "127.0.0.1:32168"
-_PAGE, _PAGES = "127.0.0.1:7480", range(7480, 7500)
+_WEB_ADDRESS = "127.0.0.1:7480"
+_WEB_PORTS = range(7480, 7500)
 _PORT = 7440
-_ASK_S = 3.0
+_STATUS_TIMEOUT_S = 3.0
 
 
 def pool_folder() -> Path:
@@ -68,6 +69,7 @@ def set_up_server(
                 f"--detector-server {server} is where the pool itself listens: give that server "
                 "another port, or move the pool with --frigate"
             )
+
     authority = folder / "authority"
     if not authority.exists():
         if (folder / "node.bundle").exists():
@@ -78,24 +80,29 @@ def set_up_server(
         folder.mkdir(parents=True, exist_ok=True)
         created = Authority.create(authority, socket.gethostname())
         created.add(_host_name(), out=folder / "node.bundle")
+
     if not frigate_users:
         frigate_users = read_tables(folder / "node.toml").get("serve", {}).get("frigate_users", ())
+    serve: dict[str, Any] = {"frigate": frigate, "http": http, "authority": "authority"}
+    if mqtt:
+        serve["mqtt"] = mqtt
+    if mqtt_ca:
+        serve["mqtt_ca"] = str(mqtt_ca.absolute())
+    if model:
+        serve["model"] = model
+    if tiles:
+        serve["tiles"] = True
+    if answer_limit_ms:
+        serve["answer_limit"] = f"{answer_limit_ms}ms"
+    if frigate_users:
+        serve["frigate_users"] = list(frigate_users)
+
     devices = [f"zmq:{server}" for server in dict.fromkeys(detector_servers)]
     write_config(
         folder,
         **({"node": {"devices": devices}} if devices else {}),
         cluster={"bundle": "node.bundle", "listen": f"0.0.0.0:{_PORT}"},
-        serve={
-            "frigate": frigate,
-            "http": http,
-            "authority": "authority",
-        }
-        | ({"mqtt": mqtt} if mqtt else {})
-        | ({"mqtt_ca": str(mqtt_ca.absolute())} if mqtt_ca else {})
-        | ({"model": model} if model else {})
-        | ({"tiles": True} if tiles else {})
-        | ({"answer_limit": f"{answer_limit_ms}ms"} if answer_limit_ms else {})
-        | ({"frigate_users": list(frigate_users)} if frigate_users else {}),
+        serve=serve,
     )
 
 
@@ -103,7 +110,7 @@ def set_up_member(token: str | None, *, restarts: bool = False) -> None:
     """Joins the pool that issued *token*, or without one the pool that was joined before, and
     writes ``node.toml`` in :func:`pool_folder`. Raises EdgeError.
 
-    restarts: see :func:`check_port`.
+    For *restarts*, see :func:`check_port`.
     """
     from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
 
@@ -114,6 +121,7 @@ def set_up_member(token: str | None, *, restarts: bool = False) -> None:
             "edgesdk serve was set up on this machine, so it is already part of its own pool: "
             f"run edgesdk join on another machine, or rm -r {folder} to delete the pool"
         )
+
     if token is not None:
         join_token = JoinToken.parse(token)
         if bundle.exists():
@@ -132,6 +140,7 @@ def set_up_member(token: str | None, *, restarts: bool = False) -> None:
     else:
         check_port(restarts=restarts)
         seeds = read_tables(folder / "node.toml").get("cluster", {}).get("seeds", [])
+
     write_config(
         folder,
         # may differ from the host name, if that was taken
@@ -155,7 +164,7 @@ def _node_id(bundle: Path) -> str:
 
 def write_config(folder: Path, **tables: dict[str, Any]) -> None:
     """Writes *tables* and a free web address to ``node.toml`` in *folder*."""
-    write_tables(folder / "node.toml", {"web": {"listen": _free_page()}, **tables})
+    write_tables(folder / "node.toml", {"web": {"listen": _free_web_address()}, **tables})
 
 
 def pool_status(address: str | None = None) -> PoolDocument:
@@ -168,7 +177,7 @@ def pool_status(address: str | None = None) -> PoolDocument:
     token = os.environ.get("EDGESDK_WEB_TOKEN", "").strip()
     headers = {"Authorization": f"Bearer {token}"} if token and token.isascii() else {}
     try:
-        answer = httpx.get(url, headers=headers, timeout=_ASK_S, trust_env=False)
+        answer = httpx.get(url, headers=headers, timeout=_STATUS_TIMEOUT_S, trust_env=False)
         if answer.status_code == 401:
             raise UsageError(
                 f"{url} needs the node's token: run edgesdk top as the node's user or root, or set "
@@ -227,7 +236,8 @@ def switch_verdict(file: Path, settings: FrigateSettings, answer_limit_ms: int |
     from edgesdk.integrations.frigate.readiness import check_readiness, verdict
 
     backends = read_tables(pool_folder() / "node.toml").get("node", {}).get("backends", ())
-    config, registry = read_frigate_config(file), pool_registry()
+    config = read_frigate_config(file)
+    registry = pool_registry()
     return verdict(
         check_readiness(
             config, settings, registry, answer_limit_ms=answer_limit_ms, backends=backends
@@ -243,7 +253,8 @@ def served_to_frigate() -> tuple[Sequence[str], int | None]:
     served = load_config(file).serve if file.exists() else None
     if served is None or not served.frigate:
         return [FRIGATE_ENDPOINT, *_container_endpoint(pool_folder())], None
-    return served.frigate, served.answer_limit and round(served.answer_limit / 1e6)
+    limit_ns = served.answer_limit
+    return served.frigate, None if limit_ns is None else round(limit_ns / 1e6)
 
 
 def checked_servers(addresses: Sequence[str]) -> list[str]:
@@ -277,7 +288,7 @@ def _container_endpoint(folder: Path) -> list[str]:
     host's 127.0.0.1. Returns an empty list if there is no container runtime.
     """
     socket_file = f"{folder}{CONTAINER_SOCKET}"
-    has_runtime = any(Path(runtime).exists() for runtime in _RUNTIMES)
+    has_runtime = any(Path(runtime).exists() for runtime in _CONTAINER_RUNTIMES)
     return [f"ipc://{socket_file}"] if has_runtime and len(socket_file) < _SOCKET_PATH_MAX else []
 
 
@@ -341,14 +352,15 @@ def _member_address() -> tuple[str, int]:
 def page_address() -> str:
     """Returns the ``HOST:PORT`` of the web UI of the local ``edgesdk serve`` or ``join``."""
     with suppress(EdgeError, OSError):  # it may belong to another user, who runs it as a service
-        return str(read_tables(pool_folder() / "node.toml").get("web", {}).get("listen", _PAGE))
-    return _PAGE
+        web = read_tables(pool_folder() / "node.toml").get("web", {})
+        return str(web.get("listen", _WEB_ADDRESS))
+    return _WEB_ADDRESS
 
 
 def ask_for_token(authority: Path, address: str | None = None) -> str:
     """Requests a join token from the local ``edgesdk serve``. Raises EdgeError.
 
-    address: the IPv4 address to put into the token, instead of this machine's address on the LAN.
+    *address* is the IPv4 address for the token, instead of this machine's address on the LAN.
     """
     from edgesdk.cluster.administration import local_address
     from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
@@ -393,9 +405,12 @@ def _host_name() -> str:
     return node_name(NodeConfig()).replace(".", "-")[:50]
 
 
-def _free_page() -> str:
+def _free_web_address() -> str:
     """Returns the web UI's address: the default port, or the next free one."""
     if _runs_already():  # and is about to be restarted as a service
         return page_address()
-    host = _PAGE.rpartition(":")[0]
-    return next((f"{host}:{port}" for port in _PAGES if not _is_taken(host, port)), _PAGE)
+    host = _WEB_ADDRESS.rpartition(":")[0]
+    for port in _WEB_PORTS:
+        if not _is_taken(host, port):
+            return f"{host}:{port}"
+    return _WEB_ADDRESS
