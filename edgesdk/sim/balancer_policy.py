@@ -33,7 +33,7 @@ from edgesdk.sim.workload import GroupArrival, seeded
 
 _HANDSHAKE_BYTES = 4000  # of both ends: 3,350 of TLS 1.3 with P-256 certificates, the rest of TCP
 _HANDSHAKE_TRIPS = 6  # one way each: SYN, SYN-ACK, hello, flights of both, greeting
-_VIEW = 24
+_VIEW_SIZE = 24  # peers that a node knows at the start
 _RING_FRAMES = 4  # unread frames of a camera, beyond which they are overwritten
 _REFUSAL_BYTES = 100
 _SILENCE_NS = 12_000_000_000  # after which the transport gives a silent peer up
@@ -41,7 +41,7 @@ _SILENCE_NS = 12_000_000_000  # after which the transport gives a silent peer up
 
 @dataclass(eq=False, slots=True)
 class _Visit:
-    """A group on its way to a peer, or there."""
+    """A group that is offloaded: on its way to a peer, or at the peer."""
 
     action: SendGroup
     origin: int
@@ -49,6 +49,7 @@ class _Visit:
     life: int
     """The incarnation of the origin that sent it."""
     wire_ns: int = 0
+    """When the transfer began; once the group has arrived, its time on the network."""
     transfer: Transfer | None = None
 
 
@@ -58,7 +59,10 @@ class _Member:
     def __init__(
         self, balancer: Balancer, local: AcceleratorView, host: SimulatedHost, calls: CallSlots
     ) -> None:
-        self.balancer, self.local, self.host, self.calls = balancer, local, host, calls
+        self.balancer = balancer
+        self.local = local
+        self.host = host
+        self.calls = calls
         self.batcher: FrameBatcher[int] = FrameBatcher(
             lambda _, items: local.cost_ns(MODELS[0].number, items),
             lambda _: balancer.offload_cost_ns(MODELS[0].number),
@@ -67,12 +71,14 @@ class _Member:
         self.unread: Counter[int] = Counter()
         """The frames in each camera's ring that wait for the host."""
         self.wakes_at = 0
+        """When the next timer is scheduled, in ns; 0 if none is."""
         self.deliveries: dict[int, _Visit] = {}
-        """Where a group is expected back from, by group."""
+        """The offloaded groups whose results this node awaits, by group."""
         self.visits: dict[int, _Visit | int] = {}
-        """By job of the scheduler; a number is a group of this node's own."""
+        """What each job on the accelerator is: a peer's group, or the index of a local group."""
         self.peers: set[int] = set()
         self.jobs = 0
+        """The number of the last job given to the accelerator."""
 
 
 class BalancerPolicy(DispatchPolicy):
@@ -86,12 +92,14 @@ class BalancerPolicy(DispatchPolicy):
         if parameters.gossip_s:
             settings = replace(settings, period_ns=round(parameters.gossip_s * 1e9))
         self._settings = settings
+
         self._deadline_ns = round(parameters.deadline_ms * 1e6)
         self._frame_ns = round(parameters.frame_cpu_ms * 1e6)
         self._offload_ns = round(parameters.offload_cpu_ms * 1e6)
         self.announced_calls = parameters.calls
         """The transport's limit as the balancers know it."""
         self._lives = [0] * len(simulation.nodes)
+        """How often each node has crashed, which numbers its incarnations."""
         self._members = [self._member(node) for node in range(len(simulation.nodes))]
         self.refused = 0
         """Messages that a balancer did not understand."""
@@ -106,6 +114,7 @@ class BalancerPolicy(DispatchPolicy):
                     if other not in self._members[end].peers:
                         self._add_peer(end, other)
                         self.simulation.control.connect(end, other, 0)
+
         for node in range(len(self._members)):
             self._drive(node)
 
@@ -121,7 +130,9 @@ class BalancerPolicy(DispatchPolicy):
         member.unread[arrival.app] -= 1
         if not self._is_alive(arrival.node, member):
             return
-        now, groups = self.simulation.engine.now, [[group]]
+
+        now = self.simulation.engine.now
+        groups = [[group]]
         if self.simulation.parameters.device_ms:
             is_idle = not member.local.accelerator.waiting
             groups = member.batcher.add(
@@ -131,6 +142,7 @@ class BalancerPolicy(DispatchPolicy):
                 deadline_ns=arrival.captured_ns + self._deadline_ns,
                 immediately=is_idle or member.balancer.is_overloaded(MODELS[0].number, now),
             )
+
         for joined in groups:
             self._place(member, joined)
         self._drive(arrival.node)
@@ -138,10 +150,12 @@ class BalancerPolicy(DispatchPolicy):
     def _place(self, member: _Member, joined: list[int]) -> None:
         """Routes the groups *joined* as one."""
         simulation = self.simulation
-        group, arrival = joined[0], simulation.arrivals[joined[0]]
+        group = joined[0]
+        arrival = simulation.arrivals[joined[0]]
         if len(joined) > 1:
             simulation.ledger.joined[group] = joined[1:]
         items = arrival.items + len(joined) - 1
+
         self.route(
             member.balancer,
             FrameGroup(
@@ -191,9 +205,9 @@ class BalancerPolicy(DispatchPolicy):
 
     def restarted(self, node: int) -> None:
         """Restarts the balancer of a node: it knows its old peers from its disk and greets them."""
-        old = self._members[node].peers
+        known_peers = self._members[node].peers
         self._members[node] = self._member(node)
-        for peer in sorted(old):
+        for peer in sorted(known_peers):
             if self.simulation.alive[peer]:
                 self._shake_hands(node, peer)
         self._drive(node)
@@ -211,8 +225,10 @@ class BalancerPolicy(DispatchPolicy):
             local=local,
             rng=seeded(simulation.parameters.seed, "balancer", node, self._lives[node]),
         )
-        steal = local.accelerator.interrupt if simulation.parameters.cpu_inference else None
-        host = SimulatedHost(simulation.engine, steal)
+        interrupt_inference = (
+            local.accelerator.interrupt if simulation.parameters.cpu_inference else None
+        )
+        host = SimulatedHost(simulation.engine, interrupt_inference)
         return _Member(balancer, local, host, CallSlots(simulation.parameters.calls))
 
     def _drive(self, node: int) -> None:
@@ -222,6 +238,7 @@ class BalancerPolicy(DispatchPolicy):
         while actions := member.balancer.take_actions():
             for action in actions:
                 self._apply_action(node, member, action, now)
+
         timers = member.balancer.next_timer_ns, member.batcher.next_ns
         due_ns = min((time_ns for time_ns in timers if time_ns is not None), default=None)
         if due_ns is not None and (due_ns < member.wakes_at or member.wakes_at <= now):
@@ -230,8 +247,8 @@ class BalancerPolicy(DispatchPolicy):
                 member.wakes_at, self._wake, node, member, member.wakes_at
             )
 
-    def _wake(self, node: int, member: _Member, instant: int) -> None:
-        if instant == member.wakes_at and self._is_alive(node, member):
+    def _wake(self, node: int, member: _Member, scheduled_ns: int) -> None:
+        if scheduled_ns == member.wakes_at and self._is_alive(node, member):
             member.wakes_at = 0
             member.balancer.run_timers(self.simulation.engine.now)
             for joined in member.batcher.due(self.simulation.engine.now):
@@ -274,6 +291,7 @@ class BalancerPolicy(DispatchPolicy):
     def _claim(
         self, node: int, member: _Member, visit: _Visit | int, reservation: Reservation
     ) -> bool:
+        """Starts a job on *reservation* and returns whether the accelerator accepted it."""
         member.jobs += 1
         job = member.jobs
         member.visits[job] = visit
@@ -314,14 +332,18 @@ class BalancerPolicy(DispatchPolicy):
             member.calls.release(visit.peer)
 
     def _on_arrived(self, visit: _Visit) -> None:
-        simulation, node, group = self.simulation, visit.peer, visit.action.group
+        simulation = self.simulation
+        node = visit.peer
+        group = visit.action.group
         if not simulation.alive[node]:
             return
+
         now = simulation.engine.now
         visit.wire_ns = now - visit.wire_ns + simulation.network.latency_ns
         member = self._members[node]
         reservation = member.balancer.claim(visit.origin + 1, visit.action.token, now)
         member.local.received[visit.origin + 1] += group.payload_bytes
+
         if reservation is None or not self._claim(node, member, visit, reservation):
             self._answer(member, visit, "token")
         else:  # decoded beside the device, unless they share a core
@@ -335,13 +357,18 @@ class BalancerPolicy(DispatchPolicy):
         network.message(visit.peer, visit.origin, size, self._on_answered, visit, failure)
 
     def _on_answered(self, visit: _Visit, failure: str) -> None:
-        simulation, member = self.simulation, self._members[visit.origin]
-        group, now = visit.action.group.id, simulation.engine.now
+        simulation = self.simulation
+        member = self._members[visit.origin]
+        group = visit.action.group.id
+        now = simulation.engine.now
         if self._lives[visit.origin] == visit.life:
             member.calls.release(visit.peer)
+
         if not self._is_expected(visit):
-            simulation.ledger.duplicates += not failure  # it was already abandoned
+            if not failure:  # a result for a group that was already abandoned
+                simulation.ledger.duplicates += 1
             return
+
         del member.deliveries[group]
         if failure:
             self.failures[failure] += 1
@@ -375,10 +402,11 @@ class BalancerPolicy(DispatchPolicy):
                 f"the balancer of node {node} loads model {model} beside {resident_count} of "
                 f"{local.slots()} (a bug in edgesdk)"
             )
-        ready = self.simulation.engine.now + MODELS[model].load_ns
-        local.loading[model] = ready
+
+        ready_ns = self.simulation.engine.now + MODELS[model].load_ns
+        local.loading[model] = ready_ns
         self.simulation.loads.append(self.simulation.engine.now)
-        self.simulation.engine.call_at(ready, self._on_loaded, node, member, model)
+        self.simulation.engine.call_at(ready_ns, self._on_loaded, node, member, model)
 
     def _on_loaded(self, node: int, member: _Member, model: int) -> None:
         if self._is_alive(node, member):
@@ -404,10 +432,12 @@ class BalancerPolicy(DispatchPolicy):
         simulation = self.simulation
         if peer == node or peer in self._members[node].peers or not simulation.alive[peer]:
             return
+
         for end, other in ((node, peer), (peer, node)):
             simulation.control.add(
                 end, other, _HANDSHAKE_BYTES // 2 - MESSAGE_OVERHEAD, simulation.engine.now
             )
+
         duration_ns = _HANDSHAKE_TRIPS * simulation.network.latency_ns
         simulation.engine.call_at(
             simulation.engine.now + duration_ns, self._on_handshake, node, peer
@@ -433,8 +463,11 @@ class BalancerPolicy(DispatchPolicy):
 
 
 def draw_views(simulation: Simulation, random: Random) -> list[list[int]]:
-    """Draws 24 peers for each node: a third of its region, the rest from everywhere, at least 6
-    holders of each model that its camera needs."""
+    """Draws each node's view: the 24 peers that it knows.
+
+    A view has up to 6 holders of each model that the node's camera needs, then up to 8 nodes of
+    its region. The rest are drawn from the whole cluster.
+    """
     nodes = simulation.nodes
     all_nodes = range(len(nodes))
     regions: dict[int, list[int]] = {}
@@ -443,21 +476,20 @@ def draw_views(simulation: Simulation, random: Random) -> list[list[int]]:
         regions.setdefault(node.region, []).append(number)
         for model in node.residents:
             holders.setdefault(model, []).append(number)
+
+    def draw_peers(count: int, among: list[int] | range) -> dict[int, None]:
+        return dict.fromkeys(random.sample(among, min(count, len(among))))
+
     views = []
     for number, node in enumerate(nodes):
-        chosen: dict[int, None] = {}
-
-        def take(count: int, among: list[int] | range, chosen: dict[int, None] = chosen) -> None:
-            for peer in random.sample(among, min(count, len(among))):
-                chosen[peer] = None
-
+        peers: dict[int, None] = {}  # an ordered set
         for model in dict.fromkeys((*node.models, *node.shifted)):
-            take(_VIEW // 4, holders.get(model, []))
-        take(_VIEW // 3, regions[node.region])
-        chosen.pop(number, None)
-        while len(chosen) < min(_VIEW, len(nodes) - 1):
-            take(min(_VIEW, len(nodes)), all_nodes)
-            chosen.pop(number, None)
-        peers = list(chosen)
-        views.append(peers[: max(_VIEW, 1)])
+            peers |= draw_peers(_VIEW_SIZE // 4, holders.get(model, []))
+        peers |= draw_peers(_VIEW_SIZE // 3, regions[node.region])
+        peers.pop(number, None)
+
+        while len(peers) < min(_VIEW_SIZE, len(nodes) - 1):
+            peers |= draw_peers(_VIEW_SIZE, all_nodes)
+            peers.pop(number, None)
+        views.append(list(peers)[:_VIEW_SIZE])
     return views

@@ -62,9 +62,9 @@ class Dispatcher(DispatchPolicy):
 
     def remote_ns(self, arrival: GroupArrival, node: int) -> int:
         """Returns the time that *arrival* takes on an idle *node*, including both transfers."""
-        link = self.simulation.network.out[arrival.node].ns_per_byte
-        wire = round(arrival.items * self.frame_bytes * link) + 2 * self.latency_ns
-        return wire + self.costs[node][arrival.model][arrival.items - 1]
+        ns_per_byte = self.simulation.network.out[arrival.node].ns_per_byte
+        wire_ns = round(arrival.items * self.frame_bytes * ns_per_byte) + 2 * self.latency_ns
+        return wire_ns + self.costs[node][arrival.model][arrival.items - 1]
 
     def _submit(self, group: int, arrival: GroupArrival, target: int) -> None:
         simulation = self.simulation
@@ -81,7 +81,7 @@ _DIGEST_BYTES = 32
 
 
 class Local(Dispatcher):
-    """Every camera for itself."""
+    """No offloading: each group runs on its camera's node."""
 
     def choose(self, group: int, arrival: GroupArrival) -> int | None:
         return arrival.node if self.holds(arrival.node, arrival.model) else None
@@ -135,7 +135,7 @@ class _Digest:
 class Overflow(Dispatcher):
     """Offloads the groups that do not fit locally to a watched peer, chosen by stale digests.
 
-    Each node sends its watchers a digest every *period*. A peer that misses three is avoided.
+    Each node sends its watchers a digest every *period_s*. A peer that misses three is avoided.
     """
 
     period_s = 4.0
@@ -167,14 +167,18 @@ class Overflow(Dispatcher):
         candidates = [
             peer
             for peer in self.views[arrival.node]
-            if self.holds(peer, arrival.model)
-            and (digest := self.digests[peer]) is not None
-            and now - digest.at_ns <= 3 * self.period_ns
-            and self.remote_ns(arrival, peer) <= remaining_ns
+            if self._is_candidate(peer, arrival, now, remaining_ns)
         ]
         if candidates:
             return self.pick(candidates, arrival)
         return arrival.node if self.holds(arrival.node, arrival.model) else None
+
+    def _is_candidate(self, peer: int, arrival: GroupArrival, now: int, remaining_ns: int) -> bool:
+        digest = self.digests[peer]
+        if not self.holds(peer, arrival.model) or digest is None:
+            return False
+        is_fresh = now - digest.at_ns <= 3 * self.period_ns
+        return is_fresh and self.remote_ns(arrival, peer) <= remaining_ns
 
     def pick(self, candidates: list[int], arrival: GroupArrival) -> int:
         return self.random.choice(candidates)
@@ -241,8 +245,10 @@ class Distream(Overflow):
         allowed = self._allowed[home]
         for peer, items in allowed.items():
             if items >= arrival.items and self.holds(peer, arrival.model):
-                busy = self.simulation.accelerators[home].backlog_ns()
-                if is_resident and busy <= self._backlog(peer) + self.remote_ns(arrival, peer):
+                backlog_ns = self.simulation.accelerators[home].backlog_ns()
+                if is_resident and backlog_ns <= self._backlog(peer) + self.remote_ns(
+                    arrival, peer
+                ):
                     continue
                 allowed[peer] = items - arrival.items
                 return peer

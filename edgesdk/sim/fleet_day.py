@@ -41,7 +41,19 @@ class StreamKind:
 
 @dataclass(frozen=True)
 class DaySettings:
-    """The parameters of a simulated day. *zones* are the cameras' time zone offsets in hours."""
+    """The parameters of a simulated day.
+
+    Attributes:
+        zones: The cameras' time zone offsets in hours.
+        quiet: A stream's CPU use in its quietest hour, relative to its busiest.
+        noise: The relative standard deviation of a stream's CPU use in each minute.
+        bursts: The number of load bursts in the day.
+        burst_streams: The fraction of the streams that a burst affects.
+        burst_gain: The factor by which a burst multiplies their CPU use.
+        burst_minutes: The duration of a burst.
+        turnover_an_hour: The fraction of the streams that arrive, and that leave, per hour.
+        losses: The number of machines that fail during the day.
+    """
 
     zones: tuple[float, ...] = (0.0, 6.0, 12.0, 18.0)
     quiet: float = 0.35
@@ -56,9 +68,10 @@ class DaySettings:
 
 @dataclass(eq=False)
 class Day:
-    """The day of *kinds* under *settings* from *seed*.
+    """The streams, load bursts and machine failures of one day, drawn from *seed*.
 
-    Streams are slots 0 to ``len(kind)``; a slot runs from minute *arrives* to before *leaves*.
+    The arrays have one element for each stream that runs at any time of the day. A stream runs from
+    its minute in *arrives* until just before its minute in *leaves*.
     """
 
     kinds: tuple[StreamKind, ...]
@@ -68,19 +81,23 @@ class Day:
     def __post_init__(self) -> None:
         rng = np.random.default_rng([self.seed, 0])
         settings = self.settings
-        first = np.repeat(np.arange(len(self.kinds)), [k.count for k in self.kinds])
-        later, arrives = self._arrivals(rng, first)
-        self.kind: Ints = np.concatenate([first, later])
+        initial_kinds = np.repeat(np.arange(len(self.kinds)), [k.count for k in self.kinds])
+        later_kinds, arrival_minutes = self._arrivals(rng, initial_kinds)
+        self.kind: Ints = np.concatenate([initial_kinds, later_kinds])
         count = len(self.kind)
         self.zone: Ints = rng.integers(len(settings.zones), size=count)
-        self.arrives: Ints = np.concatenate([np.zeros(len(first), np.int64), arrives])
+        self.arrives: Ints = np.concatenate(
+            [np.zeros(len(initial_kinds), np.int64), arrival_minutes]
+        )
         self.leaves: Ints = self._departures(rng, count)
+
         starts = np.sort(rng.integers(MINUTES - settings.burst_minutes, size=settings.bursts))
         self.bursts: list[tuple[int, Bools]] = [
             (int(start), rng.random(count) < settings.burst_streams) for start in starts
         ]
         self.losses: Ints = np.sort(rng.integers(60, MINUTES - 60, size=settings.losses))
         self.loss_draws: Floats = rng.random(settings.losses)
+
         self.memory: Floats = np.array([k.memory for k in self.kinds])[self.kind]
         self._cpu = np.array([k.cpu for k in self.kinds])[self.kind]
         self._offset = np.array(settings.zones)[self.zone]
@@ -110,22 +127,24 @@ class Day:
         """The CPU of each stream's busiest hour, without noise and bursts."""
         return self._cpu
 
-    def _arrivals(self, rng: np.random.Generator, first: Ints) -> tuple[Ints, Ints]:
-        expected = len(first) * self.settings.turnover_an_hour * MINUTES / 60
+    def _arrivals(self, rng: np.random.Generator, initial_kinds: Ints) -> tuple[Ints, Ints]:
+        expected = len(initial_kinds) * self.settings.turnover_an_hour * MINUTES / 60
         count = rng.poisson(expected)
-        return rng.choice(first, size=count), np.sort(rng.integers(1, MINUTES, size=count))
+        return rng.choice(initial_kinds, size=count), np.sort(rng.integers(1, MINUTES, size=count))
 
     def _departures(self, rng: np.random.Generator, count: int) -> Ints:
         hours = rng.exponential(1.0 / max(self.settings.turnover_an_hour, 1e-9), size=count)
-        stays = np.minimum(hours * 60, 10 * MINUTES).astype(np.int64) + 1
-        return self.arrives + stays
+        stay_minutes = np.minimum(hours * 60, 10 * MINUTES).astype(np.int64) + 1
+        return self.arrives + stay_minutes
 
 
 BOOT_S = 120.0
+# How long a migration interrupts a stream.
 GAP_STATELESS_S = 10.0
 GAP_STATEFUL_S = 60.0
 OVERLOAD = 0.9
-_SOON_S = 1800.0
+"""The utilisation of CPU or memory above which a machine is overloaded."""
+_FLAPPING_WINDOW_S = 1800.0
 
 
 class Policy(Protocol):
@@ -175,22 +194,29 @@ def fleet_of(day: Day, machines: int) -> RunningFleet:
 
 
 class _Run:
+    """Applies a policy's decisions to the fleet, and accumulates cost and service quality."""
+
     def __init__(self, day: Day, fleet: RunningFleet, kinds: Sequence[LaunchableType]) -> None:
         self.day = day
         self.fleet = fleet
         self.kinds = kinds
         self.runs_on: Ints = np.full(len(day.kind), NOWHERE, np.int64)
+        """Each stream's actual machine. ``fleet.machine`` is its target, which may be booting."""
         self.program = np.array([kind.program for kind in day.kinds])[day.kind]
         self.served = {kind.program: 0.0 for kind in day.kinds}
         self.desired = {kind.program: 0.0 for kind in day.kinds}
         self.machine_minutes = 0
         self.overloaded = 0
-        self.seconds: dict[int, tuple[float, float]] = {}
-        self.per_second = 0.0
-        self.hourly = 0.0
-        self.migrations = self.flapping = self.restarts = self.boots = self.releases = 0
+        self.usd_per_second_billing = 0.0
+        self.usd_hourly_billing = 0.0
+        self.migrations = 0
+        self.flapping = 0
+        self.restarts = 0
+        self.boots = 0
+        self.releases = 0
         self.peak_machines = 0
         self.leaving: set[int] = set()
+        """Released machines, which are terminated once no stream runs on them."""
 
     def start(self, machine: int, kind: int, now_s: float, ready_s: float) -> None:
         fleet = self.fleet
@@ -202,12 +228,13 @@ class _Run:
         fleet.ready_s[machine] = ready_s
 
     def end(self, machine: int, now_s: float) -> None:
-        """Pays for it."""
+        """Terminates *machine* and adds its cost under both kinds of billing."""
         fleet = self.fleet
-        lasted = now_s - float(fleet.launched_s[machine])
+        uptime_s = now_s - float(fleet.launched_s[machine])
         price = float(fleet.price[machine])
-        self.per_second += price * lasted / 3600
-        self.hourly += price * max(1, math.ceil(lasted / 3600 - 1e-9))
+        self.usd_per_second_billing += price * uptime_s / 3600
+        self.usd_hourly_billing += price * max(1, math.ceil(uptime_s / 3600 - 1e-9))
+
         fleet.present[machine] = False
         fleet.capacity[machine] = 0
         fleet.price[machine] = 0
@@ -219,50 +246,63 @@ class _Run:
             self.start(boot.machine, boot.kind, now_s, now_s + BOOT_S)
             self.boots += 1
         for move in decisions.moves:
-            before = fleet.machine[move.stream]
-            if before != NOWHERE and fleet.present[before]:
+            source = fleet.machine[move.stream]
+            if source != NOWHERE and fleet.present[source]:
                 self.migrations += 1
-                self.flapping += bool(now_s - fleet.moved_s[move.stream] < _SOON_S)
+                if now_s - fleet.moved_s[move.stream] < _FLAPPING_WINDOW_S:
+                    self.flapping += 1
                 fleet.moved_s[move.stream] = now_s
             fleet.machine[move.stream] = move.machine
         self.leaving.update(decisions.releases)
         self.releases += len(decisions.releases)
 
     def minute(self, minute: int) -> None:
-        """Streams go where they are meant to be, as far as machines are ready; rates are summed."""
+        """Simulates one minute: migrates streams, terminates drained machines and measures load."""
         fleet = self.fleet
         now_s = minute * 60.0
-        active = fleet.active
-        target = fleet.machine
         ready = fleet.present & (fleet.ready_s <= now_s)
-        can = active & (target != NOWHERE) & (target != self.runs_on)
-        can[can] = ready[target[can]]
-        gap = np.where(fleet.stateless, GAP_STATELESS_S, GAP_STATEFUL_S)
-        first = can & (fleet.started_s == now_s)
-        rate = np.where(can & ~first, 1.0 - gap / 60.0, 1.0)
-        self.runs_on[can] = target[can]
+        rate = self._migrate(ready, now_s)
         for machine in sorted(self.leaving):
-            if not (active & (self.runs_on == machine)).any():
+            if not (fleet.active & (self.runs_on == machine)).any():
                 self.end(machine, now_s)
-        cpu = self.day.cpu(minute)
-        measured = np.column_stack([cpu, self.day.memory])
+
+        measured = np.column_stack([self.day.cpu(minute), self.day.memory])
         used = fleet.sums(measured, self.runs_on)
         capacity = np.maximum(fleet.capacity, 1e-12)
         is_overloaded = (used > OVERLOAD * capacity).any(axis=1) & ready
         self.overloaded += int(is_overloaded.sum())
         self.machine_minutes += int(ready.sum())
-        slower = np.minimum(1.0, (capacity / np.maximum(used, 1e-12)).min(axis=1))
-        placed = active & (self.runs_on != NOWHERE)
-        rate[placed] *= slower[self.runs_on[placed]]
-        rate[~placed] = 0.0
+        self.peak_machines = max(self.peak_machines, int(fleet.present.sum()))
+
+        # A machine beyond its capacity slows all its streams equally.
+        speed = np.minimum(1.0, (capacity / np.maximum(used, 1e-12)).min(axis=1))
+        is_placed = fleet.active & (self.runs_on != NOWHERE)
+        rate[is_placed] *= speed[self.runs_on[is_placed]]
+        rate[~is_placed] = 0.0
         for program in self.served:
-            in_program = active & (self.program == program)
+            in_program = fleet.active & (self.program == program)
             self.served[program] += float(rate[in_program].sum())
             self.desired[program] += int(in_program.sum())
-        self.peak_machines = max(self.peak_machines, int(fleet.present.sum()))
+
         fleet.observe(now_s, measured)
 
+    def _migrate(self, ready: Bools, now_s: float) -> Floats:
+        """Moves streams to their target machines, where those are *ready*.
+
+        Returns the fraction of this minute for which each stream is not interrupted by its move.
+        """
+        fleet = self.fleet
+        target = fleet.machine
+        is_moving = fleet.active & (target != NOWHERE) & (target != self.runs_on)
+        is_moving[is_moving] = ready[target[is_moving]]
+        self.runs_on[is_moving] = target[is_moving]
+
+        is_new = fleet.started_s == now_s
+        gap_s = np.where(fleet.stateless, GAP_STATELESS_S, GAP_STATEFUL_S)
+        return np.where(is_moving & ~is_new, 1.0 - gap_s / 60.0, 1.0)
+
     def come_and_go(self, minute: int) -> None:
+        """Starts the streams that arrive in *minute* and removes those that have left."""
         fleet = self.fleet
         active = self.day.active(minute)
         departed = fleet.active & ~active
@@ -300,27 +340,30 @@ def run_day(
         run.start(machine, kind, 0.0, 0.0)
         fleet.machine[streams] = machine
         run.runs_on[streams] = machine
+
     losses = list(zip(day.losses, day.loss_draws, strict=True))
-    total = 0
+    stream_minutes = 0
     for minute in range(MINUTES):
         now_s = minute * 60.0
         if minute:
             run.come_and_go(minute)
         while losses and losses[0][0] == minute:
-            run.lose(losses.pop(0)[1], now_s)
+            _, draw = losses.pop(0)
+            run.lose(draw, now_s)
         run.minute(minute)
-        total += int(fleet.active.sum())
+        stream_minutes += int(fleet.active.sum())
         run.carry_out(policy.step(now_s, fleet), now_s)
+
     machine_mean = run.machine_minutes / MINUTES
     for machine_slot in np.flatnonzero(fleet.present):
         run.end(int(machine_slot), MINUTES * 60.0)
     return DayResult(
-        usd_per_second_billing=run.per_second,
-        usd_hourly_billing=run.hourly,
+        usd_per_second_billing=run.usd_per_second_billing,
+        usd_hourly_billing=run.usd_hourly_billing,
         eta={name: run.served[name] / max(run.desired[name], 1) for name in run.served},
         overloaded=run.overloaded / max(run.machine_minutes, 1),
         migrations=run.migrations,
-        migrations_a_stream=run.migrations / (total / MINUTES),
+        migrations_a_stream=run.migrations / (stream_minutes / MINUTES),
         flapping=run.flapping,
         restarts=run.restarts,
         boots=run.boots,
@@ -351,16 +394,19 @@ def fluid_usd(kinds: Sequence[LaunchableType], need: tuple[float, float]) -> flo
 
     A linear program with two rows: one of its optima uses at most two kinds.
     """
-    best = math.inf
-    rooms = [(OVERLOAD * k.capacity[0], OVERLOAD * k.capacity[1], k.price) for k in kinds]
-    for cpu, memory, price in rooms:
-        best = min(best, price * max(need[0] / cpu, need[1] / memory))
-    for (a, c, p), (b, d, q) in combinations(rooms, 2):
-        determinant = a * d - b * c
+    cpu_need, memory_need = need
+    usable = [(OVERLOAD * k.capacity[0], OVERLOAD * k.capacity[1], k.price) for k in kinds]
+    least_usd = math.inf
+    for cpu, memory, price in usable:
+        least_usd = min(least_usd, price * max(cpu_need / cpu, memory_need / memory))
+
+    for (cpu_a, memory_a, price_a), (cpu_b, memory_b, price_b) in combinations(usable, 2):
+        # Cramer's rule gives the counts of both kinds that meet both needs exactly.
+        determinant = cpu_a * memory_b - cpu_b * memory_a
         if abs(determinant) < 1e-12:
             continue
-        x = (need[0] * d - b * need[1]) / determinant
-        y = (a * need[1] - need[0] * c) / determinant
-        if x >= 0 and y >= 0:
-            best = min(best, x * p + y * q)
-    return best
+        count_a = (cpu_need * memory_b - cpu_b * memory_need) / determinant
+        count_b = (cpu_a * memory_need - cpu_need * memory_a) / determinant
+        if count_a >= 0 and count_b >= 0:
+            least_usd = min(least_usd, count_a * price_a + count_b * price_b)
+    return least_usd

@@ -40,7 +40,9 @@ _RESOURCES = (Resource("cpu", "cores", 1_000_000), Resource("memory", "GB", 1_00
 def ffod_fleet(
     day: Day, kinds: Sequence[LaunchableType], cpu: Floats, active: Bools, share: float
 ) -> InitialFleet:
-    """The paper's ST4: first fit of ordered deviations, each program on its cheapest type.
+    """Packs by the CAM2 paper's strategy ST4, each program on its cheapest machine type.
+
+    ST4 is first fit by ordered deviation (FFOD). *share* is the target utilisation.
 
     *cpu* is each stream's assumed requirement. A class uses the maximum of its streams.
     """
@@ -80,7 +82,7 @@ def planned_fleet(
 
 
 def _members(day: Day, active: Bools) -> dict[str, list[int]]:
-    """The streams of each class, those of its zones evenly among each other."""
+    """Returns the active streams of each class, with its time zones evenly interleaved."""
     by_class = {}
     for index, kind in enumerate(day.kinds):
         streams = np.flatnonzero(active & (day.kind == index))
@@ -128,15 +130,13 @@ def _draw_initial_fleet(
     machines: Sequence[Machine], members: Mapping[str, list[int]], names: Sequence[str]
 ) -> InitialFleet:
     remaining = {name: list(streams) for name, streams in members.items()}
-    return [
-        (
-            names.index(machine.type),
-            np.array(
-                [remaining[c].pop() for c, n in machine.streams.items() for _ in range(n)], int
-            ),
-        )
-        for machine in machines
-    ]
+    initial: InitialFleet = []
+    for machine in machines:
+        streams: list[int] = []
+        for class_name, count in machine.streams.items():
+            streams += [remaining[class_name].pop() for _ in range(count)]
+        initial.append((names.index(machine.type), np.array(streams, int)))
+    return initial
 
 
 OVERLOAD = 0.9
@@ -168,23 +168,48 @@ class _FirstFit:
             self.put(stream, machine)
 
     def put(self, stream: int, machine: int) -> None:
-        before = self.machine[stream]
-        if before != NOWHERE:
-            self.used[before] -= self.need[stream]
+        source = self.machine[stream]
+        if source != NOWHERE:
+            self.used[source] -= self.need[stream]
         if machine != NOWHERE:
             self.used[machine] += self.need[stream]
         self.machine[stream] = machine
 
+    def drain(self, machine: int) -> bool:
+        """Moves all streams off *machine*. Undoes that and returns False if it needs a boot."""
+        streams = np.flatnonzero(self.fleet.active & (self.machine == machine))
+        saved_placement = self.machine.copy()
+        saved_usage = self.used.copy()
+        boot_count = len(self.boots)
+
+        self.present[machine] = False
+        for stream in streams:
+            self.place(int(stream))
+        if len(self.boots) == boot_count:
+            return True
+
+        self.machine = saved_placement
+        self.used = saved_usage
+        for boot in self.boots[boot_count:]:
+            self.present[boot.machine] = False
+        del self.boots[boot_count:]
+        self.present[machine] = True
+        return False
+
     def _boot(self, need: Floats) -> int:
-        """The kind that is cheapest for each of such streams that it would hold."""
-        free = np.flatnonzero(~self.present)
-        if not len(free):
+        """Boots the kind with the lowest price per stream of this *need*; NOWHERE if none can."""
+        free_slots = np.flatnonzero(~self.present)
+        if not len(free_slots):
             return NOWHERE
-        rooms = OVERLOAD * np.array([kind.capacity for kind in self.kinds])
-        holds = np.floor((rooms / np.maximum(need, 1e-12)).min(axis=1))
+
+        usable_capacities = OVERLOAD * np.array([kind.capacity for kind in self.kinds])
+        stream_counts = np.floor((usable_capacities / np.maximum(need, 1e-12)).min(axis=1))
         prices = np.array([kind.price for kind in self.kinds])
-        kind = int(np.argmin(np.where(holds >= 1, prices / np.maximum(holds, 1), np.inf)))
-        machine = int(free[0])
+        kind = int(
+            np.argmin(np.where(stream_counts >= 1, prices / np.maximum(stream_counts, 1), np.inf))
+        )
+
+        machine = int(free_slots[0])
         self.present[machine] = True
         self.capacity[machine] = self.kinds[kind].capacity
         self.boots.append(Boot(machine, kind))
@@ -230,9 +255,9 @@ class PaperRules:
         waiting = [int(s) for s in np.flatnonzero(fleet.active & (fleet.machine == NOWHERE))]
         is_overloaded = (fit.used > OVERLOAD * fit.capacity).any(axis=1) & fleet.present
         for machine in np.flatnonzero(is_overloaded):
-            scarce = int(np.argmax(fit.used[machine] / fit.capacity[machine]))
+            scarcest_resource = int(np.argmax(fit.used[machine] / fit.capacity[machine]))
             streams = np.flatnonzero(fleet.active & (fleet.machine == machine))
-            for stream in in_order_of_preference(fleet, streams, fit.need[:, scarce]):
+            for stream in in_order_of_preference(fleet, streams, fit.need[:, scarcest_resource]):
                 if (fit.used[machine] <= OVERLOAD * fit.capacity[machine]).all():
                     break
                 fit.put(int(stream), NOWHERE)
@@ -242,27 +267,17 @@ class PaperRules:
         return fit.decisions(self._release(now_s, fleet, fit))
 
     def _release(self, now_s: float, fleet: RunningFleet, fit: _FirstFit) -> tuple[int, ...]:
+        """Drains and returns one machine that has been idle for long enough, if there is one."""
         ready = fleet.present & (fleet.ready_s <= now_s)
         idle = ready & (fit.used < IDLE * np.maximum(fit.capacity, 1e-12)).all(axis=1)
         self._idle_since = {
             int(machine): self._idle_since.get(int(machine), now_s)
             for machine in np.flatnonzero(idle)
         }
-        for machine, since in self._idle_since.items():
-            if now_s - since < _IDLE_FOR_S:
-                continue
-            streams = np.flatnonzero(fleet.active & (fit.machine == machine))
-            before = fit.machine.copy(), fit.used.copy(), len(fit.boots)
-            fit.present[machine] = False
-            for stream in streams:
-                fit.place(int(stream))
-            if len(fit.boots) == before[2]:
+
+        for machine, since_s in self._idle_since.items():
+            if now_s - since_s >= _IDLE_FOR_S and fit.drain(machine):
                 return (machine,)
-            fit.machine, fit.used = before[0], before[1]
-            for boot in fit.boots[before[2] :]:
-                fit.present[boot.machine] = False
-            del fit.boots[before[2] :]
-            fit.present[machine] = True
         return ()
 
 
@@ -271,13 +286,16 @@ _SCENARIO = "3"
 # single-frame detectors and frame differencing are not.
 _STATELESS = {"HD", "ME"}
 _BUSIEST_HOUR = {"ME": 14.0, "MOD": 15.0, "FT": 16.0, "HD": 13.0}
-_SHARE = 0.9
+_TARGET_UTILISATION = 0.9
 
 
 @dataclass(frozen=True)
 class DayPolicy:
-    """Holds one policy's day. usd: its cost under *billing*. below_static, below_paper and
-    over_clairvoyant: that cost relative to those."""
+    """One policy's result under one kind of *billing*.
+
+    *below_static* and *below_paper* are the fractions that *usd* saves against those policies.
+    *over_clairvoyant* is the fraction by which it exceeds the lower bound.
+    """
 
     policy: str
     billing: Literal["second", "hour"]
@@ -299,33 +317,50 @@ class DayReport:
 
 
 def day_report(seed: int, zones: tuple[float, ...], *, clock: Clock) -> DayReport:
-    """Runs the autoscaler over the day of *seed*, billed by the second and by the hour, beside a
-    static fleet, the paper's rules and the clairvoyant bound. Half a minute."""
+    """Compares the autoscaler with a static fleet, the paper's rules and the clairvoyant bound.
+
+    Each policy runs the day of *seed*, billed by the second and by the hour. This takes about half
+    a minute.
+    """
     day = Day(_streams(), seed=seed, settings=DaySettings(zones=zones))
     kinds = _kinds()
     active = day.active(0)
-    now = day.mean_cpu(0)
+    initial_cpu = day.mean_cpu(0)
     peak = np.column_stack([day.peak(), day.memory])
-    bound = clairvoyant_usd(day, kinds)
+    bound_usd = clairvoyant_usd(day, kinds)
+
     static = run_day(
-        day, StaticFleet(kinds, peak), kinds, ffod_fleet(day, kinds, day.peak(), active, _SHARE)
+        day,
+        StaticFleet(kinds, peak),
+        kinds,
+        ffod_fleet(day, kinds, day.peak(), active, _TARGET_UTILISATION),
     )
-    paper = run_day(day, PaperRules(kinds), kinds, ffod_fleet(day, kinds, now, active, _SHARE))
+    paper = run_day(
+        day,
+        PaperRules(kinds),
+        kinds,
+        ffod_fleet(day, kinds, initial_cpu, active, _TARGET_UTILISATION),
+    )
+
     billings: tuple[tuple[Literal["second", "hour"], float], ...] = (("second", 1), ("hour", 3600))
-    others = ("static FFOD", static), ("paper's rules", paper)
-    runs = [(name, billing, result) for name, result in others for billing, _ in billings]
+    baselines = ("static FFOD", static), ("paper's rules", paper)
+    runs = [(name, billing, result) for name, result in baselines for billing, _ in billings]
     for billing, paid_s in billings:
         settings = AutoscalerSettings(paid_s=paid_s)
-        fleet = planned_fleet(day, kinds, now, active, (settings.fill, settings.brim), clock)
+        fleet = planned_fleet(
+            day, kinds, initial_cpu, active, (settings.fill, settings.brim), clock
+        )
         runs.append(("ours", billing, run_day(day, Autoscaler(kinds, settings), kinds, fleet)))
+
     rows = []
     for name, billing, result in runs:
         usd = _usd(result, billing)
-        below_static, below_paper = (1 - usd / _usd(other, billing) for other in (static, paper))
+        below_static = 1 - usd / _usd(static, billing)
+        below_paper = 1 - usd / _usd(paper, billing)
         rows.append(
-            DayPolicy(name, billing, usd, below_static, below_paper, usd / bound - 1, result)
+            DayPolicy(name, billing, usd, below_static, below_paper, usd / bound_usd - 1, result)
         )
-    return DayReport(_SCENARIO, int(active.sum()), bound, rows)
+    return DayReport(_SCENARIO, int(active.sum()), bound_usd, rows)
 
 
 def _usd(result: DayResult, billing: str) -> float:

@@ -3,28 +3,39 @@
 from __future__ import annotations
 
 import heapq
+from typing import NamedTuple
 
 from edgesdk.sim.hardware import BATCH
 from edgesdk.sim.workload import Workload
 
 
-def pooled(workload: Workload) -> float:
-    """An upper bound of the goodput on *workload*, crashes left out.
+class _QueuedGroup(NamedTuple):
+    """A group of the current busy period. In a heap, the most expensive frames come first."""
 
-    A frame costs the share of the pool that its cheapest class able to end it in time is worth
-    (see :class:`edgesdk.sim.hardware.PooledCapacity`). Groups are taken by deadline, as Moore and
-    Hodgson do; where one would be late, the most expensive work of the same busy period is shed,
-    in parts if that is enough (the relaxation).
+    negated_frame_work_ns: float
+    order: int
+    frames: float
+    is_counted: bool
+
+
+def pooled(workload: Workload) -> float:
+    """Returns an upper bound of the goodput on *workload*, ignoring crashes.
+
+    A frame is priced on the cheapest device class that can finish its group in time (see
+    :class:`edgesdk.sim.hardware.PooledCapacity`). Groups are taken in deadline order, as in the
+    Moore-Hodgson algorithm. When one would be late, the most expensive work of the same busy
+    period is shed. Fractions of groups may be shed, which makes the result a bound.
     """
     parameters = workload.parameters
-    limit = round(parameters.deadline_ms * 1e6)
-    warm = round(parameters.warm_up_s * 1e9)
+    budget_ns = round(parameters.deadline_ms * 1e6)
+    warm_up_ns = round(parameters.warm_up_s * 1e9)
     kinds = {node.kind for node in workload.nodes}
-    prices, costs = workload.pool.prices, workload.service.costs
+    prices = workload.pool.prices
+    costs = workload.service.costs
     cache: dict[tuple[int, int, int], float | None] = {}
 
-    def work(model: int, items: int, remaining_ns: int) -> float | None:
-        """Of a frame, in ns of the whole pool; None if no class could end the group."""
+    def frame_work_ns(model: int, items: int, remaining_ns: int) -> float | None:
+        """Returns the whole pool's time for a frame; None if no class could finish in time."""
         fast_enough = [kind for kind in kinds if costs[kind][model][items - 1] <= remaining_ns]
         if not fast_enough:
             return None
@@ -35,28 +46,36 @@ def pooled(workload: Workload) -> float:
             )
         return cache[key]
 
-    frames = shed = 0.0
-    free_at = 0.0
-    busy: list[tuple[float, int, float, bool]] = []  # of the busy period: -work, order, frames left
+    frames = 0.0
+    shed_frames = 0.0
+    free_at_ns = 0.0
+    busy_period: list[_QueuedGroup] = []
     for order, arrival in enumerate(sorted(workload.arrivals, key=lambda a: a.captured_ns)):
-        counts = arrival.captured_ns >= warm
-        frames += arrival.items if counts else 0
-        deadline = arrival.captured_ns + limit
-        frame_work = work(arrival.model, arrival.items, deadline - arrival.at_ns)
-        if frame_work is None:
-            shed += arrival.items if counts else 0
+        is_counted = arrival.captured_ns >= warm_up_ns
+        counted_frames = arrival.items if is_counted else 0
+        frames += counted_frames
+        deadline_ns = arrival.captured_ns + budget_ns
+        work_ns = frame_work_ns(arrival.model, arrival.items, deadline_ns - arrival.at_ns)
+        if work_ns is None:
+            shed_frames += counted_frames
             continue
-        if free_at <= arrival.at_ns:
-            busy.clear()
-            free_at = float(arrival.at_ns)
-        free_at += frame_work * arrival.items
-        heapq.heappush(busy, (-frame_work, order, float(arrival.items), counts))
-        while free_at > deadline and busy:
-            cost, number, frames_left, counted = heapq.heappop(busy)
-            part = min(frames_left, (free_at - deadline) / -cost) if cost else frames_left
-            free_at += cost * part
-            shed += part if counted else 0.0
-            if frames_left > part:
-                heapq.heappush(busy, (cost, number, frames_left - part, counted))
+
+        if free_at_ns <= arrival.at_ns:
+            busy_period.clear()
+            free_at_ns = float(arrival.at_ns)
+        free_at_ns += work_ns * arrival.items
+        heapq.heappush(busy_period, _QueuedGroup(-work_ns, order, float(arrival.items), is_counted))
+
+        while free_at_ns > deadline_ns and busy_period:
+            victim = heapq.heappop(busy_period)
+            victim_work_ns = -victim.negated_frame_work_ns
+            excess_frames = victim.frames
+            if victim_work_ns:
+                excess_frames = min(victim.frames, (free_at_ns - deadline_ns) / victim_work_ns)
+            free_at_ns -= victim_work_ns * excess_frames
+            if victim.is_counted:
+                shed_frames += excess_frames
+            if victim.frames > excess_frames:
+                heapq.heappush(busy_period, victim._replace(frames=victim.frames - excess_frames))
                 break
-    return 1.0 - shed / frames if frames else 1.0
+    return 1.0 - shed_frames / frames if frames else 1.0

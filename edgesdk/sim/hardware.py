@@ -14,15 +14,19 @@ BATCH = 8
 
 @dataclass(frozen=True, slots=True)
 class DeviceClass:
-    """Describes an accelerator's service law: s(b) = slowdown x base x (overlap + (1 - overlap)
-    b)."""
+    """A type of accelerator.
+
+    A batch of b frames takes ``slowdown * base_ns * (overlap + (1 - overlap) * b)``.
+    """
 
     name: str
     share: float
+    """The fraction of the cluster's nodes that have it."""
     slowdown: float
     heavy_slowdown: float
     """For the two slowest models."""
     overlap: float
+    """The fraction of one frame's time that a batch needs only once."""
     slots: int
     """Models it holds at most."""
 
@@ -30,11 +34,12 @@ class DeviceClass:
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
     base_ns: int
+    """The time for one frame on a device without slowdown."""
     load_ns: int
     popularity: float
     heavy: bool
     number: int
-    """The 64 bits by which nodes call it."""
+    """Its 64-bit identifier in messages."""
 
 
 CLASSES = (
@@ -46,28 +51,32 @@ CLASSES = (
 
 
 def _models() -> tuple[ModelSpec, ...]:
-    bases, loads = (20, 12, 15, 25, 40, 20), (10, 5, 6, 8, 14, 10)
-    popularity = (0.30, 0.22, 0.17, 0.13, 0.10, 0.08)
+    base_ms = (20, 12, 15, 25, 40, 20)
+    load_s = (10, 5, 6, 8, 14, 10)
+    popularities = (0.30, 0.22, 0.17, 0.13, 0.10, 0.08)
+
     # The second six are copies that no camera uses before a demand shift.
-    return tuple(
-        ModelSpec(
-            base * MILLISECOND,
-            load * 1000 * MILLISECOND,
-            popular,
-            base >= 25,
-            int.from_bytes(blake2b(b"reference model %d" % index, digest_size=8).digest(), "big"),
+    models = []
+    for index in range(2 * len(base_ms)):
+        original = index % len(base_ms)
+        digest = blake2b(b"reference model %d" % index, digest_size=8).digest()
+        models.append(
+            ModelSpec(
+                base_ns=base_ms[original] * MILLISECOND,
+                load_ns=load_s[original] * 1000 * MILLISECOND,
+                popularity=popularities[index] if index == original else 0.0,
+                heavy=base_ms[original] >= 25,
+                number=int.from_bytes(digest, "big"),
+            )
         )
-        for index, (base, load, popular) in enumerate(
-            zip(bases * 2, loads * 2, (*popularity, *[0.0] * 6), strict=True)
-        )
-    )
+    return tuple(models)
 
 
 MODELS = _models()
 KINDS = len(MODELS) // 2
-"""Models that cameras run from the start."""
+"""The number of models that cameras run from the start."""
 VARIANTS = 4
-"""Ways to compute each model at most, the most exact included."""
+"""The maximum number of variants of a model, including the most accurate."""
 
 
 def variant_number(model: int, variant: int) -> int:
@@ -75,7 +84,7 @@ def variant_number(model: int, variant: int) -> int:
 
     A node that holds a model has all of its variants, so digests list them as one.
     """
-    return MODELS[model].number ^ variant << 32
+    return MODELS[model].number ^ (variant << 32)
 
 
 class ServiceTimes:
@@ -90,20 +99,22 @@ class ServiceTimes:
         """ns, by class, model and frames - 1."""
 
     def add_variants(self, shares: Sequence[float]) -> ServiceTimes:
-        """Returns the same times, followed by those of variants of all models that take these
-        *shares* of them."""
-        other = ServiceTimes(self.scale)
-        other.costs = [
+        """Returns these times, followed by those of faster variants of all models.
+
+        *shares* are the variants' times as fractions of the original's.
+        """
+        extended = ServiceTimes(self.scale)
+        extended.costs = [
             [tuple(round(ns * share) for ns in batch) for share in (1.0, *shares) for batch in kind]
             for kind in self.costs
         ]
-        return other
+        return extended
 
 
 def _cost(kind: DeviceClass, model: ModelSpec, frames: int, scale: float) -> int:
     slowdown = kind.heavy_slowdown if model.heavy else kind.slowdown
-    law = kind.overlap + (1 - kind.overlap) * frames
-    return round(scale * slowdown * model.base_ns * law)
+    batch_factor = kind.overlap + (1 - kind.overlap) * frames
+    return round(scale * slowdown * model.base_ns * batch_factor)
 
 
 class PooledCapacity:
@@ -120,27 +131,32 @@ class PooledCapacity:
     def __init__(self, counts: Sequence[int], mix: Sequence[float]) -> None:
         """*counts* are accelerators by class, *mix* the share of each model in all frames."""
         parts = list(zip(MODELS, mix, strict=True))
-        light = sum(part * model.base_ns for model, part in parts if not model.heavy)
-        heavy = sum(part * model.base_ns for model, part in parts if model.heavy)
+        light_ns = sum(part * model.base_ns for model, part in parts if not model.heavy)
+        heavy_ns = sum(part * model.base_ns for model, part in parts if model.heavy)
+
         speeds = []  # of light and of heavy work, by class
         for kind in CLASSES:
-            frame = (kind.overlap + (1 - kind.overlap) * BATCH) / BATCH
-            speeds.append((1e9 / (kind.slowdown * frame), 1e9 / (kind.heavy_slowdown * frame)))
+            frame_factor = (kind.overlap + (1 - kind.overlap) * BATCH) / BATCH
+            speeds.append(
+                (1e9 / (kind.slowdown * frame_factor), 1e9 / (kind.heavy_slowdown * frame_factor))
+            )
+
         present = [k for k, count in enumerate(counts) if count]
         present.sort(key=lambda k: speeds[k][0] / speeds[k][1])
         light_speed = sum(counts[k] * speeds[k][0] for k in present)
         heavy_speed = 0.0
         ratio = 1.0  # worth of heavy work over that of light work
         for k in present:
-            of_light, of_heavy = (counts[k] * speed for speed in speeds[k])
+            class_light_speed, class_heavy_speed = (counts[k] * speed for speed in speeds[k])
             ratio = speeds[k][0] / speeds[k][1]
-            # The share of this class that heavy work needs for both kinds to end together.
-            share = heavy * light_speed - light * heavy_speed
-            if share <= light * of_heavy + heavy * of_light:
+            # Stop at the class that must do both kinds of work for them to end together.
+            imbalance = heavy_ns * light_speed - light_ns * heavy_speed
+            if imbalance <= light_ns * class_heavy_speed + heavy_ns * class_light_speed:
                 break
-            light_speed -= of_light
-            heavy_speed += of_heavy
-        worth_light = 1 / (light + heavy * ratio)
-        values = [max(a, b * ratio) * worth_light for a, b in speeds]
+            light_speed -= class_light_speed
+            heavy_speed += class_heavy_speed
+
+        light_value = 1 / (light_ns + heavy_ns * ratio)
+        values = [max(light, heavy * ratio) * light_value for light, heavy in speeds]
         self.rate = sum(count * value for count, value in zip(counts, values, strict=True))
         self.prices = [value / self.rate for value in values]

@@ -25,12 +25,12 @@ def with_ladders(workload: Workload) -> Workload:
 class LadderBalancerPolicy(BalancerPolicy):
     """Runs the balancer, and beside it on every node the policy that chooses the rungs.
 
-    *floor*: the least accuracy that the applications can live with.
+    *floor* is the lowest relative accuracy that the applications accept.
     """
 
     def __init__(self, simulation: Simulation, *, floor: float) -> None:
         super().__init__(simulation)
-        self._open: list[list[int]] = [[] for _ in simulation.nodes]
+        self._open_groups: list[list[int]] = [[] for _ in simulation.nodes]
         self._ladders = []
         for number, node in enumerate(simulation.nodes):
             ladder = LadderPolicy(seeded(simulation.parameters.seed, "ladder", number))
@@ -44,26 +44,30 @@ class LadderBalancerPolicy(BalancerPolicy):
         super().start()
         for node in range(len(self._ladders)):
             # Nodes were not started in step.
-            first = PERIOD_NS + PERIOD_NS * node // len(self._ladders)
-            self.simulation.engine.call_at(first, self._update, node)
+            first_update_ns = PERIOD_NS + PERIOD_NS * node // len(self._ladders)
+            self.simulation.engine.call_at(first_update_ns, self._update, node)
 
     def _model(self, group: int, arrival: GroupArrival) -> int:
         rung = self._ladders[arrival.node].rung(arrival.model)
         self.simulation.ledger.accuracy[group] = RUNGS[rung][0]
-        self._open[arrival.node].append(group)
+        self._open_groups[arrival.node].append(group)
         return variant_number(arrival.model, rung)
 
     def _update(self, node: int) -> None:
         simulation = self.simulation
-        ladder, balancer = self._ladders[node], self._members[node].balancer
+        ladder = self._ladders[node]
+        balancer = self._members[node].balancer
         still_open = []
-        for group in self._open[node]:
-            end, arrival = simulation.ledger.ends[group], simulation.arrivals[group]
+        for group in self._open_groups[node]:
+            end = simulation.ledger.ends[group]
+            arrival = simulation.arrivals[group]
             if end == OPEN:
                 still_open.append(group)
             elif end != CAMERA_AWAY:
-                ladder.record(arrival.items, arrival.items * (end != OK))
-        self._open[node] = still_open
+                missed_frames = 0 if end == OK else arrival.items
+                ladder.record(arrival.items, missed_frames)
+        self._open_groups[node] = still_open
+
         now = simulation.engine.now
         ladder.update(balancer.pressures(now), simulation.accelerators[node].utilisation(), now)
         balancer.pressure = ladder.pressure

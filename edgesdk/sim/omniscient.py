@@ -14,7 +14,8 @@ from edgesdk.core.sched import Reservation
 from edgesdk.sim.simulation import DispatchPolicy, Simulation
 from edgesdk.sim.workload import GroupArrival
 
-_TRIES = 12
+_MAX_CANDIDATES = 12
+_RESULT_SEND_NS = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,19 +60,20 @@ class Omniscient(DispatchPolicy):
                 holders.setdefault(model, []).append(number)
         self._holders = {model: np.array(nodes) for model, nodes in holders.items()}
         self._alive = np.ones(len(nodes), dtype=bool)
-        self._free_at = np.zeros(len(nodes), dtype=np.int64)
-        # Links by the node whose traffic they carry: of a radio cell all nodes share one.
+        self._free_at_ns = np.zeros(len(nodes), dtype=np.int64)
+
+        # When each link is next free. The nodes of a radio cell share one link for both directions.
         self._region = np.array([node.region for node in nodes])
         regions = int(self._region.max()) + 1
-        self._cells = bool(simulation.parameters.radio_mbps)
-        self._door = self._region if self._cells else np.arange(len(nodes))
-        self._out = np.zeros(max(len(nodes), regions), dtype=np.int64)
-        self._into = self._out if self._cells else self._out.copy()
-        self._up = np.zeros(regions, dtype=np.int64)
-        self._down = np.zeros(regions, dtype=np.int64)
-        # A result takes its own time to send, too.
-        self._latency = simulation.network.latency_ns + 100_000
-        self._jobs: dict[tuple[int, int], Reservation] = {}
+        self._has_radio_cells = bool(simulation.parameters.radio_mbps)
+        self._access_link = self._region if self._has_radio_cells else np.arange(len(nodes))
+        self._out_free_ns = np.zeros(max(len(nodes), regions), dtype=np.int64)
+        self._in_free_ns = self._out_free_ns if self._has_radio_cells else self._out_free_ns.copy()
+        self._up_free_ns = np.zeros(regions, dtype=np.int64)
+        self._down_free_ns = np.zeros(regions, dtype=np.int64)
+
+        self._latency_ns = simulation.network.latency_ns + _RESULT_SEND_NS
+        self._reservations: dict[tuple[int, int], Reservation] = {}
 
     def arrive(self, group: int, arrival: GroupArrival) -> None:
         home = arrival.node
@@ -82,6 +84,7 @@ class Omniscient(DispatchPolicy):
             latest = deadline - round(self._rule.headroom * (deadline - now))
             if self._place(group, arrival, home, now, latest):
                 return
+
         holders = self._holders.get(arrival.model)
         if holders is not None and self._offload(group, arrival, holders, deadline):
             return
@@ -105,46 +108,53 @@ class Omniscient(DispatchPolicy):
     ) -> bool:
         now = self.simulation.engine.now
         size = arrival.items * self.simulation.parameters.frame_bytes
-        arrives = self._arrivals(arrival.node, holders, now, size)
-        starts = np.maximum(arrives, self._free_at[holders])
-        ends = starts + self._costs[holders, arrival.model, arrival.items - 1] + self._latency
-        ends[holders == arrival.node] -= self._latency
-        fits = np.flatnonzero((ends <= deadline) & self._alive[holders])
+        arrival_ns = self._arrivals(arrival.node, holders, now, size)
+        start_ns = np.maximum(arrival_ns, self._free_at_ns[holders])
+        end_ns = (
+            start_ns + self._costs[holders, arrival.model, arrival.items - 1] + self._latency_ns
+        )
+        end_ns[holders == arrival.node] -= self._latency_ns
+
+        fits = np.flatnonzero((end_ns <= deadline) & self._alive[holders])
         if self._rule.by == "start":
-            order = np.argsort(starts[fits], kind="stable")
+            order = np.argsort(start_ns[fits], kind="stable")
         elif self._rule.by == "end":
-            order = np.argsort(ends[fits], kind="stable")
+            order = np.argsort(end_ns[fits], kind="stable")
         else:
-            order = np.lexsort((ends[fits], self._flexibility[holders[fits]]))
-        for candidate in fits[order[:_TRIES]]:
+            order = np.lexsort((end_ns[fits], self._flexibility[holders[fits]]))
+
+        for candidate in fits[order[:_MAX_CANDIDATES]]:
             node = int(holders[candidate])
-            latest = deadline - (0 if node == arrival.node else self._latency)
-            if self._place(group, arrival, node, int(arrives[candidate]), latest):
+            latest = deadline - (0 if node == arrival.node else self._latency_ns)
+            if self._place(group, arrival, node, int(arrival_ns[candidate]), latest):
                 return True
         return False
 
     def _arrivals(self, home: int, holders: np.ndarray, now: int, size: int) -> np.ndarray:
-        """When *size* bytes that leave now would be at each of *holders*."""
+        """Returns when *size* bytes that are sent now would reach each of *holders*."""
         network = self.simulation.network
         duration_ns = np.full(len(holders), size * network.out[home].ns_per_byte)
-        leaves = max(int(self._out[self._door[home]]), now)
-        starts = np.maximum(self._into[self._door[holders]], leaves)
+        departure_ns = max(int(self._out_free_ns[self._access_link[home]]), now)
+        start_ns = np.maximum(self._in_free_ns[self._access_link[holders]], departure_ns)
+
         if network.up:
-            takes_up = size * network.up[0].ns_per_byte
-            across = self._region[holders] != self._region[home]
-            up = max(int(self._up[self._region[home]]), leaves)
+            uplink_ns = size * network.up[0].ns_per_byte
+            is_cross_region = self._region[holders] != self._region[home]
+            uplink_start_ns = max(int(self._up_free_ns[self._region[home]]), departure_ns)
             cross_region_start = np.maximum(
-                np.maximum(self._down[self._region[holders]], up), starts
+                np.maximum(self._down_free_ns[self._region[holders]], uplink_start_ns), start_ns
             )
-            starts = np.where(across, cross_region_start, starts)
-            duration_ns = np.where(across, np.maximum(takes_up, duration_ns), duration_ns)
-        if self._cells:
+            start_ns = np.where(is_cross_region, cross_region_start, start_ns)
+            duration_ns = np.where(is_cross_region, np.maximum(uplink_ns, duration_ns), duration_ns)
+
+        if self._has_radio_cells:
             duration_ns = np.where(
                 self._region[holders] == self._region[home], 2 * duration_ns, duration_ns
             )
-        arrives: np.ndarray = (starts + duration_ns).astype(np.int64) + self._latency
-        arrives[holders == home] = now
-        return arrives
+
+        arrival_ns: np.ndarray = (start_ns + duration_ns).astype(np.int64) + self._latency_ns
+        arrival_ns[holders == home] = now
+        return arrival_ns
 
     def _place(
         self, group: int, arrival: GroupArrival, node: int, release: int, latest: int
@@ -155,10 +165,11 @@ class Omniscient(DispatchPolicy):
         )
         if reservation is None:
             return False
-        self._jobs[group, node] = reservation
+        self._reservations[group, node] = reservation
         if node == arrival.node:
             self._claim(group, node)
             return True
+
         size = arrival.items * simulation.parameters.frame_bytes
         self._occupy(arrival.node, node, size)
         simulation.send(arrival.node, node, size, self._claim, group, node)
@@ -166,20 +177,23 @@ class Omniscient(DispatchPolicy):
         return True
 
     def _occupy(self, source: int, target: int, size: int) -> None:
-        network, now = self.simulation.network, self.simulation.engine.now
-        source_region, target_region = self._region[source], self._region[target]
-        route = [(self._out, self._door[source], network.out[source])]
+        """Marks the links from *source* to *target* as busy for a transfer of *size* bytes."""
+        network = self.simulation.network
+        now = self.simulation.engine.now
+        source_region = self._region[source]
+        target_region = self._region[target]
+        route = [(self._out_free_ns, self._access_link[source], network.out[source])]
         if network.up and source_region != target_region:
             route += [
-                (self._up, source_region, network.up[0]),
-                (self._down, target_region, network.up[0]),
+                (self._up_free_ns, source_region, network.up[0]),
+                (self._down_free_ns, target_region, network.up[0]),
             ]
-        route.append((self._into, self._door[target], network.out[source]))
-        for free, link, served_by in route:
-            free[link] = max(free[link], now) + round(size * served_by.ns_per_byte)
+        route.append((self._in_free_ns, self._access_link[target], network.out[source]))
+        for free_ns, index, link in route:
+            free_ns[index] = max(free_ns[index], now) + round(size * link.ns_per_byte)
 
     def _claim(self, group: int, node: int) -> None:
-        job = self._jobs.pop((group, node))
+        job = self._reservations.pop((group, node))
         if not self.simulation.alive[node]:
             return  # lost on its way
         if not self.simulation.accelerators[node].claim(job, group):
@@ -188,4 +202,4 @@ class Omniscient(DispatchPolicy):
 
     def _refresh_backlog(self, node: int) -> None:
         now = self.simulation.engine.now
-        self._free_at[node] = now + self.simulation.accelerators[node].backlog_ns()
+        self._free_at_ns[node] = now + self.simulation.accelerators[node].backlog_ns()

@@ -25,7 +25,7 @@ from edgesdk.sim.workload import SimulationParameters, Workload, gathered
 
 
 class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts frames captured from *at_s* on until the next moment."""
+    """Figures for the frames captured from *at_s* until the next entry."""
 
     at_s: float
     goodput: float
@@ -44,7 +44,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     least_accuracy: float
     """The lowest accuracy of any result."""
     p10_camera: float
-    """The goodput of the camera that is better than a tenth of them."""
+    """The 10th percentile of the cameras' goodputs."""
     worst_model: float
     by_model: list[float]
     by_class: dict[str, float]
@@ -52,7 +52,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     frames: int
     late: int
     lost: int
-    """Frames on crashed executors, or in no one's hands at the end: neither dropped nor late."""
+    """Frames on crashed executors, or still unfinished at the end: neither dropped nor late."""
     dropped: dict[str, int]
     """Groups by reason, the warm-up included."""
     duplicates: int
@@ -113,50 +113,56 @@ ShowProgress = Callable[[float], None]
 POLICIES = ("ours", *BASELINES, "omniscient")
 """``ours`` is the balancer."""
 
-_MOMENT_NS = 5_000_000_000
-_PERFECT = 0.9999
+_TIMELINE_STEP_NS = 5_000_000_000
+_PERFECT_GOODPUT = 0.9999
 
 
 def figures(name: str, simulation: Simulation) -> Figures:
     """Returns the figures of a simulation that has run, under the policy's *name*."""
-    parameters, ledger, loads = simulation.parameters, simulation.ledger, simulation.loads
+    parameters = simulation.parameters
+    ledger = simulation.ledger
+    loads = simulation.loads
     ends = np.frombuffer(ledger.ends, np.uint8)
-    captured, items, node, model, app = np.array(
+    captured_ns, items, node, model, app = np.array(
         [(a.captured_ns, a.items, a.node, a.model, a.app) for a in simulation.arrivals], np.int64
     ).reshape(-1, 5).T  # fmt: skip
     camera = node * parameters.cameras + app if parameters.device_ms else node
     is_present = ends != CAMERA_AWAY
-    counts = is_present & (captured >= round(parameters.warm_up_s * 1e9))
-    served = np.where(ends == OK, items, 0)
+    is_counted = is_present & (captured_ns >= round(parameters.warm_up_s * 1e9))
+    served_frames = np.where(ends == OK, items, 0)
 
     def goodput(keys: NDArray[np.int64], among: NDArray[np.bool_]) -> dict[int, float]:
         """Returns the share of the frames that were served, by camera, model, ..."""
         frames = np.bincount(keys[among], items[among])
-        ok = np.bincount(keys[among], served[among])
+        ok = np.bincount(keys[among], served_frames[among])
         return {int(k): float(ok[k] / frames[k]) for k in np.flatnonzero(frames)}
 
-    frames = int(items[counts].sum())
+    frames = int(items[is_counted].sum())
     accuracy = np.array(ledger.accuracy)
-    latencies = np.array(ledger.latency_ns)[counts]
+    latencies = np.array(ledger.latency_ns)[is_counted]
     latencies = np.sort(latencies[latencies > 0])
-    cameras = sorted(goodput(camera, counts).values())
-    models = goodput(model, counts)
-    classes = goodput(np.array([n.kind for n in simulation.nodes])[node], counts)
-    names = ["site"] if parameters.device_ms else [kind.name for kind in CLASSES]
-    seconds = parameters.duration_s - parameters.warm_up_s
-    nodes = len(simulation.nodes)
+
+    camera_goodputs = sorted(goodput(camera, is_counted).values())
+    goodput_by_model = goodput(model, is_counted)
+    goodput_by_class = goodput(np.array([n.kind for n in simulation.nodes])[node], is_counted)
+    class_names = ["site"] if parameters.device_ms else [kind.name for kind in CLASSES]
+    measured_s = parameters.duration_s - parameters.warm_up_s
+    node_count = len(simulation.nodes)
+
     return Figures(
         policy=name,
-        goodput=_rounded(served[counts].sum() / frames if frames else 1.0),
-        accuracy=_rounded((served * accuracy)[counts].sum() / frames if frames else 1.0),
-        least_accuracy=float(accuracy[counts & (served > 0)].min(initial=1.0)),
-        p10_camera=_rounded(cameras[len(cameras) // 10] if cameras else 1.0),
-        worst_model=_rounded(min(models.values(), default=1.0)),
-        by_model=[_rounded(value) for value in models.values()],
-        by_class={names[k]: _rounded(value) for k, value in classes.items()},
+        goodput=_rounded(served_frames[is_counted].sum() / frames if frames else 1.0),
+        accuracy=_rounded((served_frames * accuracy)[is_counted].sum() / frames if frames else 1.0),
+        least_accuracy=float(accuracy[is_counted & (served_frames > 0)].min(initial=1.0)),
+        p10_camera=_rounded(
+            camera_goodputs[len(camera_goodputs) // 10] if camera_goodputs else 1.0
+        ),
+        worst_model=_rounded(min(goodput_by_model.values(), default=1.0)),
+        by_model=[_rounded(value) for value in goodput_by_model.values()],
+        by_class={class_names[k]: _rounded(value) for k, value in goodput_by_class.items()},
         frames=frames,
-        late=int(items[counts & (ends == LATE)].sum()),
-        lost=int(items[counts & (ends == LOST)].sum()),
+        late=int(items[is_counted & (ends == LATE)].sum()),
+        lost=int(items[is_counted & (ends == LOST)].sum()),
         dropped=dict(sorted(ledger.reasons.items())),
         duplicates=ledger.duplicates,
         groups=len(simulation.arrivals),
@@ -164,19 +170,19 @@ def figures(name: str, simulation: Simulation) -> Figures:
         offloaded_share=_rounded(simulation.offloaded / max(ledger.ends.count(OK), 1)),
         latency_p50_ms=_quantile_ms(latencies, 0.5),
         latency_p99_ms=_quantile_ms(latencies, 0.99),
-        control_bytes_mean=round(sum(simulation.control.sent) / nodes / seconds, 1),
-        control_bytes_max=round(max(simulation.control.sent) / seconds, 1),
-        control_bytes_received_max=round(max(simulation.control.received) / seconds, 1),
-        data_bytes=round(simulation.data_bytes / nodes / parameters.duration_s, 1),
+        control_bytes_mean=round(sum(simulation.control.sent) / node_count / measured_s, 1),
+        control_bytes_max=round(max(simulation.control.sent) / measured_s, 1),
+        control_bytes_received_max=round(max(simulation.control.received) / measured_s, 1),
+        data_bytes=round(simulation.data_bytes / node_count / parameters.duration_s, 1),
         loads=len(loads),
-        loads_per_node=_rounded(len(loads) / nodes),
+        loads_per_node=_rounded(len(loads) / node_count),
         timeline=[
             TimelineEntry(
-                at_s=interval * _MOMENT_NS / 1e9,
+                at_s=interval * _TIMELINE_STEP_NS / 1e9,
                 goodput=_rounded(value),
-                loads=sum(1 for time_ns in loads if time_ns // _MOMENT_NS == interval),
+                loads=sum(1 for time_ns in loads if time_ns // _TIMELINE_STEP_NS == interval),
             )
-            for interval, value in goodput(captured // _MOMENT_NS, is_present).items()
+            for interval, value in goodput(captured_ns // _TIMELINE_STEP_NS, is_present).items()
         ],
         events=simulation.engine.events,
     )
@@ -235,7 +241,7 @@ def run_omniscient(
         )
         if best is None or figures_of_rule.goodput > best[0].goodput:
             best = figures_of_rule, number
-        if figures_of_rule.goodput >= _PERFECT:
+        if figures_of_rule.goodput >= _PERFECT_GOODPUT:
             break
     assert best is not None
     return best
@@ -297,10 +303,15 @@ def report(
     policies = [run_named(workload, n, partial(progress, n)) for n in names if n != "omniscient"]
     if accuracy is not None:
         policies.append(run_ladders(workload, accuracy, partial(progress, "ladders")))
-    best = None
+    oracle_figures = None
+    oracle_rule = None
+
     if oracle or "omniscient" in names:
-        best = run_omniscient(workload, partial(progress, "central dispatcher"))
-        policies.append(best[0])
+        oracle_figures, oracle_rule = run_omniscient(
+            workload, partial(progress, "central dispatcher")
+        )
+        policies.append(oracle_figures)
+
     balancer_figures = next(
         (policy for policy in policies if policy.policy in ("ours", "balancer")), policies[0]
     )
@@ -310,8 +321,8 @@ def report(
         parameters=workload.parameters,
         scale=round(workload.service.scale, 6),
         pooled=_rounded(pooled(workload)),
-        oracle=best[0].goodput if best else None,
-        oracle_rule=best[1] if best else None,
+        oracle=oracle_figures.goodput if oracle_figures is not None else None,
+        oracle_rule=oracle_rule,
         policy=balancer_figures.policy,
         goodput=balancer_figures.goodput,
         p10_camera=balancer_figures.p10_camera,

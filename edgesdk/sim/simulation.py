@@ -11,18 +11,23 @@ from edgesdk.sim.accelerator import SimulatedAccelerator
 from edgesdk.sim.events import EventQueue
 from edgesdk.sim.network import Network, Transfer
 from edgesdk.sim.workload import Crash, GroupArrival, Workload
+from edgesdk.support.time_units import SECOND
 
 OPEN, OK, LATE, DROPPED, LOST, CAMERA_AWAY = range(6)
 
 
 class GroupLedger:
-    """Records the ends of groups by index. ``LOST``: on an executor that crashed. ``AWAY``: the
-    camera itself crashed; its frames leave the denominator."""
+    """Records how each group ended, by the group's index.
+
+    ``LOST`` groups were on an executor that crashed. With ``CAMERA_AWAY`` the camera itself had
+    crashed, so the frames do not count towards goodput.
+    """
 
     def __init__(self, workload: Workload) -> None:
         self._arrivals = workload.arrivals
         self._deadline_ns = round(workload.parameters.deadline_ms * 1e6)
         self.ends = bytearray(len(workload.arrivals))
+        """Each group's outcome. ``OPEN`` is 0, so a true value means that the group has ended."""
         self.latency_ns: list[int] = [0] * len(workload.arrivals)
         self.accuracy: list[float] = [1.0] * len(workload.arrivals)
         """The accuracy of each group's configuration, relative to the best."""
@@ -43,18 +48,18 @@ class GroupLedger:
         latency_ns = now - self._arrivals[group].captured_ns
         self.latency_ns[group] = latency_ns
         self.ends[group] = OK if latency_ns <= self._deadline_ns else LATE
-        for other in self.joined.get(group, ()):
-            self.result(other, now)
+        for joined_group in self.joined.get(group, ()):
+            self.result(joined_group, now)
 
     def drop(self, group: int, reason: str) -> None:
         if not self.ends[group]:
             self.ends[group] = DROPPED
             self.reasons[reason] += 1
-            for other in self.joined.get(group, ()):
-                self.drop(other, reason)
+            for joined_group in self.joined.get(group, ()):
+                self.drop(joined_group, reason)
 
     def leave(self, group: int) -> None:
-        """Records that its camera is down."""
+        """Records that the camera of *group* is down."""
         if not self.ends[group]:
             self.ends[group] = CAMERA_AWAY
 
@@ -72,9 +77,10 @@ _ACK_DELAY_NS = 40_000_000
 """TCP's delayed acknowledgement timeout."""
 RESULT_BYTES = 600
 """The size of a group's results."""
-_S = 1_000_000_000
 # The transport's ping intervals: for a silent peer, and for one without messages for IDLE_NS.
-_PING_NS, _IDLE_PING_NS, _IDLE_NS = 5 * _S, 60 * _S, 30 * _S
+_PING_NS = 5 * SECOND
+_IDLE_PING_NS = 60 * SECOND
+_IDLE_NS = 30 * SECOND
 
 
 class ControlTraffic:
@@ -87,53 +93,58 @@ class ControlTraffic:
         self.received = [0] * nodes
         self._since_ns = since_ns
         # (receiver, sender) -> when the receiver acknowledges alone, if it sends nothing before.
-        self._alone_ns: dict[tuple[int, int], int] = {}
+        self._ack_due_ns: dict[tuple[int, int], int] = {}
         # (receiver, sender) -> when the receiver last heard the sender.
         self._last_received_ns: dict[tuple[int, int], int] = {}
-        self._used_ns: dict[tuple[int, int], int] = {}
+        # (lower node, higher node) -> when their connection last carried a message.
+        self._last_message_ns: dict[tuple[int, int], int] = {}
 
     def connect(self, first: int, other: int, now: int) -> None:
         """Notes a connection; from now on it is pinged while it is quiet."""
-        self._last_received_ns[first, other] = self._last_received_ns[other, first] = now
-        self._used_ns[min(first, other), max(first, other)] = now
+        self._last_received_ns[first, other] = now
+        self._last_received_ns[other, first] = now
+        self._last_message_ns[min(first, other), max(first, other)] = now
 
     def add(self, source: int, target: int, size: int, now: int) -> None:
         """Counts a message of *size* bytes."""
         pair = min(source, target), max(source, target)
-        if pair in self._used_ns:
+        if pair in self._last_message_ns:
             self._ping(pair, now)
-            self._used_ns[pair] = self._last_received_ns[target, source] = now
+            self._last_message_ns[pair] = now
+            self._last_received_ns[target, source] = now
+
         self._count(source, target, size + MESSAGE_OVERHEAD, now)
-        if self._alone_ns.pop((source, target), 0) > now:
-            self._count(source, target, -_ACK_BYTES, now)  # this message takes it along
-        if self._alone_ns.get((target, source), 0) <= now:
-            self._alone_ns[target, source] = now + _ACK_DELAY_NS
+        if self._ack_due_ns.pop((source, target), 0) > now:
+            self._count(source, target, -_ACK_BYTES, now)  # the pending ACK is piggybacked
+        if self._ack_due_ns.get((target, source), 0) <= now:
+            self._ack_due_ns[target, source] = now + _ACK_DELAY_NS
             self._count(target, source, _ACK_BYTES, now)
 
     def finish(self, now: int) -> None:
         """Counts the pings up to the end of the simulation."""
-        for pair in self._used_ns:
+        for pair in self._last_message_ns:
             self._ping(pair, now)
 
     def _ping(self, pair: tuple[int, int], now: int) -> None:
+        """Counts the pings that the connection of *pair* has carried before *now*."""
         first, other = pair
-        idle_ns = self._used_ns[pair] + _IDLE_NS
+        idle_from_ns = self._last_message_ns[pair] + _IDLE_NS
         while True:
-            sender = (
-                first
-                if self._last_received_ns[pair] <= self._last_received_ns[other, first]
-                else other
-            )
-            receiver = other if sender == first else first
+            # The end that has heard nothing for longer sends the ping.
+            if self._last_received_ns[first, other] <= self._last_received_ns[other, first]:
+                sender, receiver = pair
+            else:
+                receiver, sender = pair
             last_received_ns = self._last_received_ns[sender, receiver]
-            time_ns = last_received_ns + (
-                _PING_NS if last_received_ns + _PING_NS <= idle_ns else _IDLE_PING_NS
-            )
+            is_idle = last_received_ns + _PING_NS > idle_from_ns
+            time_ns = last_received_ns + (_IDLE_PING_NS if is_idle else _PING_NS)
             if time_ns >= now:
                 return
+
             self._count(sender, receiver, 1 + MESSAGE_OVERHEAD + _ACK_BYTES, time_ns)
             self._count(receiver, sender, 1 + MESSAGE_OVERHEAD, time_ns)
-            self._last_received_ns[pair] = self._last_received_ns[other, first] = time_ns
+            self._last_received_ns[first, other] = time_ns
+            self._last_received_ns[other, first] = time_ns
 
     def _count(self, source: int, target: int, size: int, time_ns: int) -> None:
         if time_ns >= self._since_ns:
@@ -154,14 +165,14 @@ class Simulation:
         self.network = Network(self.engine, parameters, [node.region for node in workload.nodes])
         self.ledger = GroupLedger(workload)
         self.alive = [True] * len(self.nodes)
-        self.control = ControlTraffic(len(self.nodes), round(parameters.warm_up_s * _S))
+        self.control = ControlTraffic(len(self.nodes), round(parameters.warm_up_s * SECOND))
         self.data_bytes = 0
         self.executed = 0
         self.loads: list[int] = []
         """When loads of models began, from the start on."""
         self.offloaded = 0
         """Groups whose values came from another node than their camera's."""
-        self._open: list[set[int]] = [set() for _ in self.nodes]
+        self._open_groups: list[set[int]] = [set() for _ in self.nodes]
         self.accelerators = [self._accelerator(node) for node in range(len(self.nodes))]
         self.policy = policy(self)
 
@@ -173,10 +184,12 @@ class Simulation:
         self.policy.start()
         if self.arrivals:
             self.engine.call_at(self.arrivals[0].at_ns, self._arrive, 0)
-        end = round((parameters.duration_s + parameters.deadline_ms / 1e3 + 1) * _S)
+
+        end_ns = round((parameters.duration_s + parameters.deadline_ms / 1e3 + 1) * SECOND)
         for percent in range(1, 101):
-            self.engine.run(end * percent // 100)
+            self.engine.run(end_ns * percent // 100)
             progress(percent / 100)
+
         self.executed += sum(accelerator.executed for accelerator in self.accelerators)
         self.control.finish(self.engine.now)
         self.ledger.close()
@@ -209,7 +222,7 @@ class Simulation:
             self.ledger.leave(index)
             return
         if self.workload.crashes:
-            self._open[arrival.node].add(index)
+            self._open_groups[arrival.node].add(index)
         self.policy.arrive(index, arrival)
 
     def _on_job_ended(self, node: int, job: int, has_run: bool) -> None:
@@ -221,9 +234,9 @@ class Simulation:
             return
         self.alive[node] = False
         self.accelerators[node].dead = True
-        for group in self._open[node]:
+        for group in self._open_groups[node]:
             self.ledger.leave(group)
-        self._open[node].clear()
+        self._open_groups[node].clear()
         self.policy.crashed(node)
         if crash.back_ns:
             self.engine.call_at(crash.back_ns, self._restart, node)
@@ -242,16 +255,18 @@ class DispatchPolicy(ABC):
         self.simulation = simulation
 
     def start(self) -> None:
-        """Begins, once, at instant 0."""
+        """Is called once, at time 0."""
         return
 
     @abstractmethod
     def arrive(self, group: int, arrival: GroupArrival) -> None:
-        """Takes a group: *group* is complete at its camera, which is alive."""
+        """Dispatches *group*, which is complete at its camera. The camera is alive."""
 
     def ended(self, node: int, job: int, has_run: bool) -> None:
-        """Learns that a job that this policy gave to the accelerator of *node* has run, or was
-        dropped; *job* is the group's index, whose values go back to its camera."""
+        """Is called when a job on the accelerator of *node* has run or was dropped.
+
+        By default *job* is the group's index, and its results are sent back to its camera.
+        """
         simulation = self.simulation
         origin = simulation.arrivals[job].node
         if not has_run:
@@ -262,7 +277,7 @@ class DispatchPolicy(ABC):
             simulation.network.message(node, origin, RESULT_BYTES, simulation.returned, job)
 
     def crashed(self, node: int) -> None:
-        """Learns that *node* is gone, with all that was in it."""
+        """Notifies the policy that *node* has crashed and lost its state."""
         return
 
     def restarted(self, node: int) -> None:

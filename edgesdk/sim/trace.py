@@ -86,12 +86,14 @@ def write_trace(path: Path, workload: Workload) -> None:
             for node in workload.nodes
         ],
     }
+
     rows = [
         {"at_ns": a.at_ns, "node": a.node, "app": a.app, "model": a.model, "captures": a.captures}
         for a in workload.arrivals
     ]
     rows += [{"at_ns": c.at_ns, "crash": c.node, "back_ns": c.back_ns} for c in workload.crashes]
     rows.sort(key=lambda row: (row["at_ns"], "crash" not in row))
+
     try:
         with path.open("w") as file:
             file.writelines(json.dumps(row) + "\n" for row in (header, *rows))
@@ -101,20 +103,20 @@ def write_trace(path: Path, workload: Workload) -> None:
 
 def read_trace(path: Path) -> Workload:
     """Returns the workload in *path*. Raises UsageError, which names the faulty line."""
-    number = 1
+    line_number = 1
     try:
         with path.open("rb") as file:
             workload = _without_events(
                 msgspec.json.decode(file.readline(_MAX_LINE_BYTES), type=_Header)
             )
             while line := file.readline(_MAX_LINE_BYTES):
-                number += 1
+                line_number += 1
                 if line.strip():
                     _add(workload, msgspec.json.decode(line, type=_Row))
     except OSError as error:
         raise UsageError(f"cannot read the trace {path}: {error.strerror}") from None
     except (msgspec.DecodeError, ValueError, UsageError) as error:
-        raise UsageError(f"{path}, line {number}: not a valid trace: {error}") from None
+        raise UsageError(f"{path}, line {line_number}: not a valid trace: {error}") from None
     workload.arrivals.sort()
     workload.crashes.sort()
     return workload
@@ -132,6 +134,7 @@ def _without_events(header: _Header) -> Workload:
             raise ValueError("the lists models and shifted of a node differ in length")
         kind = devices.index(node.device)
         nodes.append(SimulatedNode(kind, node.region, node.models, node.shifted, node.residents))
+
     counts = [sum(node.kind == kind for node in nodes) for kind in range(len(CLASSES))]
     pool = PooledCapacity(counts, mix_of([node.models for node in nodes]))
     service = service_times(header.parameters, header.scale)
@@ -139,12 +142,14 @@ def _without_events(header: _Header) -> Workload:
 
 
 def _add(workload: Workload, row: _Row) -> None:
-    node, captures = row.node if row.crash is None else row.crash, row.captures
+    node = row.node if row.crash is None else row.crash
+    captures = row.captures
     if node >= len(workload.nodes):
         raise ValueError(f"there is no node {node}")
     if row.crash is not None:
         workload.crashes.append(Crash(row.at_ns, node, row.back_ns))
         return
+
     if row.app >= len(workload.nodes[node].models):
         raise ValueError(f"node {node} has no application {row.app}")
     if not captures or [*captures, row.at_ns] != sorted([*captures, row.at_ns]):

@@ -18,6 +18,7 @@ import msgspec
 from edgesdk.balance.interface import MAX_CALLS, group_size
 from edgesdk.errors import UsageError
 from edgesdk.sim.hardware import BATCH, CLASSES, KINDS, MODELS, PooledCapacity, ServiceTimes
+from edgesdk.support.time_units import SECOND
 
 
 def seeded(seed: int, *subject: object) -> Random:
@@ -41,7 +42,7 @@ _RANGES = {
 
 
 class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes the reference workload of the cluster, and every way to leave it.
+    """The parameters of a simulation. The defaults are the reference workload.
 
     Rates of links are Mb/s, 0 = no such link; sizes are bytes.
     """
@@ -73,7 +74,9 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
     """Whether control messages and results wait behind frames in every queue, as on links
     without fair queueing."""
     burst_s: float = 8.0
+    """The mean duration of a burst of motion."""
     duty: float = 0.4
+    """The fraction of the time in which a camera sees motion."""
     correlation: float = 0.0
     """Share of the cameras that follow their region's bursts instead of their own. Of a site:
     that capture their frames at about the same moments."""
@@ -180,7 +183,6 @@ def case(name: str, **changes: object) -> SimulationParameters:
     return SimulationParameters(**{**CASES[name], **changes})  # type: ignore[arg-type]
 
 
-_S = 1_000_000_000
 _IN_STEP_NS = 100_000_000  # between the first frames of cameras that one node starts together
 
 
@@ -239,9 +241,10 @@ def draw(parameters: SimulationParameters) -> Workload:
     kinds = _kinds(parameters)
     models = [_applications(parameters, number) for number in range(parameters.nodes)]
     pool = PooledCapacity([kinds.count(k) for k in range(len(CLASSES))], mix_of(models))
-    passes = parameters.duty * _PASS_ON + (1 - parameters.duty) * _PASS_OFF
-    offered = parameters.nodes * parameters.applications * parameters.fps * passes
-    service = ServiceTimes(parameters.load * pool.rate / offered)
+
+    pass_rate = parameters.duty * _PASS_RATE_MOVING + (1 - parameters.duty) * _PASS_RATE_STILL
+    offered_fps = parameters.nodes * parameters.applications * parameters.fps * pass_rate
+    service = ServiceTimes(parameters.load * pool.rate / offered_fps)
     nodes = _residents(parameters, service, kinds, models)
     return Workload(
         parameters, service, pool, nodes, _arrivals(parameters, nodes), _crashes(parameters)
@@ -252,20 +255,22 @@ def service_times(parameters: SimulationParameters, scale: float) -> ServiceTime
     """Returns the batch durations of a site's devices, or else the reference's times *scale*."""
     service = ServiceTimes(scale)
     if parameters.device_ms:
-        one_ns, overlap = parameters.device_ms * 1e6, parameters.overlap
+        one_ns = parameters.device_ms * 1e6
+        overlap = parameters.overlap
         batches = tuple(round(one_ns * (overlap + (1 - overlap) * n)) for n in range(1, BATCH + 1))
         service.costs = [[batches] * len(MODELS) for _ in CLASSES]
     return service
 
 
 def _site(parameters: SimulationParameters) -> Workload:
-    """Each arrival is one frame, and its *app* is the camera. Nodes form the groups themselves."""
+    """Draws a site. Each arrival is one frame with its camera as ``app``; nodes form the groups."""
     models = (0,) * parameters.cameras
     nodes = [
         SimulatedNode(0, number // parameters.region, models, models, (0,))
         for number in range(parameters.nodes)
     ]
-    period_ns = round(_S * parameters.senders * parameters.cameras / parameters.site_fps)
+
+    period_ns = round(SECOND * parameters.senders * parameters.cameras / parameters.site_fps)
     random = seeded(parameters.seed, "site")
     arrivals = []
     for node in range(parameters.senders):
@@ -275,8 +280,9 @@ def _site(parameters: SimulationParameters) -> Workload:
             first_ns = round(random.random() * spread_ns)
             arrivals += [
                 GroupArrival(at_ns, node, camera, 0, 1, at_ns, (at_ns,))
-                for at_ns in range(first_ns, round(parameters.duration_s * _S), period_ns)
+                for at_ns in range(first_ns, round(parameters.duration_s * SECOND), period_ns)
             ]
+
     pool = PooledCapacity([len(nodes), *[0] * (len(CLASSES) - 1)], mix_of([models]))
     service = service_times(parameters, 1.0)
     return Workload(parameters, service, pool, nodes, sorted(arrivals), _crashes(parameters))
@@ -291,13 +297,15 @@ def mix_of(models: Sequence[tuple[int, ...]]) -> list[float]:
     return mix
 
 
-_PASS_ON, _PASS_OFF = 0.95, 0.04
+# The fraction of the frames that pass a camera's motion gate.
+_PASS_RATE_MOVING = 0.95
+_PASS_RATE_STILL = 0.04
 
 
 def _kinds(parameters: SimulationParameters) -> list[int]:
     """The classes in their shares, by largest remainder, in random order."""
     quotas = [kind.share * parameters.nodes for kind in CLASSES]
-    counts = [int(w) for w in quotas]
+    counts = [int(quota) for quota in quotas]
     by_remainder = sorted(range(len(CLASSES)), key=lambda k: (counts[k] - quotas[k], k))
     for k in by_remainder[: parameters.nodes - sum(counts)]:
         counts[k] += 1
@@ -307,7 +315,7 @@ def _kinds(parameters: SimulationParameters) -> list[int]:
 
 
 def _applications(parameters: SimulationParameters, number: int) -> tuple[int, ...]:
-    """Different models by popularity."""
+    """Draws distinct models, by popularity, for the applications of node *number*."""
     random = seeded(parameters.seed, "applications", number)
     remaining = list(range(KINDS))
     chosen = []
@@ -327,80 +335,108 @@ def _residents(
     """Each node holds the models of its own camera that it can serve in time when idle, then,
     where slots are left, others by popularity."""
     nodes = []
-    time_left = parameters.deadline_ms * 1e6 - (parameters.group - 1) / parameters.fps * _S
-    for number, (kind, own) in enumerate(zip(kinds, models, strict=True)):
+    time_left_ns = parameters.deadline_ms * 1e6 - (parameters.group - 1) / parameters.fps * SECOND
+    for number, (kind, own_models) in enumerate(zip(kinds, models, strict=True)):
         slots = KINDS if parameters.everywhere else CLASSES[kind].slots
         random = seeded(parameters.seed, "residents", number)
-        remaining = [m for m in range(KINDS) if m not in own]
-        others: list[int] = []
+        remaining = [m for m in range(KINDS) if m not in own_models]
+        other_models: list[int] = []
         while remaining:
-            others.append(random.choices(remaining, [MODELS[m].popularity for m in remaining])[0])
-            remaining.remove(others[-1])
+            other_models.append(
+                random.choices(remaining, [MODELS[m].popularity for m in remaining])[0]
+            )
+            remaining.remove(other_models[-1])
+
         costs = service.costs[kind]
-        fast = [m for m in (*own, *others) if costs[m][parameters.group - 1] <= time_left]
-        slow = sorted((m for m in range(KINDS) if m not in fast), key=lambda m: (costs[m][0], m))
-        residents = (fast + slow)[:slots]
-        nodes.append(SimulatedNode(kind, number // parameters.region, own, own, tuple(residents)))
+        fast_models = [
+            m
+            for m in (*own_models, *other_models)
+            if costs[m][parameters.group - 1] <= time_left_ns
+        ]
+        slow_models = sorted(
+            (m for m in range(KINDS) if m not in fast_models), key=lambda m: (costs[m][0], m)
+        )
+        residents = (fast_models + slow_models)[:slots]
+        nodes.append(
+            SimulatedNode(
+                kind, number // parameters.region, own_models, own_models, tuple(residents)
+            )
+        )
     return _with_model_shift(parameters, nodes) if parameters.shift_at_s else nodes
 
 
 def _with_model_shift(
     parameters: SimulationParameters, nodes: list[SimulatedNode]
 ) -> list[SimulatedNode]:
-    """Half of the cameras will turn to the twins of their models; one node holds each twin, in
-    the place of its least popular model if it has no other."""
+    """Prepares the demand shift, in which half of the cameras switch to twins of their models.
+
+    One node holds each twin. If it has no free slot, the twin replaces its last resident model.
+    """
     random = seeded(parameters.seed, "shift")
-    turning = set(random.sample(range(len(nodes)), len(nodes) // 2))
+    shifting_nodes = set(random.sample(range(len(nodes)), len(nodes) // 2))
     candidates = [n for n, node in enumerate(nodes) if CLASSES[node.kind].slots > 2]
     candidates = candidates or list(range(len(nodes)))
     holders = random.sample(candidates, min(KINDS, len(candidates)))
-    gained: dict[int, list[int]] = {}
+    twins_by_holder: dict[int, list[int]] = {}
     for index in range(KINDS):
-        gained.setdefault(holders[index % len(holders)], []).append(KINDS + index)
-    changed = []
+        twins_by_holder.setdefault(holders[index % len(holders)], []).append(KINDS + index)
+
+    shifted_nodes = []
     for number, node in enumerate(nodes):
         slots = KINDS if parameters.everywhere else CLASSES[node.kind].slots
-        twins = tuple(gained.get(number, ()))
+        twins = tuple(twins_by_holder.get(number, ()))
         retained = node.residents[: max(slots - len(twins), 0)]
-        after = tuple(m + KINDS for m in node.models) if number in turning else node.models
-        changed.append(
+        shifted_models = (
+            tuple(m + KINDS for m in node.models) if number in shifting_nodes else node.models
+        )
+        shifted_nodes.append(
             SimulatedNode(
-                node.kind, node.region, node.models, after, (*retained, *twins)[: max(slots, 1)]
+                node.kind,
+                node.region,
+                node.models,
+                shifted_models,
+                (*retained, *twins)[: max(slots, 1)],
             )
         )
-    return changed
+    return shifted_nodes
 
 
 def _arrivals(parameters: SimulationParameters, nodes: list[SimulatedNode]) -> list[GroupArrival]:
-    regions = {
+    region_bursts = {
         region: list(_bursts(parameters, seeded(parameters.seed, "region", region)))
         for region in sorted({node.region for node in nodes})
     }
     arrivals: list[GroupArrival] = []
     for number, node in enumerate(nodes):
         random = seeded(parameters.seed, "camera", number)
-        own = list(_bursts(parameters, random))
-        follows = random.random() < parameters.correlation
+        own_bursts = list(_bursts(parameters, random))
+        follows_region = random.random() < parameters.correlation
         arrivals += _groups(
-            parameters, number, node, regions[node.region] if follows else own, random
+            parameters,
+            number,
+            node,
+            region_bursts[node.region] if follows_region else own_bursts,
+            random,
         )
     arrivals.sort()
     return arrivals
 
 
 def _bursts(parameters: SimulationParameters, random: Random) -> Iterator[tuple[float, float]]:
-    """When there is motion, in s: exponential on and off times, stationary from the start."""
-    now, moving = 0.0, random.random() < parameters.duty
-    while now < parameters.duration_s:
+    """Yields the start and end of each burst of motion, in s. On and off times are exponential."""
+    now_s = 0.0
+    is_moving = random.random() < parameters.duty
+    while now_s < parameters.duration_s:
         duty = parameters.duty * (
-            1 + parameters.diurnal * math.sin(2 * math.pi * now / parameters.day_s)
+            1 + parameters.diurnal * math.sin(2 * math.pi * now_s / parameters.day_s)
         )
         duty = min(max(duty, 0.01), 0.99)
-        mean = parameters.burst_s if moving else parameters.burst_s * (1 - duty) / duty
-        ends = now + random.expovariate(1 / mean)
-        if moving:
-            yield now, ends
-        now, moving = ends, not moving
+        mean_s = parameters.burst_s if is_moving else parameters.burst_s * (1 - duty) / duty
+        end_s = now_s + random.expovariate(1 / mean_s)
+        if is_moving:
+            yield now_s, end_s
+        now_s = end_s
+        is_moving = not is_moving
 
 
 def _groups(
@@ -410,57 +446,63 @@ def _groups(
     bursts: list[tuple[float, float]],
     random: Random,
 ) -> Iterator[GroupArrival]:
-    """A group is complete with its last frame, or when as many periods have passed as it could
-    hold frames; the gate is the camera's, so that all applications get the same frames."""
-    period = 1 / parameters.fps
-    window = round(parameters.group * period * _S)
-    shift = round(parameters.shift_at_s * _S)
-    now = random.random() * period
+    """Yields the frame groups of one camera.
+
+    A group is complete when it is full, or after as many frame periods as it could hold frames.
+    All applications get the same frames, because they share the camera's motion gate.
+    """
+    period_s = 1 / parameters.fps
+    window_ns = round(parameters.group * period_s * SECOND)
+    shift_ns = round(parameters.shift_at_s * SECOND)
+    now_s = random.random() * period_s
     burst = 0
     captures: list[int] = []
 
     def complete(time_ns: int) -> Iterator[GroupArrival]:
-        first = captures[0]
-        models = node.shifted if shift and first >= shift else node.models
+        first_ns = captures[0]
+        models = node.shifted if shift_ns and first_ns >= shift_ns else node.models
         frames = tuple(captures)
         for app, model in enumerate(models):
-            yield GroupArrival(time_ns, number, app, model, len(frames), first, frames)
+            yield GroupArrival(time_ns, number, app, model, len(frames), first_ns, frames)
         captures.clear()
 
-    while now < parameters.duration_s:
-        while burst < len(bursts) and bursts[burst][1] <= now:
+    while now_s < parameters.duration_s:
+        while burst < len(bursts) and bursts[burst][1] <= now_s:
             burst += 1
-        moving = burst < len(bursts) and bursts[burst][0] <= now
-        captured = round(now * _S)
-        if captures and captured > captures[0] + window:
-            yield from complete(captures[0] + window)
-        if random.random() < (_PASS_ON if moving else _PASS_OFF):
-            captures.append(captured)
+        is_moving = burst < len(bursts) and bursts[burst][0] <= now_s
+        captured_ns = round(now_s * SECOND)
+        if captures and captured_ns > captures[0] + window_ns:
+            yield from complete(captures[0] + window_ns)
+        if random.random() < (_PASS_RATE_MOVING if is_moving else _PASS_RATE_STILL):
+            captures.append(captured_ns)
             if len(captures) == parameters.group:
-                yield from complete(captured)
-        now += period
+                yield from complete(captured_ns)
+        now_s += period_s
     if captures:
-        yield from complete(captures[0] + window)
+        yield from complete(captures[0] + window_ns)
 
 
 def _crashes(parameters: SimulationParameters) -> list[Crash]:
     random = seeded(parameters.seed, "crashes")
     crashes = []
 
-    def back(time_s: float) -> int:
-        return round((time_s + parameters.repair_s) * _S) if parameters.repair_s else 0
+    def restart_ns(time_s: float) -> int:
+        return round((time_s + parameters.repair_s) * SECOND) if parameters.repair_s else 0
 
     if parameters.crash_share:
-        struck = random.sample(
+        crashed_nodes = random.sample(
             range(parameters.nodes), round(parameters.crash_share * parameters.nodes)
         )
         time_s = parameters.crash_at_s
-        crashes += [Crash(round(time_s * _S), number, back(time_s)) for number in sorted(struck)]
+        crashes += [
+            Crash(round(time_s * SECOND), number, restart_ns(time_s))
+            for number in sorted(crashed_nodes)
+        ]
     if parameters.crashes_per_minute:
         for number in range(parameters.nodes):
             time_s = random.expovariate(parameters.crashes_per_minute / 60)
             while time_s < parameters.duration_s:
-                crashes.append(Crash(round(time_s * _S), number, back(time_s)))
+                crashes.append(Crash(round(time_s * SECOND), number, restart_ns(time_s)))
                 if not parameters.repair_s:
                     break
                 time_s += parameters.repair_s + random.expovariate(
@@ -476,18 +518,19 @@ def gathered(workload: Workload) -> Workload:
     last part when the original group was.
     """
     parameters, costs = workload.parameters, workload.service.costs
-    wire = 8000 / min(filter(None, (parameters.nic_mbps, parameters.radio_mbps)))
+    slowest_mbps = min(filter(None, (parameters.nic_mbps, parameters.radio_mbps)))
+    ns_per_byte = 8000 / slowest_mbps
 
     @cache
     def size_for(model: int) -> int:
         holders = [n.kind for n in workload.nodes if model in n.residents]
         kinds = holders or [n.kind for n in workload.nodes]
-        middling = median_low(costs[kind][model] for kind in kinds)
+        median_costs = median_low(costs[kind][model] for kind in kinds)
         return group_size(
             deadline_ns=round(parameters.deadline_ms * 1e6),
             period_ns=round(1e9 / parameters.fps),
-            cost_ns=lambda n: middling[n - 1],
-            wire_ns=lambda n: round(n * parameters.frame_bytes * wire),
+            cost_ns=lambda n: median_costs[n - 1],
+            wire_ns=lambda n: round(n * parameters.frame_bytes * ns_per_byte),
             most=parameters.group,
         )
 
