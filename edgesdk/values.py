@@ -32,7 +32,9 @@ JsonValue = Any  # any value that the json module can write
 # The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
 # The keys of key points in the data of supervision's detections.
-_SV_XY, _SV_CONFIDENCE, _SV_SLOTS = "keypoints_xy", "keypoints_confidence", "keypoints_class_id"
+_SV_XY = "keypoints_xy"
+_SV_CONFIDENCE = "keypoints_confidence"
+_SV_SLOTS = "keypoints_class_id"
 _SV_KEYPOINTS = (_SV_SLOTS, "keypoints_class_name", "keypoints_visible")
 _PLAIN_TYPES = frozenset({int, float, str, bool, type(None)})
 
@@ -141,14 +143,14 @@ class Detections:
         Labels go into ``data["class_name"]``, attributes into ``data`` by name. Key points go
         where ``supervision.KeyPoints.from_detections`` reads them.
         """
-        other = importlib.import_module("supervision").Detections
+        supervision_detections = importlib.import_module("supervision").Detections
         data = {name: _column(column) for name, column in self.attributes.items()}
         if self.keypoints is not None:
             # Attributes that came from supervision describe another order of the points.
             data = {name: column for name, column in data.items() if name not in _SV_KEYPOINTS}
             data[_SV_XY] = self.keypoints[..., :2].copy()
             data[_SV_CONFIDENCE] = self.keypoints[..., 2].copy()
-        return other(
+        return supervision_detections(
             xyxy=self.boxes.copy(),
             confidence=self.scores.copy(),
             class_id=self.label_ids.astype(int),
@@ -159,24 +161,27 @@ class Detections:
     @classmethod
     def from_supervision(cls, other: Any) -> Detections:
         """Converts from ``supervision.Detections``, with defaults for missing fields."""
-        n = len(other.xyxy)
-        ids = np.zeros(n) if other.class_id is None else other.class_id
-        names = other.data.get("class_name", [str(int(i)) for i in ids])
+        count = len(other.xyxy)
+        label_ids = np.zeros(count) if other.class_id is None else other.class_id
+        labels = other.data.get("class_name", [str(int(i)) for i in label_ids])
         keypoints = _keypoints_of(other)
         is_converted = keypoints is not None and _SV_SLOTS not in other.data
-        converted = ("class_name", _SV_XY, _SV_CONFIDENCE) if is_converted else ("class_name",)
+        converted_keys = ("class_name", _SV_XY, _SV_CONFIDENCE) if is_converted else ("class_name",)
+
+        if other.confidence is None:
+            scores = np.ones(count, np.float32)
+        else:
+            scores = np.ascontiguousarray(other.confidence, np.float32)
         return cls(
-            np.ascontiguousarray(other.xyxy, np.float32).reshape(n, 4),
-            np.ones(n, np.float32)
-            if other.confidence is None
-            else np.ascontiguousarray(other.confidence, np.float32),
-            np.ascontiguousarray(ids, np.int32),
-            tuple(str(name) for name in names),
+            np.ascontiguousarray(other.xyxy, np.float32).reshape(count, 4),
+            scores,
+            np.ascontiguousarray(label_ids, np.int32),
+            tuple(str(name) for name in labels),
             None if other.tracker_id is None else np.ascontiguousarray(other.tracker_id, np.int64),
             {
                 name: tuple(np.asarray(column).tolist())
                 for name, column in other.data.items()
-                if name not in converted and len(column) == n
+                if name not in converted_keys and len(column) == count
             },
             keypoints,
         )
@@ -188,22 +193,24 @@ class Detections:
         attribute has that name, it keeps it, and the key points are ``keypoints_``.
         """
         # Lists, because reading an array item by item costs more than the rest together.
-        boxes, scores = _rounded(self.boxes, 2), _rounded(self.scores, 5)
-        ids = _as_list(self.label_ids)
-        tracks = None if self.track_ids is None else _as_list(self.track_ids)
+        boxes = _rounded(self.boxes, 2)
+        scores = _rounded(self.scores, 5)
+        label_ids = _as_list(self.label_ids)
+        track_ids = None if self.track_ids is None else _as_list(self.track_ids)
         rows = [
             {
                 "box": boxes[i],
                 "score": score,
-                "label_id": int(ids[i]),
+                "label_id": int(label_ids[i]),
                 "label": self.labels[i],
-                "track_id": None if tracks is None else int(tracks[i]),
+                "track_id": None if track_ids is None else int(track_ids[i]),
             }
             for i, score in enumerate(scores)
         ]
         for name, column in self.attributes.items():
             for i, row in enumerate(rows):
                 row[name] = plain(column[i])
+
         document: dict[str, JsonValue] = {"type": "detections", "items": rows}
         if self.keypoints is not None:
             key = "keypoints"
@@ -216,17 +223,19 @@ class Detections:
         return document
 
 
-def _keypoints_of(other: Any) -> NDArray[np.float32] | None:
+def _keypoints_of(detections: Any) -> NDArray[np.float32] | None:
     """Returns the key points ``[n, k, 3]`` in the data of a ``supervision.Detections``, if any."""
-    xy, confidence = other.data.get(_SV_XY), other.data.get(_SV_CONFIDENCE)
+    xy = detections.data.get(_SV_XY)
+    confidence = detections.data.get(_SV_CONFIDENCE)
     if getattr(xy, "shape", ())[2:] != (2,):
         return None
-    if _SV_SLOTS in other.data:  # missing points are left out, and the others have moved up
+    if _SV_SLOTS in detections.data:  # missing points are left out, and the others have moved up
         unpack = getattr(importlib.import_module("supervision").KeyPoints, "from_detections", None)
         if unpack is None:  # an older release; they remain attributes
             return None
-        unpacked = unpack(other)
-        xy, confidence = unpacked.xy, unpacked.keypoint_confidence
+        unpacked = unpack(detections)
+        xy = unpacked.xy
+        confidence = unpacked.keypoint_confidence
     if confidence is None:
         confidence = xy.any(axis=2)  # supervision has a missing point at 0, 0
     return np.dstack([xy, confidence]).astype(np.float32)
@@ -378,8 +387,8 @@ class Picture:
                 f"an array of {image.dtype} and shape {image.shape} is not an image: expected "
                 "uint8 or bool, [height, width, 3] or [height, width]"
             )
-        done, data = cv2.imencode(".jpg", pixels, (cv2.IMWRITE_JPEG_QUALITY, quality))
-        if not done:
+        is_encoded, data = cv2.imencode(".jpg", pixels, (cv2.IMWRITE_JPEG_QUALITY, quality))
+        if not is_encoded:
             raise ValueError(f"an image of shape {image.shape} cannot be encoded as JPEG")
         return cls(data.tobytes(), pixels.shape[1], pixels.shape[0])
 

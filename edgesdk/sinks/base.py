@@ -34,9 +34,9 @@ _log = logging.getLogger("edgesdk.sinks")
 THREAD_NAME = "sink "  # prefix; the sink's name follows
 _BACKOFF_FIRST_S = 0.25
 _COLLECT_S = 0.05
-_STEADY = 16  # writes in quick succession
+_STEADY_WRITES = 16  # this many writes in quick succession make a steady stream
 _IDLE_S = 60.0
-_QUIET_S = 10.0
+_LOG_INTERVAL_S = 10.0
 
 
 class WriterUnavailable(Exception):
@@ -77,7 +77,7 @@ class RecordWriter(ABC):
     batch_bytes = 1 << 20
     longest_pause_s = 30.0  # maximum delay between retries
 
-    def open(self) -> None:  # noqa: B027  # nothing to check is as good
+    def open(self) -> None:  # noqa: B027  # optional for subclasses
         """Validates the configuration. Raises SinkError or UsageError if it can never work."""
 
     def route(self, record: Record) -> str:
@@ -127,12 +127,13 @@ class Sink:
         self._delivered = 0
         self._refused = 0
         self._unwritable = 0
-        self._leaving = 0  # records being removed from the outbox and not yet counted
+        self._being_removed = 0  # records being removed from the outbox and not yet counted
         self._retries = 0
         self._last_error: str | None = None
         self._quiet_until = 0.0
         self._discards_logged = 0
-        self._written_at, self._in_a_row = 0.0, 0
+        self._written_at = 0.0
+        self._quick_writes = 0
         self._closing = threading.Event()
         self._try_now = threading.Event()
         self._empty = threading.Condition(self._lock)
@@ -159,8 +160,11 @@ class Sink:
             self._record_error(f"discarded a record that cannot be serialized: {error}")
 
     def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
-        """Returns its latest records by id, at least those of the frames of *records*: as JSON, or
-        empty if it knows only the id. After a crash, these are not put again."""
+        """Returns the latest records by id, so that they are not put again after a crash.
+
+        They include at least those of the frames of *records*. A value is the record as JSON, or
+        empty if the sink knows only the id.
+        """
         return dict.fromkeys(self.outbox.recent_ids(), b"")
 
     def flush(self, timeout: float) -> bool:
@@ -212,7 +216,7 @@ class Sink:
         """Returns the outbox's counts, in which a record is pending until it has been counted as
         delivered or discarded. Requires _lock, which is not held while the disk is written."""
         counts = self.outbox.counts()
-        return replace(counts, pending=max(counts.pending, self._leaving))
+        return replace(counts, pending=max(counts.pending, self._being_removed))
 
     def _run(self) -> None:
         failures = 0
@@ -231,9 +235,18 @@ class Sink:
     def _collect(self) -> None:
         """Lets a steady stream of records accumulate between writes to a file: waking this thread
         for each one costs more than encoding and writing it."""
-        before, self._written_at = self._written_at, time.monotonic()
-        self._in_a_row = self._in_a_row + 1 if self._written_at - before < 2 * _COLLECT_S else 0
-        if self.writes_file and self._in_a_row > _STEADY and not self.outbox.counts().pending:
+        previous_write_at = self._written_at
+        self._written_at = time.monotonic()
+        if self._written_at - previous_write_at < 2 * _COLLECT_S:
+            self._quick_writes += 1
+        else:
+            self._quick_writes = 0
+
+        if (
+            self.writes_file
+            and self._quick_writes > _STEADY_WRITES
+            and not self.outbox.counts().pending
+        ):
             self._try_now.wait(_COLLECT_S)
             self._try_now.clear()
 
@@ -245,6 +258,7 @@ class Sink:
             # a tight loop.
             error = self.outbox.counts().error
             return DeliveryReport(away=None if error is None else WriterUnavailable(error))
+
         try:
             delivery = _report_of(self._writer.deliver(entries), entries)
         except WriterUnavailable as unavailable:
@@ -253,14 +267,20 @@ class Sink:
             delivery = DeliveryReport(away=WriterUnavailable(f"{type(error).__name__}: {error}"))
         if len(delivery.done) + len(delivery.refused) < len(entries) and delivery.away is None:
             delivery.away = WriterUnavailable("the receiver did not acknowledge every record")
+        self._settle(delivery)
+        return delivery
+
+    def _settle(self, delivery: DeliveryReport) -> None:
+        """Removes delivered and rejected records from the outbox, and updates the counters."""
         for reason in set(delivery.refused.values()):
             self._record_error(f"permanently rejected and discarded: {reason}")
         with self._lock:
-            self._leaving = len(delivery.done) + len(delivery.refused)
+            self._being_removed = len(delivery.done) + len(delivery.refused)
         delivered = self.outbox.remove(delivery.done)
         refused = self.outbox.remove(delivery.refused)
+
         with self._empty:
-            self._leaving = 0
+            self._being_removed = 0
             self._delivered += delivered
             self._refused += refused
             if delivery.away is None:
@@ -272,23 +292,23 @@ class Sink:
             if delivered and delivery.away is None and not delivery.refused:
                 self._last_error = None
             self._empty.notify_all()
-        return delivery
 
     def _pause(self, failures: int, unavailable: WriterUnavailable) -> None:
         if self._closing.is_set():
             return
         self._record_error(str(unavailable), log=failures == 1)
         pause = backoff_delay(failures, _BACKOFF_FIRST_S, self._writer.longest_pause_s)
-        pause *= random.uniform(0.8, 1.2)  # noqa: S311  # spreads the nodes, hides nothing
+        pause *= random.uniform(0.8, 1.2)  # noqa: S311  # jitter, not cryptography
         self._try_now.wait(max(pause, unavailable.retry_after))
         self._try_now.clear()
 
     def _log_discards(self) -> None:
         discarded = self.outbox.counts().discarded
         new_discards = discarded - self._discards_logged
-        if new_discards and self._log_throttled(
-            f"the outbox is full: {new_discards} of the oldest records were discarded"
-        ):
+        if not new_discards:
+            return
+        text = f"the outbox is full: {new_discards} of the oldest records were discarded"
+        if self._log_throttled(text):
             self._discards_logged = discarded
 
     def _record_error(self, text: str, *, log: bool = True) -> None:
@@ -304,7 +324,7 @@ class Sink:
         with self._lock:
             if now < self._quiet_until:
                 return False
-            self._quiet_until = now + _QUIET_S
+            self._quiet_until = now + _LOG_INTERVAL_S
         _log.warning("sink %s: %s", self.name, text)
         return True
 
@@ -356,6 +376,7 @@ class SinkSet:
             key = kind, os.path.realpath(params["path"])
         elif kind == "callback":
             key = kind, params["function"]
+
         with self._lock:
             if key not in self._sinks:
                 sink = self._create_sink(kind, params)
@@ -387,10 +408,10 @@ class SinkSet:
 
     def close_some(self, sinks: Iterable[Sink], timeout: float) -> None:
         """Closes only *sinks*. Opening an equal sink later creates a new one."""
-        leaving = set(sinks)
+        closing = set(sinks)
         with self._lock:
-            close_all(leaving, timeout)
-            self._sinks = {key: sink for key, sink in self._sinks.items() if sink not in leaving}
+            close_all(closing, timeout)
+            self._sinks = {key: sink for key, sink in self._sinks.items() if sink not in closing}
 
     def close(self, timeout: float = 1.5) -> None:
         """Flushes and stops all sinks within *timeout* seconds. Disk outboxes keep the rest."""
@@ -403,25 +424,29 @@ class SinkSet:
 
             path = Path(params["path"])
             return JsonLinesSink(path, name=self._name(f"jsonl:{path}"), limits=self._limits)
+
         if kind == "callback":
             from edgesdk.sinks.callback import CallbackSink
 
             function = params["function"]
-            called = getattr(function, "__qualname__", type(function).__name__)
-            return CallbackSink(function, name=self._name(f"callback:{called}"))
+            function_name = getattr(function, "__qualname__", type(function).__name__)
+            return CallbackSink(function, name=self._name(f"callback:{function_name}"))
+
         if kind == "sink":
             writer: RecordWriter = params["custom"].writer
             outbox = DiskOutbox(self._outbox("sink", writer.target, writer.kind), self._limits)
             sink = Sink(self._name(f"{writer.kind}:{redact(writer.target)}"), writer, outbox)
             sink.target = redact(writer.target)
             return sink
+
         if kind not in ("mqtt", "webhook"):
             raise UsageError(f"sink {kind!r}: expected jsonl, callback, mqtt or webhook")
-        url, topic = params["url"], params.get("topic")
-        where = redact_url(url) if topic is None else f"{redact_url(url)}/{topic}"
+        url = params["url"]
+        topic = params.get("topic")
+        destination = redact_url(url) if topic is None else f"{redact_url(url)}/{topic}"
         options: dict[str, Any] = {
             "outbox": self._outbox(kind, url, *([] if topic is None else [topic])),
-            "name": self._name(f"{kind}:{where}"),
+            "name": self._name(f"{kind}:{destination}"),
             "limits": self._limits,
             **params,
         }
@@ -440,5 +465,5 @@ class SinkSet:
 
     def _outbox(self, kind: str, url: str, *parts: str) -> Path:
         """Returns the outbox of a destination, identified without its password."""
-        place = "\n".join((kind, _PASSWORD.sub(r"\1\2@", url), *parts))
-        return self._outboxes / f"{hashlib.sha256(place.encode()).hexdigest()[:16]}.sqlite"
+        destination = "\n".join((kind, _PASSWORD.sub(r"\1\2@", url), *parts))
+        return self._outboxes / f"{hashlib.sha256(destination.encode()).hexdigest()[:16]}.sqlite"

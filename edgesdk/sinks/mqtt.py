@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _CONNECT_S = 5.0
 _ACKNOWLEDGE_S = 10.0
 _KEEPALIVE_S = 30
-_STRIKES = 8
+_MAX_DISCONNECTS = 8  # caused by one record, beyond which it is discarded
 _TOPIC_BYTES = 65535
 _WILDCARDS = "+#\x00"
 
@@ -65,11 +65,12 @@ class _MqttWriter(RecordWriter):
         self.target = f"{redact_url(url)} {topic}"
         self.secrets = credentials(url)
         self._broker = MqttBroker(url, authorities, user_of="MQTT sink", option="authorities")
-        too_long = len(topic.encode(errors="replace")) > _TOPIC_BYTES // 2
-        if not topic or too_long or set(topic) & set(_WILDCARDS):
+        is_too_long = len(topic.encode(errors="replace")) > _TOPIC_BYTES // 2
+        if not topic or is_too_long or set(topic) & set(_WILDCARDS):
             raise UsageError(
                 f"MQTT sink: topic {topic!r}: expected a topic to publish to, without + and #"
             )
+
         self._topic = topic
         self._client: Client | None = None
         self._changed = threading.Condition()
@@ -77,8 +78,9 @@ class _MqttWriter(RecordWriter):
         self._connected = False
         self._disconnect_reason: str | None = None
         self._aborted = False
-        self._strikes = 0
-        self._struck: int | None = None
+        # The record on which the broker last disconnected, and how often in a row it did.
+        self._suspect_sequence: int | None = None
+        self._suspect_disconnects = 0
 
     def open(self) -> None:
         if find_spec("paho") is None:
@@ -96,25 +98,27 @@ class _MqttWriter(RecordWriter):
         client = self._connect()
         with self._changed:
             self._acknowledged.clear()
-        published = {
+        sequence_by_mid = {
             client.publish(entry.route, entry.payload, qos=1).mid: entry.sequence
             for entry in entries
         }
         with self._changed:
             self._changed.wait_for(
                 lambda: (
-                    self._acknowledged >= published.keys()
+                    self._acknowledged >= sequence_by_mid.keys()
                     or self._disconnect_reason
                     or self._aborted
                 ),
                 _ACKNOWLEDGE_S,
             )
-            done = [published[mid] for mid in self._acknowledged & published.keys()]
+            done = [sequence_by_mid[mid] for mid in self._acknowledged & sequence_by_mid.keys()]
             disconnect_reason = self._disconnect_reason
+
         if len(done) == len(entries):
-            self._struck = None
+            self._suspect_sequence = None
             self.batch_records = 64
             return DeliveryReport(done=done)
+
         unavailable = WriterUnavailable(
             disconnect_reason or f"no acknowledgement from the broker within {_ACKNOWLEDGE_S:.0f} s"
         )
@@ -127,14 +131,17 @@ class _MqttWriter(RecordWriter):
     ) -> DeliveryReport:
         """Counts broker disconnects caused by a record, so that it is eventually discarded."""
         if done or self._aborted or self._disconnect_reason is None:
-            self._struck = None
+            self._suspect_sequence = None
             return DeliveryReport(done=done, away=unavailable)
+
         first = entries[0]
-        self._strikes = self._strikes + 1 if self._struck == first.sequence else 1
-        self._struck = first.sequence
-        self.batch_records = 1
-        if len(entries) == 1 and self._strikes > _STRIKES:
-            self._struck = None
+        self._suspect_disconnects = (
+            self._suspect_disconnects + 1 if self._suspect_sequence == first.sequence else 1
+        )
+        self._suspect_sequence = first.sequence
+        self.batch_records = 1  # to find out whether this record alone is the cause
+        if len(entries) == 1 and self._suspect_disconnects > _MAX_DISCONNECTS:
+            self._suspect_sequence = None
             reason = (
                 f"the broker closes the connection on record {first.id} ({len(first.payload)} "
                 "bytes)"
@@ -157,10 +164,12 @@ class _MqttWriter(RecordWriter):
     def _connect(self) -> Client:
         if self._client is not None and self._disconnect_reason is None:
             return self._client
+
         self.close()
         client = self._new_client()
         with self._changed:
-            self._connected, self._disconnect_reason = False, None
+            self._connected = False
+            self._disconnect_reason = None
         try:
             client.connect(self._broker.host, self._broker.port, _KEEPALIVE_S)
         except OSError as error:
@@ -168,6 +177,7 @@ class _MqttWriter(RecordWriter):
             raise WriterUnavailable(reason) from None
         client.loop_start()
         self._client = client
+
         with self._changed:
             self._changed.wait_for(
                 lambda: self._connected or self._disconnect_reason or self._aborted, _CONNECT_S

@@ -38,8 +38,10 @@ class MqttBroker:
                 f"{user_of} {redact_url(url)!r}: {error}; expected mqtt://HOST:PORT or "
                 "mqtts://HOST:PORT"
             ) from None
+
         is_secure = parts.scheme == "mqtts"
-        self.host, self.port = parts.hostname or "", parts.port or (8883 if is_secure else 1883)
+        self.host = parts.hostname or ""
+        self.port = parts.port or (8883 if is_secure else 1883)
         self._user = unquote(parts.username or "")
         self._password = unquote(parts.password) if parts.password else None
         self._option = option

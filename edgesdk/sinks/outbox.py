@@ -41,8 +41,8 @@ CREATE TABLE IF NOT EXISTS records (
     payload BLOB NOT NULL
 )
 """
-# A ring of ids, which tells the process after a crash what need not be added again. Releases up to
-# 0.3 lack and ignore it.
+# A ring of the latest ids, so that a restarted process does not add those records again. Releases
+# up to 0.3 lack and ignore it.
 _RECENT_SCHEMA = "CREATE TABLE IF NOT EXISTS recent (slot INTEGER PRIMARY KEY, id TEXT NOT NULL)"
 _RECENT_IDS = 8192
 _PRAGMAS = (
@@ -93,14 +93,17 @@ class EntryQueue:
     def __init__(self, limits: OutboxLimits) -> None:
         self._limits = limits
         self._entries: deque[OutboxEntry] = deque()
-        self._bytes = self._largest = 0
+        self._bytes = 0
+        self._largest = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def room(self) -> int:
-        """Returns how many entries as large as the largest so far still fit. Before the first
-        entry, whose size is unknown, that is one."""
+        """Returns how many entries as large as the largest so far still fit.
+
+        Before the first entry, whose size is unknown, that is one.
+        """
         by_size = (self._limits.bytes - self._bytes) // self._largest if self._largest else 1
         return min(self._limits.records - len(self._entries), by_size)
 
@@ -111,11 +114,12 @@ class EntryQueue:
         self._entries.append(entry)
         self._bytes += len(entry.payload)
         self._largest = max(self._largest, len(entry.payload))
-        given_up = 0
+
+        discarded = 0
         while len(self._entries) > self._limits.records or self._bytes > self._limits.bytes:
             self._bytes -= len(self._entries.popleft().payload)
-            given_up += 1
-        return given_up
+            discarded += 1
+        return discarded
 
     def head(self, records: int, size: int) -> list[OutboxEntry]:
         """Returns the oldest entries, up to *records* entries and *size* payload bytes."""
@@ -129,14 +133,14 @@ class EntryQueue:
 
     def remove(self, sequences: Collection[int]) -> int:
         """Removes the given entries and returns how many were present."""
-        before = len(self._entries)
+        count_before = len(self._entries)
         to_remove = set(sequences)
         while self._entries and self._entries[0].sequence in to_remove:  # the common case
             self._bytes -= len(self._entries.popleft().payload)
         for entry in [entry for entry in self._entries if entry.sequence in to_remove]:
             self._entries.remove(entry)
             self._bytes -= len(entry.payload)
-        return before - len(self._entries)
+        return count_before - len(self._entries)
 
 
 class Outbox:
@@ -217,7 +221,7 @@ class Outbox:
         return len(self._queue) > 0
 
 
-_TAIL = OutboxLimits(records=8192, bytes=16 << 20)
+_MEMORY_LIMITS = OutboxLimits(records=8192, bytes=16 << 20)
 
 
 class DiskOutbox(Outbox):
@@ -241,12 +245,15 @@ class DiskOutbox(Outbox):
             if self._lock_file >= 0:
                 os.close(self._lock_file)
             raise
+
         # _changed guards the counters and the in-memory queue, and is never held during disk I/O.
         # _disk guards the database and is acquired before _changed.
         self._disk = threading.Lock()
         self._database: sqlite3.Connection | None = None
         self._queue = EntryQueue(
-            OutboxLimits(min(limits.records, _TAIL.records), min(limits.bytes, _TAIL.bytes))
+            OutboxLimits(
+                min(limits.records, _MEMORY_LIMITS.records), min(limits.bytes, _MEMORY_LIMITS.bytes)
+            )
         )
         self._removed: set[int] = set()  # delivered, but deleting them from the disk failed
         self._stored = 0
@@ -254,6 +261,7 @@ class DiskOutbox(Outbox):
         # Start above any sequence number of an earlier run, even if the file is unreadable now.
         self._sequence = time.time_ns()
         self._error: str | None = None
+
         with self._disk:
             self._try_open()
         self._writer = threading.Thread(target=self._write, name="outbox", daemon=True)
@@ -316,6 +324,7 @@ class DiskOutbox(Outbox):
         return self._stored > 0 or (self._error is not None and len(self._queue) > 0)
 
     def _write(self) -> None:
+        """Moves records to the disk until the outbox is closed. Runs on the writer thread."""
         while True:
             with self._changed:
                 self._changed.wait_for(
@@ -323,9 +332,10 @@ class DiskOutbox(Outbox):
                 )
                 if self._error is not None:
                     self._changed.wait_for(lambda: self._closed, _RETRY_DISK_S)
-                closed = self._closed
-            stored = self._store_tail()
-            if closed and (not stored or not len(self._queue)):
+                is_closed = self._closed
+
+            is_stored = self._store_tail()
+            if is_closed and (not is_stored or not len(self._queue)):
                 return
 
     def _store_tail(self) -> bool:
@@ -336,6 +346,7 @@ class DiskOutbox(Outbox):
             assert self._database is not None
             with self._changed:
                 entries = self._queue.head(_WRITE_RECORDS, _WRITE_BYTES)
+
             try:
                 if self._removed:
                     self._forget(self._database, set())
@@ -343,6 +354,7 @@ class DiskOutbox(Outbox):
             except sqlite3.Error as error:
                 self._fail(error)
                 return False
+
             with self._changed:
                 moved = self._queue.remove([entry.sequence for entry in entries])
                 # Records that put() discarded during the write reached the disk after all.
@@ -354,7 +366,7 @@ class DiskOutbox(Outbox):
     def _insert(self, database: sqlite3.Connection, entries: list[OutboxEntry]) -> None:
         size = sum(len(entry.payload) for entry in entries)
         with database:
-            given_up, freed = self._make_room(database, len(entries), size)
+            discarded, freed_bytes = self._make_room(database, len(entries), size)
             database.executemany(
                 "INSERT OR REPLACE INTO records VALUES (?, ?, ?, ?)",
                 [(e.sequence, e.id, e.route, e.payload) for e in entries],
@@ -364,28 +376,36 @@ class DiskOutbox(Outbox):
                 "INSERT OR REPLACE INTO recent VALUES (?, ?)",
                 [(e.sequence % _RECENT_IDS, e.id) for e in entries],
             )
+
         with self._changed:
-            self._discarded += given_up
-            self._stored += len(entries) - given_up
-            self._stored_bytes += size - freed
+            self._discarded += discarded
+            self._stored += len(entries) - discarded
+            self._stored_bytes += size - freed_bytes
 
     def _make_room(self, database: sqlite3.Connection, records: int, size: int) -> tuple[int, int]:
-        excess = self._stored + records - self._limits.records
+        """Deletes the oldest stored records until *records* more, of *size* bytes, fit.
+
+        Returns the number and the payload bytes of the undelivered records that it deleted.
+        """
+        excess_records = self._stored + records - self._limits.records
         excess_bytes = self._stored_bytes + size - self._limits.bytes
-        if excess <= 0 and excess_bytes <= 0:
+        if excess_records <= 0 and excess_bytes <= 0:
             return 0, 0
-        given_up = freed = last = 0
+
+        discarded = 0
+        freed_bytes = 0
+        last_sequence = 0
         for sequence, length in database.execute(
             "SELECT sequence, LENGTH(payload) FROM records ORDER BY sequence"
         ):
-            if given_up >= excess and freed >= excess_bytes:
+            if discarded >= excess_records and freed_bytes >= excess_bytes:
                 break
-            last = sequence
+            last_sequence = sequence
             if sequence not in self._removed:
-                given_up += 1
-                freed += length
-        database.execute("DELETE FROM records WHERE sequence <= ?", (last,))
-        return given_up, freed
+                discarded += 1
+                freed_bytes += length
+        database.execute("DELETE FROM records WHERE sequence <= ?", (last_sequence,))
+        return discarded, freed_bytes
 
     def _read(self, database: sqlite3.Connection, records: int, size: int) -> list[OutboxEntry]:
         entries: list[OutboxEntry] = []
@@ -410,9 +430,11 @@ class DiskOutbox(Outbox):
             )
             if sequence not in self._removed
         ]
+
         with self._changed:
             self._stored -= len(sizes)
             self._stored_bytes -= sum(sizes)
+
         self._removed |= to_remove
         try:
             with database:
@@ -439,6 +461,7 @@ class DiskOutbox(Outbox):
         if self._lock_file < 0:
             raise SinkError("the disk is full")
         check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been unavailable
+
         os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         database = sqlite3.connect(self._path, timeout=1.0, check_same_thread=False)
         try:
@@ -449,23 +472,26 @@ class DiskOutbox(Outbox):
             if not database.execute("PRAGMA user_version").fetchone()[0]:
                 with suppress(sqlite3.OperationalError):  # delivery must also work on a full disk
                     database.execute(f"PRAGMA user_version = {_FORMAT}")
-            stored, size, last = database.execute(
+            stored, size, last_sequence = database.execute(
                 "SELECT COUNT(*), SUM(LENGTH(payload)), MAX(sequence) FROM records"
             ).fetchone()
         except BaseException:
             database.close()
             raise
+
         self._database = database
         with self._changed:
-            self._stored, self._stored_bytes = stored, size or 0
-            self._sequence = max(self._sequence, last or 0)
+            self._stored = stored
+            self._stored_bytes = size or 0
+            self._sequence = max(self._sequence, last_sequence or 0)
             self._changed.notify_all()
 
     def _fail(self, error: sqlite3.Error | OSError | SinkError) -> None:
         """Records a disk error and renames a corrupt database. Requires _disk."""
         text = f"outbox {self._path}: {error}"
-        broken = isinstance(error, sqlite3.DatabaseError) and type(error) is sqlite3.DatabaseError
-        if broken:
+        # Subclasses of DatabaseError, such as OperationalError, do not indicate corruption.
+        is_corrupt = type(error) is sqlite3.DatabaseError
+        if is_corrupt:
             if self._database is not None:
                 self._database.close()
                 self._database = None
@@ -475,12 +501,14 @@ class DiskOutbox(Outbox):
                 for suffix in ("-wal", "-shm"):
                     self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
                 text = f"{text}; set aside as {renamed.name}"
-            except OSError as second:
-                text = f"{text}; renaming it failed: {second.strerror}"
+            except OSError as rename_error:
+                text = f"{text}; renaming it failed: {rename_error.strerror}"
+
         with self._changed:
-            if broken:
+            if is_corrupt:
                 self._discarded += self._stored
-                self._stored = self._stored_bytes = 0
+                self._stored = 0
+                self._stored_bytes = 0
                 self._removed.clear()
             is_first_error = self._error is None
             self._error = redact(text)
@@ -490,8 +518,8 @@ class DiskOutbox(Outbox):
 
     def _note_recovery(self) -> None:
         with self._changed:
-            before, self._error = self._error, None
-        if before is not None:
+            previous_error, self._error = self._error, None
+        if previous_error is not None:
             self._note(f"outbox {self._path}: writing to the disk works again")
 
 

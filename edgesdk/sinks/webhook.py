@@ -59,7 +59,7 @@ class WebhookSink(Sink):
 
 
 class WebhookWriter(RecordWriter):
-    """Does the requests of a :class:`WebhookSink`, which describes the arguments."""
+    """Sends the requests of a :class:`WebhookSink`, which describes the arguments."""
 
     kind = "webhook"
 
@@ -76,8 +76,10 @@ class WebhookWriter(RecordWriter):
         if not 1 <= batch <= 1000:
             raise UsageError(f"webhook {self.target!r}: batch = {batch}: expected 1 to 1000")
         self.batch_records = batch
+
         # Keep the credentials out of the URL, which libraries log.
-        self._user, self._password = unquote(parts.username or ""), unquote(parts.password or "")
+        self._user = unquote(parts.username or "")
+        self._password = unquote(parts.password or "")
         self._url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
         self._headers = {**headers, "Content-Type": "application/json"}
         self._lock = threading.Lock()
@@ -92,7 +94,8 @@ class WebhookWriter(RecordWriter):
         with self._lock:
             if self._aborted:
                 raise WriterUnavailable("closing")
-            self._task = task = self._loop.create_task(self._deliver(entries))
+            task = self._loop.create_task(self._deliver(entries))
+            self._task = task
         try:
             return self._loop.run_until_complete(task)
         except asyncio.CancelledError:
@@ -113,14 +116,15 @@ class WebhookWriter(RecordWriter):
         if self._client is not None:
             self._loop.run_until_complete(self._client.aclose())
         self._loop.close()
-        self._loop = self._client = None
+        self._loop = None
+        self._client = None
 
     async def _deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         """Posts *entries*, splitting the batch in half if the server rejects it."""
         delivery = DeliveryReport()
-        waiting = [list(entries)]
-        while waiting:
-            batch = waiting.pop()
+        unsent_batches = [list(entries)]
+        while unsent_batches:
+            batch = unsent_batches.pop()
             try:
                 refusal = await self._post(batch)
             except WriterUnavailable as unavailable:
@@ -132,7 +136,7 @@ class WebhookWriter(RecordWriter):
                 delivery.refused[batch[0].sequence] = f"{refusal} (record {batch[0].id})"
             else:
                 half = len(batch) // 2
-                waiting += [batch[half:], batch[:half]]
+                unsent_batches += [batch[half:], batch[:half]]
         return delivery
 
     async def _post(self, entries: Sequence[OutboxEntry]) -> str | None:
@@ -144,6 +148,7 @@ class WebhookWriter(RecordWriter):
             status, headers = await asyncio.wait_for(self._request(body), _POST_S)
         except (httpx.HTTPError, asyncio.TimeoutError) as error:
             raise WriterUnavailable(str(error) or type(error).__name__) from None
+
         if 200 <= status < 300:
             return None
         text = f"the server returned {status} {httpx.codes.get_reason_phrase(status)}".rstrip()
@@ -166,8 +171,8 @@ class WebhookWriter(RecordWriter):
                 auth=(self._user, self._password) if self._user or self._password else None,
             )
         # Read only the response headers, because the body may be unbounded.
-        async with self._client.stream("POST", self._url, content=body) as answer:
-            return answer.status_code, answer.headers
+        async with self._client.stream("POST", self._url, content=body) as response:
+            return response.status_code, response.headers
 
 
 def _not_of_a_sink(record: logging.LogRecord) -> bool:

@@ -61,8 +61,9 @@ def _number(text: str) -> Fraction:
 
 def parse_duration(text: str) -> int:
     """Converts ``"500ms"``, ``"7 days"`` or ``"1h30m"`` to nanoseconds. A year has 365 days."""
-    rest, total = _normalise_spaces(text), Fraction(0)
-    units: list[int] = []
+    rest = _normalise_spaces(text)
+    total_ns = Fraction(0)
+    unit_sizes_ns: list[int] = []
     while match := _TERM.match(rest):
         name = match[2].lower()
         if match[2] == "M" or name in ("mo", "mon", "month", "months"):
@@ -70,15 +71,16 @@ def parse_duration(text: str) -> int:
                 f'expected {DURATION_FORM}; months differ in length, so write days ("30d"), and '
                 'write minutes as "m"'
             )
-        unit = _NANOSECONDS.get(name)
-        if unit is None or (units and unit >= units[-1]):
+        unit_ns = _NANOSECONDS.get(name)
+        # Units must descend, as in "1h30m".
+        if unit_ns is None or (unit_sizes_ns and unit_ns >= unit_sizes_ns[-1]):
             break
-        units.append(unit)
-        total += _number(match[1]) * unit
+        unit_sizes_ns.append(unit_ns)
+        total_ns += _number(match[1]) * unit_ns
         rest = rest[match.end() :]
-    if rest or not units:
+    if rest or not unit_sizes_ns:
         raise ValueError(f"expected {DURATION_FORM}")
-    return int(total)
+    return int(total_ns)
 
 
 def format_duration(nanoseconds: int) -> str:
@@ -171,8 +173,10 @@ _MONTHS = (
     "nov",
     "dec dez dic",
 )
-_YEAR, _DAY_OF_MONTH = r"(?P<year>[0-9]{4})", r"(?P<day>[0-9]{1,2})"
-_MONTH, _MONTH_NAME = r"(?P<month>[0-9]{1,2})", r"(?P<name>[a-z]{3,10})\.?"
+_YEAR = r"(?P<year>[0-9]{4})"
+_DAY_OF_MONTH = r"(?P<day>[0-9]{1,2})"
+_MONTH = r"(?P<month>[0-9]{1,2})"
+_MONTH_NAME = r"(?P<name>[a-z]{3,10})\.?"
 _DATES = (
     r"(?P<word>today|yesterday)",
     rf"{_YEAR}(?P<mark>[-/.]){_MONTH}(?P=mark){_DAY_OF_MONTH}",
@@ -209,13 +213,14 @@ def is_time_of_day(text: str) -> bool:
 
 
 def _parsed_time(text: str, now_ns: int) -> int:
-    written = _normalise_spaces(text)
-    if written.lower() == "now":
+    normalised = _normalise_spaces(text)
+    if normalised.lower() == "now":
         return now_ns
-    ago = re.sub(r"(?i)^(?:now ?)?- ?| ago$", "", written)
+    duration_text = re.sub(r"(?i)^(?:now ?)?- ?| ago$", "", normalised)
     unaccented = "".join(
-        c for c in unicodedata.normalize("NFD", written.lower()) if not unicodedata.combining(c)
+        c for c in unicodedata.normalize("NFD", normalised.lower()) if not unicodedata.combining(c)
     )
+
     try:
         today = datetime.fromtimestamp(now_ns // SECOND).date()
         for form in _DATES:
@@ -226,7 +231,7 @@ def _parsed_time(text: str, now_ns: int) -> int:
                 return _parse_time_of_day(day, match["clock"])
         if is_time_of_day(unaccented):
             return _parse_time_of_day(today, unaccented)
-        return now_ns - parse_duration(ago)
+        return now_ns - parse_duration(duration_text)
     except _Ambiguous as error:
         raise ValueError(f"expected an unambiguous time: {error}") from None
     except (ValueError, OverflowError, OSError):
@@ -244,16 +249,20 @@ class _Ambiguous(Exception):
 
 def _date(parts: dict[str, str | None], today: date) -> date:
     if day_name := parts.get("word"):
-        return today - timedelta(days=int(day_name == "yesterday"))
+        return today - timedelta(days=1) if day_name == "yesterday" else today
+
     year, month, day, first, second = (
         int(parts.get(name) or 0) for name in ("year", "month", "day", "first", "second")
     )
     if name := parts.get("name"):
-        fitting = (n for n, names in enumerate(_MONTHS, 1) if name.startswith(tuple(names.split())))
-        month = next(fitting, 0)
+        matching_months = (
+            n for n, names in enumerate(_MONTHS, 1) if name.startswith(tuple(names.split()))
+        )
+        month = next(matching_months, 0)
     elif first:
+        # In a date such as 3/14/2026, the larger number is the day, unless it could be a month.
         month, day = sorted((first, second))
-        if month != day <= 12:
+        if month != day and day <= 12:
             raise _Ambiguous(f"write {date(year, month, day)} or {date(year, day, month)}")
     return date(year, month, day)
 
@@ -266,27 +275,36 @@ def _parse_time_of_day(day: date, clock: str) -> int:
         raise _Ambiguous(
             f"a dot may mean a fraction of an hour; write {match['hour']}:{match['minute']}"
         )
+
     hour, minute, second = (int(match[name] or 0) for name in ("hour", "minute", "second"))
     if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(clock)
-        hour = hour % 12 + 12 * (match["half"] == "p")
+        hour %= 12
+        if match["half"] == "p":
+            hour += 12
     if (hour, minute, second) == (24, 0, 0):
-        day, hour = day + timedelta(days=1), 0
+        day = day + timedelta(days=1)
+        hour = 0
+
     local_time = datetime.combine(day, time(hour, minute, second))
     if match["utc"] or match["sign"]:
         offset = timedelta(hours=int(match["hours"] or 0), minutes=int(match["minutes"] or 0))
         local_time = local_time.replace(
             tzinfo=timezone(-offset if match["sign"] == "-" else offset)
         )
-    early, late = (round(local_time.replace(fold=fold).timestamp()) * SECOND for fold in (0, 1))
-    if early < late:
+
+    # The two folds give different instants only around a change of daylight saving time.
+    early_ns, late_ns = (
+        round(local_time.replace(fold=fold).timestamp()) * SECOND for fold in (0, 1)
+    )
+    if early_ns < late_ns:
         raise _Ambiguous(
             f"{local_time} occurs twice, as daylight saving time ends; write "
-            f'"{format_time(early)}" or "{format_time(late)}"'
+            f'"{format_time(early_ns)}" or "{format_time(late_ns)}"'
         )
-    if early > late:
+    if early_ns > late_ns:
         raise _Ambiguous(
             f"{local_time} is skipped, as daylight saving time begins; add a UTC offset"
         )
-    return early + int((match["fraction"] or "").ljust(9, "0"))
+    return early_ns + int((match["fraction"] or "").ljust(9, "0"))

@@ -82,14 +82,16 @@ class NodeRequest(Generic[Body, Reply]):
     def ask(self, send: Send[Target], node: Target, body: Body, *, retry: bool = True) -> Reply:
         """Returns the reply of *node*. Raises EdgeError, which may be NodeTooOld."""
         deadline = time.monotonic() + (self.total_s if retry else 0.0)
-        timeout_s, attempts = self.timeout_s, 0
+        timeout_s = self.timeout_s
+        attempts = 0
         while True:
             try:
                 return self.read_reply(send(node, self.verb, body, timeout_s))
             except PeerError as error:  # noqa: PERF203
                 if UNKNOWN_VERB in str(error):
                     raise NodeTooOld(str(error), cause=error.cause) from None
-                timeout_s, attempts = deadline - time.monotonic(), attempts + 1
+                timeout_s = deadline - time.monotonic()
+                attempts = attempts + 1
                 if error.cause != "silent" or timeout_s <= 0 or attempts == _MAX_ATTEMPTS:
                     raise
 

@@ -16,7 +16,8 @@ from contextlib import suppress
 from typing import Any
 
 # Windows keep memory bounded, and let other threads run between two searches.
-_WINDOW_BYTES, _OVERLAP_BYTES = 1 << 20, 1 << 14
+_WINDOW_BYTES = 1 << 20
+_OVERLAP_BYTES = 1 << 14
 _MAX_DEPTH = 4
 _MAX_UNPACKED_BYTES = 2 << 30
 
@@ -77,7 +78,8 @@ def _windows(stream: Any, depth: int) -> Iterator[bytes]:
     """Yields overlapping parts of the seekable *stream*, and of all that is packed in it."""
     if depth > 2 * _MAX_DEPTH:  # a tar.gz file takes two levels
         raise OverflowError
-    head = tail = b""
+    head = b""
+    tail = b""
     with suppress(*_UNREADABLE):
         while part := stream.read(_WINDOW_BYTES):
             head = head or part[:512]
@@ -116,9 +118,9 @@ def _matches(data: bytes, encodings: int = 2) -> bool:
         return True
     if b"P\0R\0I\0V\0A\0T\0E" in data and _matches(data.replace(b"\0", b""), 0):  # UTF-16
         return True
-    if not encodings or b"a" * 60 not in data.translate(
-        _BASE64_MASK
-    ):  # far faster than the pattern
+
+    # Searching the masked data for a long run is far faster than the Base64 pattern.
+    if not encodings or b"a" * 60 not in data.translate(_BASE64_MASK):
         return False
     for text in _BASE64.findall(data):
         compact = b"".join(text.split())

@@ -55,7 +55,7 @@ from edgesdk.inference import (
 from edgesdk.inference.host import resident_bytes
 from edgesdk.inference.session import close, samples
 from edgesdk.support import deprecated
-from edgesdk.testing import models as small
+from edgesdk.testing import models as small_models
 
 __all__ = [
     "BackendConformance",
@@ -105,16 +105,18 @@ class ConformanceModels:
 
 
 def onnx_models(directory: Path) -> ConformanceModels:
-    mixes_rows, unknown = small.onnx_mixes_rows(), small.onnx_custom_operator("EdgesdkUnknown")
-    paths = _write(directory, ".onnx", small.onnx_cnn, mixes_rows, unknown)
-    answer = partial(small.cnn_answer, layout="NCHW")
+    mixes_rows = small_models.onnx_mixes_rows()
+    unknown = small_models.onnx_custom_operator("EdgesdkUnknown")
+    paths = _write(directory, ".onnx", small_models.onnx_cnn, mixes_rows, unknown)
+    answer = partial(small_models.cnn_answer, layout="NCHW")
     return ConformanceModels(answer=answer, unsupported_operator="EdgesdkUnknown", **paths)
 
 
 def tflite_models(directory: Path) -> ConformanceModels:
-    mixes_rows, unknown = small.tflite_swallows_batch(), small.tflite_custom_operator()
-    paths = _write(directory, ".tflite", small.tflite_cnn, mixes_rows, unknown)
-    answer = partial(small.cnn_answer, layout="NHWC")
+    mixes_rows = small_models.tflite_swallows_batch()
+    unknown = small_models.tflite_custom_operator()
+    paths = _write(directory, ".tflite", small_models.tflite_cnn, mixes_rows, unknown)
+    answer = partial(small_models.cnn_answer, layout="NHWC")
     return ConformanceModels(answer=answer, unsupported_operator="edgesdk-unknown", **paths)
 
 
@@ -251,7 +253,8 @@ class BackendConformance:
         if not backend.caps.deterministic:
             pytest.skip("the backend does not declare this capability")
         (inputs,) = samples(session.describe().inputs, 1)
-        first, second = session.infer(inputs), session.infer(inputs)
+        first = session.infer(inputs)
+        second = session.infer(inputs)
         assert {k: v.tobytes() for k, v in first.items()} == {
             k: v.tobytes() for k, v in second.items()
         }
@@ -400,7 +403,7 @@ class BackendConformance:
 
             ticker = threading.Thread(target=tick)
             ticker.start()
-            silent = []
+            blocked_shares = []
             try:
                 for _ in range(6):
                     ticks.clear()
@@ -408,12 +411,12 @@ class BackendConformance:
                     session.infer(inputs)
                     end = time.perf_counter()
                     gaps = np.diff([start, *(t for t in ticks if start < t < end), end])
-                    silent.append(float(gaps.max()) / (end - start))
+                    blocked_shares.append(float(gaps.max()) / (end - start))
             finally:
                 stop.set()
                 ticker.join()
         # Use the best of six: a busy machine also delays the ticker, but not every time.
-        assert min(silent) < 0.4, f"each call blocked another thread for {silent}"
+        assert min(blocked_shares) < 0.4, f"each call blocked another thread for {blocked_shares}"
 
     def test_unload_twice_is_harmless_and_infer_after_it_says_so(self, fresh: Session) -> None:
         inputs = stack(fresh.describe(), 1)
@@ -447,26 +450,26 @@ class BackendConformance:
 
     def test_inferring_again_and_again_does_not_grow(self, fresh: Session) -> None:
         inputs = stack(fresh.describe(), 1)
-        early = 0
+        early_bytes = 0
         for iteration in range(self.inferences):
             fresh.infer(inputs)
             fresh.submit(inputs).result(30)
             if iteration == self.inferences // 4:
-                early = resident_bytes()
-        assert resident_bytes() - early < self.growth_limit // 4
+                early_bytes = resident_bytes()
+        assert resident_bytes() - early_bytes < self.growth_limit // 4
 
     def test_loading_again_and_again_does_not_grow(
         self, backend: Backend, models: ConformanceModels, on: str
     ) -> None:
         model = models.file(needs(models.heavy))
-        early = 0
+        early_bytes = 0
         for cycle in range(self.load_cycles):
             session = open_session(backend, model, on, LoadOptions(threads=1))
             session.infer(stack(session.describe(), 1))
             session.unload()
             if cycle == self.load_cycles // 4:
-                early = resident_bytes()
-        assert resident_bytes() - early < self.growth_limit
+                early_bytes = resident_bytes()
+        assert resident_bytes() - early_bytes < self.growth_limit
 
     # Files, cards and devices that cannot be used
 
@@ -477,8 +480,8 @@ class BackendConformance:
         with pytest.raises(ModelInvalid, match="no model file"):
             open_session(backend, ModelFile(path), on, self.options)
         data = models.cnn.read_bytes()
-        cut = [data[: int(len(data) * part)] for part in (0.1, 0.5, 0.9, 0.999)]
-        for content in (*cut, b"", b"not a model at all", bytes(4096)):
+        truncated = [data[: int(len(data) * part)] for part in (0.1, 0.5, 0.9, 0.999)]
+        for content in (*truncated, b"", b"not a model at all", bytes(4096)):
             path.write_bytes(content)
             with pytest.raises(ModelInvalid, match=path.name):
                 open_session(backend, models.file(path), on, self.options)
@@ -528,6 +531,7 @@ class BackendConformance:
         self, backend: Backend, session: Session, models: ConformanceModels, on: str
     ) -> None:
         (image,) = session.describe().inputs
+        # Batch and channels stay as they are; the sides become huge.
         bomb = tuple(10**6 if (n or 0) > 3 else n or 1 for n in image.shape)
         before = resident_bytes()
         card_fields = {**models.card, "inputs": {"image": bomb}}

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 CLASSES = 10
 Floats = NDArray[np.float32]
+# The codes of TensorType in the TFLite schema.
 _TYPES = {
     "float32": 0,
     "float16": 1,
@@ -34,65 +35,73 @@ def weights(*shape: int, seed: int) -> Floats:
 
 
 def tflite_cnn(size: int = 32, width: int = 8, dtype: str = "float32") -> bytes:
-    """Makes ``image`` [1, size, size, 3] -> ``scores`` [1, 10], ``features`` of a quarter of the
-    size.
+    """Makes a small CNN: ``image`` [1, size, size, 3] -> ``scores`` [1, 10] and ``features``.
 
-    dtype ``int8`` or ``uint8``: the input is quantised with scale 1/128 and dequantised first.
+    The sides of ``features`` are a quarter of *size*. With *dtype* ``int8`` or ``uint8``, the input
+    is quantised with scale 1/128, and the model dequantises it first.
     """
-    w = TfliteWriter()
+    writer = TfliteWriter()
     shape = [1, size, size, 3]
     if dtype == "float32":
-        image = real_image = w.tensor("image", shape)
+        image = writer.tensor("image", shape)
+        real_image = image
     else:
-        image = w.tensor("image", shape, dtype, (1 / 128, 0 if dtype == "int8" else 128))
-        real_image = w.tensor("real", shape)
-        w.operator("DEQUANTIZE", [image], [real_image])
-    first = w.tensor("first", [1, size // 2, size // 2, width])
-    features = w.tensor("features", [1, size // 4, size // 4, 2 * width])
-    pooled = w.tensor("pooled", [1, 2 * width])
-    scores = w.tensor("scores", [1, CLASSES])
+        image = writer.tensor("image", shape, dtype, (1 / 128, 0 if dtype == "int8" else 128))
+        real_image = writer.tensor("real", shape)
+        writer.operator("DEQUANTIZE", [image], [real_image])
+
+    first = writer.tensor("first", [1, size // 2, size // 2, width])
+    features = writer.tensor("features", [1, size // 4, size // 4, 2 * width])
+    pooled = writer.tensor("pooled", [1, 2 * width])
+    scores = writer.tensor("scores", [1, CLASSES])
     for source, target, kernel, bias in (
         (real_image, first, weights(width, 3, 3, 3, seed=1), weights(width, seed=2)),
         (first, features, weights(2 * width, 3, 3, width, seed=3), weights(2 * width, seed=4)),
     ):
         inputs = [
             source,
-            w.constant(f"kernel{target}", kernel),
-            w.constant(f"bias{target}", bias),
+            writer.constant(f"kernel{target}", kernel),
+            writer.constant(f"bias{target}", bias),
         ]
-        stride = {"strideW": 2, "strideH": 2, "padding": 0, "fusedActivationFunction": 1}
-        w.operator("CONV_2D", inputs, [target], stride, "Conv2DOptions")
-    axes = w.constant("axes", np.array([1, 2], np.int32))
-    w.operator("MEAN", [features, axes], [pooled], {"keepDims": False}, "ReducerOptions")
-    matrix = w.constant("matrix", weights(CLASSES, 2 * width, seed=5))
-    offset = w.constant("offset", weights(CLASSES, seed=6))
-    w.operator("FULLY_CONNECTED", [pooled, matrix, offset], [scores], {}, "FullyConnectedOptions")
-    return w.finish([image], [scores, features])
+        options = {"strideW": 2, "strideH": 2, "padding": 0, "fusedActivationFunction": 1}
+        writer.operator("CONV_2D", inputs, [target], options, "Conv2DOptions")
+
+    axes = writer.constant("axes", np.array([1, 2], np.int32))
+    writer.operator("MEAN", [features, axes], [pooled], {"keepDims": False}, "ReducerOptions")
+    matrix = writer.constant("matrix", weights(CLASSES, 2 * width, seed=5))
+    offset = writer.constant("offset", weights(CLASSES, seed=6))
+    writer.operator(
+        "FULLY_CONNECTED", [pooled, matrix, offset], [scores], {}, "FullyConnectedOptions"
+    )
+    return writer.finish([image], [scores, features])
 
 
 def tflite_swallows_batch(length: int = 8) -> bytes:
     """Makes ``x`` [1, length] -> ``y`` by a Reshape to [1, -1]: a batch ends up in one row."""
-    w = TfliteWriter()
-    x, y = w.tensor("x", [1, length]), w.tensor("y", [1, length])
-    target = w.constant("target", np.array([1, -1], np.int32))
-    w.operator("RESHAPE", [x, target], [y], {"newShape": [1, -1]}, "ReshapeOptions")
-    return w.finish([x], [y])
+    writer = TfliteWriter()
+    x = writer.tensor("x", [1, length])
+    y = writer.tensor("y", [1, length])
+    target = writer.constant("target", np.array([1, -1], np.int32))
+    writer.operator("RESHAPE", [x, target], [y], {"newShape": [1, -1]}, "ReshapeOptions")
+    return writer.finish([x], [y])
 
 
 def tflite_custom_operator(name: str = "edgesdk-unknown") -> bytes:
     """Makes ``x`` [1, 4] -> ``y`` by a custom operator that no runtime has."""
-    w = TfliteWriter()
-    x, y = w.tensor("x", [1, 4]), w.tensor("y", [1, 4])
-    w.operator(name, [x], [y])
-    return w.finish([x], [y])
+    writer = TfliteWriter()
+    x = writer.tensor("x", [1, 4])
+    y = writer.tensor("y", [1, 4])
+    writer.operator(name, [x], [y])
+    return writer.finish([x], [y])
 
 
 def tflite_relu() -> bytes:
     """Makes ``x`` [1, 4] -> ``y`` = max(x, 0), the LiteRT backend's self-test model."""
-    w = TfliteWriter()
-    x, y = w.tensor("x", [1, 4]), w.tensor("y", [1, 4])
-    w.operator("RELU", [x], [y])
-    return w.finish([x], [y])
+    writer = TfliteWriter()
+    x = writer.tensor("x", [1, 4])
+    y = writer.tensor("y", [1, 4])
+    writer.operator("RELU", [x], [y])
+    return writer.finish([x], [y])
 
 
 def onnx_cnn(
@@ -116,6 +125,7 @@ def onnx_cnn(
             helper.make_node("Div", ["centred", "half"], ["real"]),
         ]
         image = "real"
+
     constants |= {
         "k1": weights(width, 3, 3, 3, seed=1),
         "b1": weights(width, seed=2),
@@ -124,6 +134,7 @@ def onnx_cnn(
         "matrix": weights(2 * width, CLASSES, seed=5),
         "offset": weights(CLASSES, seed=6),
     }
+
     conv: dict[str, Any] = {"strides": [2, 2], "pads": [1, 1, 1, 1], "kernel_shape": [3, 3]}
     nodes += [
         helper.make_node("Conv", [image, "k1", "b1"], ["c1"], **conv),
@@ -146,7 +157,7 @@ def onnx_cnn(
 
 
 def onnx_mixes_rows(length: int = 8) -> bytes:
-    """Makes ``x`` [n, length] -> ``y`` = x - batch mean, so batching changes each row's result."""
+    """Makes ``x`` [n, length] -> ``y`` = x - half the batch mean, so rows affect each other."""
     from onnx import helper
 
     nodes = [
@@ -218,26 +229,35 @@ def cnn_answer(image: NDArray[Any], *, layout: str, width: int = 8) -> dict[str,
     real_values: NDArray[Any] = image.astype(np.float32)
     if image.dtype.kind in "iu":
         real_values = (real_values - (128 if image.dtype == np.uint8 else 0)) / 128
-    first = weights(width, 3, 3, 3, seed=1)
-    second = weights(2 * width, 3, 3, width, seed=3)
+
+    first_kernel = weights(width, 3, 3, 3, seed=1)
+    second_kernel = weights(2 * width, 3, 3, width, seed=3)
     if layout == "NCHW":
         real_values = real_values.transpose(0, 2, 3, 1)
-        first = weights(width, 3, 3, 3, seed=1).transpose(0, 2, 3, 1)
-        second = weights(2 * width, width, 3, 3, seed=3).transpose(0, 2, 3, 1)
-        before, matrix = 1, weights(2 * width, CLASSES, seed=5)
+        first_kernel = weights(width, 3, 3, 3, seed=1).transpose(0, 2, 3, 1)
+        second_kernel = weights(2 * width, width, 3, 3, seed=3).transpose(0, 2, 3, 1)
+        leading_pad = 1
+        matrix = weights(2 * width, CLASSES, seed=5)
     else:
-        before, matrix = 0, weights(CLASSES, 2 * width, seed=5).T
-    hidden = _conv_relu(real_values, first, weights(width, seed=2), before)
-    features = _conv_relu(hidden, second, weights(2 * width, seed=4), before)
+        leading_pad = 0
+        matrix = weights(CLASSES, 2 * width, seed=5).T
+
+    hidden = _conv_relu(real_values, first_kernel, weights(width, seed=2), leading_pad)
+    features = _conv_relu(hidden, second_kernel, weights(2 * width, seed=4), leading_pad)
     scores = features.mean(axis=(1, 2)) @ matrix + weights(CLASSES, seed=6)
     if layout == "NCHW":
         features = features.transpose(0, 3, 1, 2)
     return {"scores": scores.astype(np.float32), "features": features.astype(np.float32)}
 
 
-def _conv_relu(x: NDArray[Any], kernel: NDArray[Any], bias: NDArray[Any], before: int) -> Floats:
-    """3 x 3, stride 2, even sizes; *before* rows of padding above and left, one below and right."""
-    padded = np.pad(x, ((0, 0), (before, 1), (before, 1), (0, 0)))
+def _conv_relu(
+    x: NDArray[Any], kernel: NDArray[Any], bias: NDArray[Any], leading_pad: int
+) -> Floats:
+    """Convolves 3 x 3 with stride 2, for even sizes, and applies ReLU.
+
+    The padding is *leading_pad* above and on the left, and one below and on the right.
+    """
+    padded = np.pad(x, ((0, 0), (leading_pad, 1), (leading_pad, 1), (0, 0)))
     windows = np.lib.stride_tricks.sliding_window_view(padded, (3, 3), axis=(1, 2))
     windows = windows[:, ::2, ::2][:, : x.shape[1] // 2, : x.shape[2] // 2]
     output = np.einsum("nhwcij,oijc->nhwo", windows, kernel, optimize=True) + bias
@@ -247,7 +267,7 @@ def _conv_relu(x: NDArray[Any], kernel: NDArray[Any], bias: NDArray[Any], before
 class TfliteWriter:
     """Writes a ``.tflite`` file of one subgraph without a converter.
 
-    A tensor is the number that ``tensor`` or ``constant`` gave.
+    Tensors are identified by the index that ``tensor`` or ``constant`` returned.
     """
 
     def __init__(self) -> None:
@@ -268,11 +288,15 @@ class TfliteWriter:
     ) -> int:
         """Adds a tensor that is computed or fed; *quantisation* is (scale, zero point)."""
         tensor = self._schema.TensorT()
-        tensor.name, tensor.shape, tensor.type = name.encode(), list(shape), _TYPES[dtype]
+        tensor.name = name.encode()
+        tensor.shape = list(shape)
+        tensor.type = _TYPES[dtype]
         tensor.buffer = 0
         if quantisation is not None:
             parameters = self._schema.QuantizationParametersT()
-            parameters.scale, parameters.zeroPoint = [quantisation[0]], [quantisation[1]]
+            scale, zero_point = quantisation
+            parameters.scale = [scale]
+            parameters.zeroPoint = [zero_point]
             tensor.quantization = parameters
         self._tensors.append(tensor)
         return len(self._tensors) - 1
@@ -300,7 +324,9 @@ class TfliteWriter:
         key = (schema.BuiltinOperator.CUSTOM, name) if builtin is None else (builtin, "")
         index = self._codes.setdefault(key, len(self._codes))
         operator = schema.OperatorT()
-        operator.opcodeIndex, operator.inputs, operator.outputs = index, list(inputs), list(outputs)
+        operator.opcodeIndex = index
+        operator.inputs = list(inputs)
+        operator.outputs = list(outputs)
         if options_type:
             table = getattr(schema, options_type + "T")()
             for field, value in (options or {}).items():
@@ -316,19 +342,26 @@ class TfliteWriter:
         schema = self._schema
         graph = schema.SubGraphT()
         graph.name = b"main"
-        graph.tensors, graph.operators = self._tensors, self._operators
-        graph.inputs, graph.outputs = list(inputs), list(outputs)
+        graph.tensors = self._tensors
+        graph.operators = self._operators
+        graph.inputs = list(inputs)
+        graph.outputs = list(outputs)
+
         model = schema.ModelT()
-        model.version, model.description = 3, b"edgesdk.testing"
-        model.subgraphs, model.buffers = [graph], self._buffers
+        model.version = 3
+        model.description = b"edgesdk.testing"
+        model.subgraphs = [graph]
+        model.buffers = self._buffers
         model.operatorCodes = []
         for number, custom in self._codes:
             code = schema.OperatorCodeT()
-            code.builtinCode, code.version = number, 1
+            code.builtinCode = number
+            code.version = 1
             code.deprecatedBuiltinCode = min(number, 127)
             if custom:
                 code.customCode = custom.encode()
             model.operatorCodes.append(code)
+
         builder = flatbuffers.Builder(1024)
         builder.Finish(model.Pack(builder), b"TFL3")
         return bytes(builder.Output())

@@ -147,7 +147,7 @@ class TouchyBroker:
 def test_a_record_that_makes_the_broker_hang_up_does_not_hold_up_the_others(
     tmp_path, record, monkeypatch
 ):
-    monkeypatch.setattr("edgesdk.sinks.mqtt._STRIKES", 2)
+    monkeypatch.setattr("edgesdk.sinks.mqtt._MAX_DISCONNECTS", 2)
     touchy = TouchyBroker(answers=True)
     sink = MqttSink(f"mqtt://127.0.0.1:{touchy.port}", outbox=tmp_path / "o.sqlite")
     sink.start()

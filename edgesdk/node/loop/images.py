@@ -59,7 +59,7 @@ class ImageFeeder:
         self._thread.start()
 
     def close(self) -> None:
-        """Stops reading *images*. An iterator that is blocked is left to finish its call."""
+        """Stops reading images. An iterator that is blocked is left to finish its call."""
         self._stopping.set()
         self._thread.join(_STOP_S)
 

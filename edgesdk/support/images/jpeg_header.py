@@ -10,6 +10,10 @@ from edgesdk.errors import CaptureError
 BARE_MARKERS = {0x01, *range(0xD0, 0xD9)}
 # Start of frame: baseline to lossless, without DHT (C4), JPG (C8) and DAC (CC).
 _START_OF_FRAME = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
+_END_OF_IMAGE = 0xD9
+_START_OF_SCAN = 0xDA
+_QUANTISATION_TABLES = 0xDB
+_TABLE_ENTRIES = 64
 _SEGMENTS_MAX = 256
 
 
@@ -35,30 +39,36 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
     """
     if len(data) < 4 or data[0] != 0xFF or data[1] != 0xD8:
         raise DamagedJpeg(f"not a JPEG: begins with {bytes(data[:4]).hex() or 'nothing'}")
-    offset, qp = 2, -1
+
+    offset = 2
+    qp = -1
     for _ in range(_SEGMENTS_MAX):
+        # Skip any garbage, and then the 0xFF bytes that precede a marker.
         while offset < len(data) and data[offset] != 0xFF:
             offset += 1
         while offset < len(data) and data[offset] == 0xFF:
             offset += 1
         if offset + 3 > len(data):
             break
+
         marker = data[offset]
         offset += 1
         if marker in BARE_MARKERS:
             continue
-        if marker in (0xD9, 0xDA):
+        if marker in (_END_OF_IMAGE, _START_OF_SCAN):
             break
+
         length = int.from_bytes(data[offset : offset + 2], "big")
         body = data[offset + 2 : offset + length]
         if length < 2 or len(body) < length - 2:
             break
-        if marker == 0xDB and qp < 0:
+        if marker == _QUANTISATION_TABLES and qp < 0:
             qp = _luminance(body)
         if marker in _START_OF_FRAME:
             if len(body) < 6:
                 break
-            height, width = int.from_bytes(body[1:3], "big"), int.from_bytes(body[3:5], "big")
+            height = int.from_bytes(body[1:3], "big")
+            width = int.from_bytes(body[3:5], "big")
             if width == 0 or height == 0:
                 break
             return JpegHeader(width, height, qp, offset + length)
@@ -70,10 +80,14 @@ def _luminance(body: bytes | memoryview) -> int:
     """Returns the mean of table 0 of a DQT segment, if it begins with it."""
     if not body:
         return -1
-    wide, number = body[0] >> 4, body[0] & 15
-    table = bytes(body[1 : 1 + 64 * (wide + 1)])
-    if number != 0 or wide > 1 or len(table) < 64 * (wide + 1):
+    precision = body[0] >> 4  # 0 for 8-bit entries, 1 for 16-bit entries
+    table_id = body[0] & 15
+    entry_bytes = precision + 1
+    table = bytes(body[1 : 1 + _TABLE_ENTRIES * entry_bytes])
+    if table_id != 0 or precision > 1 or len(table) < _TABLE_ENTRIES * entry_bytes:
         return -1
-    size = wide + 1
-    values = [int.from_bytes(table[i : i + size], "big") for i in range(0, len(table), size)]
-    return min(255, round(sum(values) / 64))
+
+    entries = [
+        int.from_bytes(table[i : i + entry_bytes], "big") for i in range(0, len(table), entry_bytes)
+    ]
+    return min(255, round(sum(entries) / _TABLE_ENTRIES))

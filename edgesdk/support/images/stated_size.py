@@ -14,6 +14,7 @@ from edgesdk.support.images.jpeg_header import DamagedJpeg, read_header
 Size = tuple[int, int]
 
 _BMP_CORE_HEADER = 12
+_WEBP_SIDE_MASK = 0x3FFF  # width and height have 14 bits each
 _TIFF_WIDTH_TAG = 256
 _TIFF_HEIGHT_TAG = 257
 _TIFF_INTEGERS = {1: "B", 3: "H", 4: "I", 16: "Q"}  # by field type
@@ -52,8 +53,11 @@ def _webp(data: bytes) -> Size:
         return int.from_bytes(data[start:end], "little")
 
     return {
-        b"VP8 ": (number(26, 28) & 0x3FFF, number(28, 30) & 0x3FFF),
-        b"VP8L": ((number(21, 25) & 0x3FFF) + 1, (number(21, 25) >> 14 & 0x3FFF) + 1),
+        b"VP8 ": (number(26, 28) & _WEBP_SIDE_MASK, number(28, 30) & _WEBP_SIDE_MASK),
+        b"VP8L": (
+            (number(21, 25) & _WEBP_SIDE_MASK) + 1,
+            ((number(21, 25) >> 14) & _WEBP_SIDE_MASK) + 1,
+        ),
         b"VP8X": (number(24, 27) + 1, number(27, 30) + 1),
     }[data[12:16]]
 

@@ -40,8 +40,10 @@ def line_of(lines: dict[KeyPath, int], path: KeyPath) -> int:
 
 
 class LocatedTable(dict[str, Any]):
-    """A table that can only be checked later. It stood at *path* in *file*, whose keys have the
-    *lines*. These do not affect equality."""
+    """A table that is validated later, and so remembers where it was written.
+
+    It is at *path* in *file*, and *lines* has the line of each key. These do not affect equality.
+    """
 
     file: str
     path: KeyPath
@@ -51,23 +53,25 @@ class LocatedTable(dict[str, Any]):
 def located(
     table: dict[str, Any], file: str, path: KeyPath, lines: dict[KeyPath, int]
 ) -> LocatedTable:
-    """Returns a copy of *table* that knows its place."""
+    """Returns a copy of *table* with its location."""
     copy = LocatedTable(table)
-    copy.file, copy.path = file, path
+    copy.file = file
+    copy.path = path
     copy.lines = {key: line for key, line in lines.items() if key[: len(path)] == path}
     return copy
 
 
 class DuplicateKey(Exception):
-    """Reports a key that an object of JSON has twice; the parser would keep the last."""
+    """Reports a key that occurs twice in a JSON object; the parser would keep the last."""
 
     def __init__(self, path: KeyPath, line: int) -> None:
         super().__init__(path, line)
-        self.path, self.line = path, line
+        self.path = path
+        self.line = line
 
 
 class _Scanner:
-    """Reads both forms: an object of JSON is an inline table with other signs."""
+    """Scans TOML or JSON. A JSON object is read as an inline table with other punctuation."""
 
     def __init__(self, text: str, form: Literal["toml", "json"]) -> None:
         self._text = text
@@ -207,7 +211,7 @@ def deep_key_at(text: str) -> int | None:
 
 
 def is_deep(document: object) -> bool:
-    """Returns whether tables and arrays stand in each other over more than MAX_LEVELS."""
+    """Returns whether tables and arrays are nested more than MAX_LEVELS deep."""
     level: list[object] = [document]
     for _ in range(MAX_LEVELS + 1):
         inner: list[object] = []

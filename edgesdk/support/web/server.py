@@ -56,7 +56,8 @@ class HttpServer:
     ) -> None:
         self._app = app
         self._listen = listen
-        self._host, self._port = (parse_open_listen if exposed else parse_listen)(listen)
+        parse = parse_open_listen if exposed else parse_listen
+        self._host, self._port = parse(listen)
         self._tls = tls
         self._connections = _EXPOSED_CONNECTIONS if exposed else _CONNECTIONS
         self._per_client = _CONNECTIONS_PER_CLIENT if exposed and not proxied else None
@@ -208,7 +209,8 @@ class _BoundedListener(socket.socket):
         self, family: socket.AddressFamily, max_connections: int, per_client: int | None
     ) -> None:
         super().__init__(family, socket.SOCK_STREAM)
-        self._max_connections, self._per_client = max_connections, per_client or max_connections
+        self._max_connections = max_connections
+        self._per_client = per_client or max_connections
         self._clients: weakref.WeakKeyDictionary[socket.socket, str] = weakref.WeakKeyDictionary()
 
     def accept(self) -> tuple[socket.socket, Any]:
