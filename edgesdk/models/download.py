@@ -171,7 +171,7 @@ def _fetch_from(
             if not was_resumed:  # else the earlier bytes may have been the wrong ones
                 raise DigestMismatch(
                     f"{redact(location.partition('?')[0])} has sha256 {actual}, but "
-                    f"{item.sha256.lower()}  is expected; the file was discarded"
+                    f"{item.sha256.lower()} is expected; the file was discarded"
                 )
 
         # The weights are published first: the model's own file marks it as present.

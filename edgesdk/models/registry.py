@@ -212,7 +212,8 @@ class ModelRegistry:
             return card
         if depth == _MAX_BACKBONES:
             raise CardError(
-                f"{card.path}: its backbone has a backbone itself, which is not supported"
+                f"{card.path}: the chain of backbones is a cycle, or longer than {_MAX_BACKBONES}; "
+                "check each card's `backbone`"
             )
         if backbone_name.endswith(CARD_SUFFIXES):
             backbone_name = str(card.path.parent / backbone_name)

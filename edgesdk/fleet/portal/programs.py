@@ -142,7 +142,7 @@ class Programs:
         check_sandbox()
         if not _NAME.fullmatch(name) or name in self._by_name:
             raise PortalError(
-                f"the name {name[:50]!r}: expected up to 40 letters, digits, '-' and '_', and not "
+                f"the name {name[:50]!r}: expected up to 41 letters, digits, '-' and '_', and not "
                 "the name of a built-in program"
             )
 

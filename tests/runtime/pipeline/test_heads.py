@@ -179,7 +179,7 @@ def test_recordings_are_answered_from_the_stored_outputs_of_heads(
     ("line", "says"),
     [
         ('backbone = "nowhere"', "there is no model 'nowhere'"),
-        ('backbone = "helmet.toml"', "has a backbone itself"),
+        ('backbone = "helmet.toml"', "the chain of backbones is a cycle"),
         ("", "neither NHWC nor NCHW"),
     ],
 )

@@ -325,7 +325,6 @@ class Mirror(Generic[T]):
         self._objects: dict[str, T] = {}
         self._closed = threading.Event()
         self._stale = threading.Event()
-        self._failure: KubernetesError | None = None
         self.listed_s = 0.0
         """When the last complete list was requested, on the monotonic clock."""
         version = self._list()
