@@ -142,9 +142,10 @@ def run_agent(
     # By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
     sys.setswitchinterval(0.001)
     logging.getLogger("edgesdk.capture").setLevel(logging.INFO if verbose else logging.WARNING)
+
     manager = ServiceManager()
     started_nodes: list[RunningNode] = []
-    ended: RunSummary | None = None
+    final_summary: RunSummary | None = None
     modified_ns = _modified_ns(config)
     has_started = False
     pid_file = ExitStack()
@@ -172,6 +173,7 @@ def run_agent(
             publish_status(running.url)
             manager.ready()
             started(running.agent)
+
             if not _supervise(running, manager, lease_s):
                 if drain_s and interrupts.requested.is_set():
                     running.agent.lease.drain(drain_s, running.agent.has_assigned_work)
@@ -183,13 +185,14 @@ def run_agent(
         manager.stopping()
         if started_nodes and not interrupts.left_behind:
             started_nodes[0].close()
-            ended = started_nodes[0].summary()
+            final_summary = started_nodes[0].summary()
+
     # Imported late because rich is slow to import and would delay joining the cluster.
     from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
     from edgesdk.cli.run import check_closed, check_written
     from edgesdk.support.records import print_line
 
-    summary = msgspec.structs.replace(ended or EMPTY_SUMMARY, command="agent")
+    summary = msgspec.structs.replace(final_summary or EMPTY_SUMMARY, command="agent")
     if as_json:
         print_line(summary)
     elif not for_owners:
@@ -228,14 +231,19 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
             interrupts.wake()
 
     manager.set_status(_status(running))
-    reloading, lease, wait_s = threading.Event(), running.agent.lease, 0.0
+    reloading = threading.Event()
+    lease = running.agent.lease
+    wait_s = 0.0
     is_alone = running.node.config.cluster is None
     running.node.dispatcher.listeners.append(wake_if_failed)
     lease.on_released = interrupts.wake
+
     while not interrupts.wait(wait_s):
         running.node.check()
         if is_alone and running.node.config.cluster is not None and not reloading.is_set():
             return True
+
+        # Without a watchdog, watchdog_s is 0.
         wait_s = min(_MAX_WAIT_S, manager.watchdog_s / 6 or _MAX_WAIT_S)
         if lease_s is not None:
             if lease.has_ended(lease_s):
@@ -243,6 +251,7 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
             wait_s = min(wait_s, lease.remaining_s(lease_s))
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
+
         if interrupts.hung_up.is_set() and not reloading.is_set():
             interrupts.hung_up.clear()
             manager.reloading()

@@ -150,7 +150,11 @@ def add(
     """
     if operator and client:
         raise UsageError("--operator and --client exclude each other; choose one")
-    role: Role = "operator" if operator else "client" if client else "node"
+    role: Role = "node"
+    if operator:
+        role = "operator"
+    elif client:
+        role = "client"
     issued = _open(directory).add(name, role=role, days=_if_given(context, days), out=out)
     answer(issued_document("cluster add", issued), as_json, *issued_lines(issued))
 
@@ -251,7 +255,8 @@ def issued_lines(issued: IssuedBundle) -> list[str]:
     """Describes a new bundle and what to do with it."""
     from edgesdk.cluster.pki.certificates import validity_text
 
-    subject, until = issued.subject, validity_text(issued.expires)
+    subject = issued.subject
+    until = validity_text(issued.expires)
     lines = [f"{subject.role} {subject.node_id}, number {subject.number}, {until}: {issued.bundle}"]
     if subject.role == "client":
         lines.append("copy it to the camera with mode 0600, and pass it to edge_client_open")
@@ -262,11 +267,10 @@ def issued_lines(issued: IssuedBundle) -> list[str]:
 
 def _describe_push(push_results: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
     for row in push_results:
-        yield (
-            f"  not notified: {row.error}"
-            if row.error
-            else f"  notified {row.node} at {row.address}"
-        )
+        if row.error:
+            yield f"  not notified: {row.error}"
+        else:
+            yield f"  notified {row.node} at {row.address}"
     if all(row.error for row in push_results):
         reason = "no node was notified (--offline)" if offline else "no node answered"
         yield (
@@ -303,8 +307,9 @@ def status(
     console.print(links_table(cluster_status.members))
     for member in cluster_status.members:
         line = f"certificate of {member.node} expires on {member.certificate_expires[:10]}"
-        renew = f": renew it soon (edgesdk cluster rotate {member.node})"
-        console.print(line + renew * (member.node in cluster_status.expiring))
+        if member.node in cluster_status.expiring:
+            line += f": renew it soon (edgesdk cluster rotate {member.node})"
+        console.print(line)
 
 
 @app.command()

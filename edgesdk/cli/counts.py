@@ -90,12 +90,16 @@ def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None
     from edgesdk.history.operation_body import converted
     from edgesdk.history.store.location import read_note
 
-    report_periods(converted(query, CountQuery), time.time())  # the node's refusal would be hidden
+    # Validate the query here: the node's refusal would be taken for an unreachable node.
+    report_periods(converted(query, CountQuery), time.time())
+
     note = read_note(settings) if settings.history is None else None
     if settings.cluster is not None:
-        bundle, listen = settings.cluster.bundle, settings.cluster.listen
+        bundle = settings.cluster.bundle
+        listen = settings.cluster.listen
     elif note is not None and note.bundle:
-        bundle, listen = note.bundle, note.listen
+        bundle = note.bundle
+        listen = note.listen
     else:
         return None
 

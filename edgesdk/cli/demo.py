@@ -77,16 +77,17 @@ def demo(
         collector = Collector(cluster.agents, results, duration / 2)
         try:
             with progress_display(quiet=as_json) as show_progress:
-                ready = in_background(
+                is_ready = in_background(
                     lambda: start_demo(cluster, duration / 2, show_progress, interrupts.requested)
                 )
-            if ready:
+            if is_ready:
                 _run_halves(cluster, collector, half_s=duration / 2, quiet=as_json)
         finally:
             cluster.stop()
         collector.poll()
         image_file = draw_crowds(collector, cluster, out / "most-crowded.jpg")
         summary = summarise_demo(cluster, collector, results, image_file)
+
     if as_json:
         print_line(summary)
     else:
@@ -104,37 +105,47 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
             live = stack.enter_context(
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
             )
+
         for half, title in enumerate(_HALVES):
             if not quiet:
                 console.print(f"{title}, for {half_s:.0f} s", style="bold")
             collector.begin(time.monotonic_ns())
             cluster.play(offloads=half == 0)
             start_s = time.monotonic()
-            while (elapsed := time.monotonic() - start_s) < half_s + _OVERTIME_S and any(
-                agent.video and collector.is_playing(agent.scene.name) for agent in cluster.agents
-            ):
+            while _is_playing(cluster, collector):
+                elapsed_s = time.monotonic() - start_s
+                if elapsed_s >= half_s + _OVERTIME_S:
+                    break
                 if interrupts.requested.wait(_REFRESH_S):
                     return
                 cluster.poll()
                 collector.poll()
                 for agent in cluster.watch():
                     if not quiet:
-                        death_notes = (
+                        death_note = (
                             f"{agent.scene.name} was {agent.deaths[-1]}; the other nodes continue"
                         )
-                        console.print(death_notes, style="bold red")
+                        console.print(death_note, style="bold red")
                 if live is not None:
-                    screen = _render_screen(cluster, collector.half(half), half, elapsed, half_s)
+                    screen = _render_screen(cluster, collector.half(half), half, elapsed_s, half_s)
                     live.update(screen, refresh=True)
+
             collector.end()
             if not quiet:
                 console.print(Text.assemble("  in time: ", _goodput_text(collector.half(half))))
 
 
+def _is_playing(cluster: DemoCluster, collector: Collector) -> bool:
+    """Returns whether the results of some node's video are still outstanding."""
+    return any(agent.video and collector.is_playing(agent.scene.name) for agent in cluster.agents)
+
+
 def _render_screen(
     cluster: DemoCluster, counts: DemoHalf, half: int, elapsed_s: float, half_s: float
 ) -> RenderableType:
-    members, silent, notes = [], [], {}
+    members = []
+    silent = []
+    notes = {}
     for agent in cluster.agents:
         name = agent.scene.name
         if agent.running and name in cluster.reachable:
@@ -147,17 +158,19 @@ def _render_screen(
         else:
             reason = "restarting" if agent.running else "killed"
             silent.append(SilentMember(node=name, number=0, address="", reason=reason))
+
     remaining_text = f"   {max(0.0, half_s - elapsed_s):.0f} s left"
     lines = [
         members_table(members, silent, notes=notes),
         Text.assemble("  in time: ", _goodput_text(counts), remaining_text),
     ]
+
     victim = next((agent for agent in cluster.agents[2:] if agent.running), None)
     if half == 0 and victim is not None:
-        try_it = (
+        suggestion = (
             f"run kill -9 {victim.process.pid} in another terminal to crash {victim.scene.name}"
         )
-        lines.append(Text(f"  try it: {try_it}", style="dim"))
+        lines.append(Text(f"  try it: {suggestion}", style="dim"))
     return Group(*lines)
 
 
@@ -173,7 +186,9 @@ def demo_lines(summary: DemoSummary) -> list[str]:
         texts = ("-" if share is None else f"{share:.1%} of {frames:>3}" for share, frames in cells)
         return f"{name:<16}" + "".join(f"{text:>18}" for text in texts)
 
-    halves = clustered, standalone = summary.with_cluster, summary.without_cluster
+    clustered = summary.with_cluster
+    standalone = summary.without_cluster
+    halves = (clustered, standalone)
     lines = [f"{'frames in time':<16}{'with the cluster':>18}{'each node alone':>18}"]
     lines += [
         row(name, *((h.by_camera.get(name), h.passed_by_camera.get(name, 0)) for h in halves))
@@ -186,6 +201,7 @@ def demo_lines(summary: DemoSummary) -> list[str]:
         "cluster, "
         f"{clustered.elsewhere} of {clustered.passed} were offloaded to a peer",
     ]
+
     for name, node in summary.nodes.items():
         lines += [
             f"{name} was {death}, and started again; the rest of its video counts as dropped"

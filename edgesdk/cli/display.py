@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _REFRESH_S = 0.25
 _PROGRESS_LINE_INTERVAL_S = 10.0
 # Waiting for a CPU this many times longer than running points to other programs.
-_BUSY = 2.0
+_BUSY_WAIT_RATIO = 2.0
 
 ShowProgress = Callable[[str, "float | None"], None]
 
@@ -79,7 +79,7 @@ def counts_of(outputs: Mapping[str, Any]) -> str:
     return "   ".join(f"{name} {_format_value(value)}" for name, value in outputs.items())
 
 
-def _rung(camera_frames: CameraFrames) -> str:
+def _rung_text(camera_frames: CameraFrames) -> str:
     return (
         f"rung {camera_frames.rung}, accuracy {camera_frames.accuracy:.2f}   "
         if camera_frames.rung
@@ -87,8 +87,8 @@ def _rung(camera_frames: CameraFrames) -> str:
     )
 
 
-def _pairs(now: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
-    for app, app_summary in now.applications.items():
+def _all_streams(snapshot: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
+    for app, app_summary in snapshot.applications.items():
         for camera, frames in app_summary.cameras.items():
             yield app, camera, frames
 
@@ -96,77 +96,95 @@ def _pairs(now: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
 class _Streams:
     """Renders a table if it fits the terminal, otherwise short lines, so no number is truncated."""
 
-    def __init__(self, now: NodeSnapshot, rates: FrameRates) -> None:
-        self._now = now
+    def __init__(self, snapshot: NodeSnapshot, rates: FrameRates) -> None:
+        self._snapshot = snapshot
         self._rates = rates
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        table = _lines(self._now, self._rates)
-        if Measurement.get(console, options.update(max_width=1000), table).maximum <= (
-            options.max_width
-        ):
+        table = _streams_table(self._snapshot, self._rates)
+        table_width = Measurement.get(console, options.update(max_width=1000), table).maximum
+        if table_width <= options.max_width:
             yield table
             return
-        for pair in _pairs(self._now):
-            yield _few_lines(self._now, self._rates, *pair)
+        for app, camera, camera_frames in _all_streams(self._snapshot):
+            yield _stream_text(self._snapshot, self._rates, app, camera, camera_frames)
 
 
-def _few_lines(
-    now: NodeSnapshot, rates: FrameRates, app: str, camera: str, camera_frames: CameraFrames
+def _stream_text(
+    snapshot: NodeSnapshot, rates: FrameRates, app: str, camera: str, camera_frames: CameraFrames
 ) -> Text:
-    f = camera_frames.frames
+    counts = camera_frames.frames
     latency = camera_frames.latency_ms
-    rest = (
+    figures = (
         f"\n  in {rates.of(camera):.1f}  out {rates.of((app, camera)):.1f}"
-        f"  held {f.held}  passed {f.passed}"
-        f"\n  ok {f.ok}  late {f.late}  drop {f.dropped}  fail {f.failed}"
+        f"  held {counts.held}  passed {counts.passed}"
+        f"\n  ok {counts.ok}  late {counts.late}  drop {counts.dropped}  fail {counts.failed}"
         f"  p50 {_ms(latency.p50)}  p99 {_ms(latency.p99)}"
     )
-    output_text = _rung(camera_frames) + counts_of(camera_frames.outputs)
-    counts = Text(f"\n  {output_text}" if output_text else "", style="cyan")
+    output_text = _rung_text(camera_frames) + counts_of(camera_frames.outputs)
+    output_line = Text(f"\n  {output_text}" if output_text else "", style="cyan")
     return Text.assemble(
-        (f"{app} on {camera}", "bold"), "  ", _state(now.cameras[camera]), rest, counts
+        (f"{app} on {camera}", "bold"), "  ", _state(snapshot.cameras[camera]), figures, output_line
     )
 
 
-def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
+def _streams_table(snapshot: NodeSnapshot, rates: FrameRates) -> Table:
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("app", "camera", "state"):
         table.add_column(name, no_wrap=True)
     for name in ("in", "out", "held", "passed", "ok", "late", "drop", "fail", "p50", "p99"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("outputs")
-    for app, camera, camera_frames in _pairs(now):
-        f = camera_frames.frames
+    for app, camera, camera_frames in _all_streams(snapshot):
+        counts = camera_frames.frames
         table.add_row(
             app,
             camera,
-            _state(now.cameras[camera]),
+            _state(snapshot.cameras[camera]),
             f"{rates.of(camera):.1f}",
             f"{rates.of((app, camera)):.1f}",
-            *(str(n) for n in (f.held, f.passed, f.ok, f.late, f.dropped, f.failed)),
+            *(
+                str(n)
+                for n in (
+                    counts.held,
+                    counts.passed,
+                    counts.ok,
+                    counts.late,
+                    counts.dropped,
+                    counts.failed,
+                )
+            ),
             _ms(camera_frames.latency_ms.p50),
             _ms(camera_frames.latency_ms.p99),
-            Text(_rung(camera_frames) + counts_of(camera_frames.outputs), style="cyan"),
+            Text(_rung_text(camera_frames) + counts_of(camera_frames.outputs), style="cyan"),
         )
     return table
 
 
-def _footer(now: NodeSnapshot) -> Text:
-    reasons = [f"{n}: {v.reason}" for n, v in now.cameras.items() if v.reason and v.reason != "end"]
-    reasons += [f"device {n} is lost: {d.lost}" for n, d in now.devices.items() if d.lost]
-    text = f"{now.name}   {now.seconds:.0f} s   inferences: {_format_inferences(now)}"
+def _footer(snapshot: NodeSnapshot) -> Text:
+    reasons = [
+        f"{name}: {view.reason}"
+        for name, view in snapshot.cameras.items()
+        if view.reason and view.reason != "end"
+    ]
+    for name, device in snapshot.devices.items():
+        if device.lost:
+            reasons.append(f"device {name} is lost: {device.lost}")
+
+    text = (
+        f"{snapshot.name}   {snapshot.seconds:.0f} s   inferences: {_format_inferences(snapshot)}"
+    )
     footer = Text("\n".join([text, *reasons[:5]]), style="dim")
-    for app, camera, frames in _pairs(now):
+    for app, camera, frames in _all_streams(snapshot):
         if frames.count_warning:
             footer.append(f"\n{app} on {camera}: {frames.count_warning}", "not dim yellow")
-    for warning in (*now.slow_analyses(), *now.fallbacks):
+    for warning in (*snapshot.slow_analyses(), *snapshot.fallbacks):
         footer.append(f"\n{warning}", "not dim yellow")
     return footer
 
 
-def _format_inferences(now: NodeSnapshot) -> str:
-    return ", ".join(f"{name} {count}" for name, count in now.inferences.items()) or "0"
+def _format_inferences(snapshot: NodeSnapshot) -> str:
+    return ", ".join(f"{name} {count}" for name, count in snapshot.inferences.items()) or "0"
 
 
 def _state(view: CameraView) -> Text:
@@ -193,7 +211,8 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
     with ExitStack() as stack:
         if running.url:
             console.print(f"metrics, health and previews: {running.url}")
-        rates, print_progress = FrameRates(), ProgressLines()
+        rates = FrameRates()
+        print_progress = ProgressLines()
         live: Live | None = None
         if not quiet and console.is_terminal:
             # The table shows the camera states, and log lines would disrupt it.
@@ -201,19 +220,20 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
             live = stack.enter_context(
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
             )
+
         end = None if duration is None else time.monotonic() + duration
         while not interrupts.requested.is_set():
             wait_s = _REFRESH_S if end is None else end - time.monotonic()
             if wait_s <= 0 or running.wait(min(wait_s, _REFRESH_S)):
                 break
             if live is not None:
-                now = running.node.snapshot()
-                rates.update(now)
+                snapshot = running.node.snapshot()
+                rates.update(snapshot)
                 lines = [
-                    Text(f"{camera}: {describe_progress(fraction, now.seconds)}")
+                    Text(f"{camera}: {describe_progress(fraction, snapshot.seconds)}")
                     for camera, fraction in _file_progress(running).items()
                 ]
-                live.update(Group(render(now, rates), *lines), refresh=True)
+                live.update(Group(render(snapshot, rates), *lines), refresh=True)
             elif not quiet:
                 for camera, fraction in _file_progress(running).items():
                     print_progress(camera, fraction)
@@ -255,12 +275,15 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
     if quiet:
         yield lambda step, part: None
         return
-    ran_s, waited_s = _processor_seconds()
+    initial_run_s, initial_wait_s = _processor_seconds()
 
     def why_slow() -> str:
-        running_time, waited = _processor_seconds()
-        busy = waited - waited_s > max(_PROGRESS_LINE_INTERVAL_S, _BUSY * (running_time - ran_s))
-        return " (slow: other programs are using the CPU)" if busy else ""
+        run_s, wait_s = _processor_seconds()
+        tolerated_wait_s = max(
+            _PROGRESS_LINE_INTERVAL_S, _BUSY_WAIT_RATIO * (run_s - initial_run_s)
+        )
+        is_busy = wait_s - initial_wait_s > tolerated_wait_s
+        return " (slow: other programs are using the CPU)" if is_busy else ""
 
     if not console.is_terminal:
         start_times: dict[str, float] = {}
@@ -281,6 +304,7 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
 
         yield print_progress
         return
+
     columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True) as bars:
         tasks: dict[str, object] = {}
@@ -298,12 +322,14 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
 
 def _processor_seconds() -> tuple[float, float]:
     """Returns the seconds that this process's threads have run and have waited for a CPU."""
-    running_time = waited = 0
+    run_ns = 0
+    wait_ns = 0
     for file in Path("/proc/self/task").glob("*/schedstat"):
         with suppress(OSError):  # the thread has ended
-            thread_running, other, _ = map(int, file.read_text().split())
-            running_time, waited = running_time + thread_running, waited + other
-    return running_time / 1e9, waited / 1e9
+            thread_run_ns, thread_wait_ns, _ = map(int, file.read_text().split())
+            run_ns += thread_run_ns
+            wait_ns += thread_wait_ns
+    return run_ns / 1e9, wait_ns / 1e9
 
 
 def fetching(show_progress: ShowProgress) -> Callable[[str, int, int | None], None]:
@@ -319,7 +345,7 @@ def summary_lines(summary: RunSummary) -> list[str]:
     lines = []
     for app, app_summary in summary.applications.items():
         for camera, camera_frames in app_summary.cameras.items():
-            lines += _stream(app, camera, camera_frames)
+            lines += _stream_summary(app, camera, camera_frames)
     for name, view in summary.cameras.items():
         restarts = f", {view.restarts} restarts" if view.restarts else ""
         reason = f" ({view.reason})" if view.reason else ""
@@ -329,10 +355,11 @@ def summary_lines(summary: RunSummary) -> list[str]:
         lines.append(
             f"camera {name}: {view.state}{reason}, {view.frames} frames{codec}{damaged}{restarts}"
         )
+
     inferred = ", ".join(f"{card} {count}" for card, count in summary.inferences.items())
     lines.append(f"inferences: {inferred or 'none'}")
     lines += [f"warning: {warning}" for warning in summary.fallbacks]
-    lines += _overload(summary)
+    lines += _overload_advice(summary)
     for sink in summary.sinks.values():
         if sink.pending or sink.discarded:
             lines.append(
@@ -343,23 +370,27 @@ def summary_lines(summary: RunSummary) -> list[str]:
     return lines
 
 
-def _overload(summary: RunSummary) -> list[str]:
+def _overload_advice(summary: RunSummary) -> list[str]:
     """Returns advice if over 10% of the frames were late or dropped, or lists the lost devices."""
-    counts = [
+    streams = [
         camera_frames
         for app in summary.applications.values()
         for camera_frames in app.cameras.values()
     ]
-    passed = sum(camera_frames.frames.passed for camera_frames in counts)
-    lost = sum(
+    passed = sum(camera_frames.frames.passed for camera_frames in streams)
+    missed = sum(
         camera_frames.frames.late
         + camera_frames.frames.dropped
         - camera_frames.dropped_by_reason.get("shutdown", 0)
-        for camera_frames in counts
+        for camera_frames in streams
     )
-    devices = [f"device {name} was lost: {reason}" for name, reason in summary.devices_lost.items()]
-    if devices or lost * 10 <= passed or lost < 10:
-        return devices
+
+    lost_devices = [
+        f"device {name} was lost: {reason}" for name, reason in summary.devices_lost.items()
+    ]
+    if lost_devices or missed * 10 <= passed or missed < 10:
+        return lost_devices
+
     backlogs = {
         name: sum(
             camera_frames.dropped_by_reason.get("backlog", 0)
@@ -367,7 +398,7 @@ def _overload(summary: RunSummary) -> list[str]:
         )
         for name, app in summary.applications.items()
     }
-    if 2 * sum(backlogs.values()) > lost:
+    if 2 * sum(backlogs.values()) > missed:
         return [
             f"the custom operators of {name} could not keep up: {count} frames were dropped. Make "
             "them faster, or lower the frame rate (sample(fps=...))"
@@ -375,22 +406,23 @@ def _overload(summary: RunSummary) -> list[str]:
             if count
         ]
     return [
-        f"this machine is overloaded: {lost} of {passed} frames were late or dropped. Lower the "
+        f"this machine is overloaded: {missed} of {passed} frames were late or dropped. Lower the "
         "frame rate (sample(fps=...)), extend the deadline (deadline=...), or process every "
         "frame of a file without a deadline (FILE?pace=fast)"
     ]
 
 
-def _stream(app: str, camera: str, camera_frames: CameraFrames) -> list[str]:
-    f = camera_frames.frames
-    if not f.captured:
+def _stream_summary(app: str, camera: str, camera_frames: CameraFrames) -> list[str]:
+    counts = camera_frames.frames
+    if not counts.captured:
         return [f"{app} on {camera}: no frames"]
     reasons = ", ".join(f"{n} {reason}" for reason, n in camera_frames.dropped_by_reason.items())
     lines = [
-        f"{app} on {camera}: {f.captured} frames captured, {f.skipped_sample} skipped by sampling, "
-        f"{f.held} held by the gate, {f.passed} passed",
-        f"  ended as: ok {f.ok}, late {f.late}, dropped {f.dropped}"
-        f"{f' ({reasons})' if reasons else ''}, failed {f.failed}",
+        f"{app} on {camera}: {counts.captured} frames captured, "
+        f"{counts.skipped_sample} skipped by sampling, "
+        f"{counts.held} held by the gate, {counts.passed} passed",
+        f"  ended as: ok {counts.ok}, late {counts.late}, dropped {counts.dropped}"
+        f"{f' ({reasons})' if reasons else ''}, failed {counts.failed}",
     ]
     if camera_frames.latency_ms.p50 is not None and camera_frames.latency_ms.p99 is not None:
         lines.append(

@@ -124,10 +124,14 @@ def manage(
         raise UsageError(f"--period is {period:g}; expected seconds above 0")
     if provider == "cloud":
         usable_driver(driver)
+
     problem, plan_input = problem_and_input(file)
-    pods = kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
+    pod_settings = (
+        kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
+    )
     if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
-        streams, plan_result = [], Plan((), 0, 0, "feasible")
+        streams = []
+        plan_result = Plan((), 0, 0, "feasible")
     else:
         streams = managed_streams(plan_input, file)
         plan_result = solve(problem, clock=time.monotonic, seconds=seconds)
@@ -135,6 +139,7 @@ def manage(
         raise UsageError(
             "--apply launches instances that cost money: set a limit with --budget USD"
         )
+
     document = ManageDocument(
         applied=apply,
         provider=provider,
@@ -142,6 +147,7 @@ def manage(
         machines=plan_result.instances(),
         streams=len(streams),
     )
+
     if not apply:
         document = msgspec.structs.replace(document, where=planned_cameras(plan_result, streams))
         if not as_json:
@@ -152,15 +158,18 @@ def manage(
                 streams, ModelRegistry(), _print_event, interrupts.requested
             )
         account = Budget() if budget is None else _account(folder, budget)
+
         source: Provider
         if provider == "local":
             limits = {m.name: m.limit for m in problem.machines}
-            source = local = LocalProcesses(folder, limits, results=False)
+            local = LocalProcesses(folder, limits, results=False)
+            source = local
             operator = local.operator
-        elif pods is not None:
-            source = jobs = kubernetes_jobs(
-                pods, problem, plan_input.machines, folder, duration, _print_event
+        elif pod_settings is not None:
+            jobs = kubernetes_jobs(
+                pod_settings, problem, plan_input.machines, folder, duration, _print_event
             )
+            source = jobs
             operator = jobs.operator
         else:
             operator = operator_of(bundle)
@@ -180,6 +189,7 @@ def manage(
                     duration,
                     access,
                 )
+
         run = FleetRun(problem, streams, plan_result, list(plan_input.streams), period, duration)
         document = apply_plan(
             run,
@@ -202,33 +212,37 @@ def _show_dry_run(plan_result: Plan, document: ManageDocument) -> None:
     cost = f"${plan_result.usd_per_hour:.3f} per hour"
     print(f"dry run: would use {kinds} of {document.provider}, {cost}")
     streams_by_machine: dict[str, list[str]] = {machine.id: [] for machine in plan_result.machines}
-    for camera, id_ in sorted(document.where.items()):
-        streams_by_machine[id_].append(camera)
-    for id_, cameras in streams_by_machine.items():
-        print(f"  {id_}: {', '.join(cameras)}")
+    for camera, machine_id in sorted(document.where.items()):
+        streams_by_machine[machine_id].append(camera)
+    for machine_id, cameras in streams_by_machine.items():
+        print(f"  {machine_id}: {', '.join(cameras)}")
     print("run again with --apply to apply the plan")
 
 
 def _account(folder: Path, usd: float) -> Account:
     account = Account(folder / "account.json", usd)
-    if before := account.committed(time.monotonic()):
-        _print_event(f"${before:.3f} of the budget of ${usd:g} were spent before ({account.path})")
+    if spent_usd := account.committed(time.monotonic()):
+        _print_event(
+            f"${spent_usd:.3f} of the budget of ${usd:g} were spent before ({account.path})"
+        )
     return account
 
 
-def _summary(done: ManageDocument) -> str:
-    machines = len(set(done.where.values()))
+def _summary(document: ManageDocument) -> str:
+    machines = len(set(document.where.values()))
     lines = [
-        f"{len(done.where)} of {done.streams} streams on {machines} machines after "
-        f"{done.seconds:g} s",
-        f"{done.migrations} migrations",
+        f"{len(document.where)} of {document.streams} streams on {machines} machines after "
+        f"{document.seconds:g} s",
+        f"{document.migrations} migrations",
     ]
-    lines += [f"{len(done.losses)} machines lost"] if done.losses else []
-    for name, rate in done.programs.items():
+    if document.losses:
+        lines.append(f"{len(document.losses)} machines lost")
+    for name, rate in document.programs.items():
         causes = ((rate.short_of_machine, "capacity"), (rate.short_outside, "external causes"))
-        short = [f"{count} limited by {cause}" for count, cause in causes if count]
-        lines.append(f"{name} at {rate.eta:.1%} of its rate{''.join(f' ({s})' for s in short)}")
-    lines += [f"${done.spent_usd:.3f} due"] if done.spent_usd else []
+        limits = "".join(f" ({count} limited by {cause})" for count, cause in causes if count)
+        lines.append(f"{name} at {rate.eta:.1%} of its rate{limits}")
+    if document.spent_usd:
+        lines.append(f"${document.spent_usd:.3f} due")
     return "; ".join(lines)
 
 

@@ -14,9 +14,11 @@ from edgesdk.support.snapshot import ClientView
 
 __all__ = ["clients_table", "links_table", "load_bar", "members_table", "share"]
 
-_BAR, _SHORT_BAR = 8, 4
+_BAR_WIDTH = 8
+_SHORT_BAR_WIDTH = 4
 # Minimum terminal widths at which the last columns fit.
-_WIDE_ENOUGH, _WIDE = 115, 140
+_MIN_WIDTH = 115
+_MIN_WIDTH_WITH_NOTES = 140
 
 
 def members_table(
@@ -44,15 +46,18 @@ class _Members:
         silent: Sequence[SilentMember],
         notes: Mapping[str, str],
     ) -> None:
-        self._members, self._silent, self._notes = members, silent, notes
+        self._members = members
+        self._silent = silent
+        self._notes = notes
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        narrow = options.max_width < (_WIDE if self._notes else _WIDE_ENOUGH)
-        yield self._table(narrow)
-        if narrow:
+        is_narrow = options.max_width < (_MIN_WIDTH_WITH_NOTES if self._notes else _MIN_WIDTH)
+        yield self._table(is_narrow)
+        if is_narrow:
             for member in self._members:
                 details = f": {self._details_text(member)}; version {_release(member)}"
                 yield Text.assemble((member.node, "bold"), details)
+
         for member in self._members:
             unreliable = [
                 f"counts of {stream.app} on {stream.camera} are unreliable: "
@@ -67,43 +72,46 @@ class _Members:
             ]
             for warning in (*member.warnings, *slow, *unreliable):
                 yield Text.assemble((member.node, "bold yellow"), (f": {warning}", "yellow"))
-        for lost in self._silent:
+
+        for silent_member in self._silent:
             yield Text.assemble(
-                (lost.node, "bold red"), (f" does not answer: {lost.reason}", "red")
+                (silent_member.node, "bold red"),
+                (f" does not answer: {silent_member.reason}", "red"),
             )
         yield from clients_table({member.node: member.clients for member in self._members})
 
-    def _table(self, narrow: bool) -> Table:
+    def _table(self, is_narrow: bool) -> Table:
         table = Table(box=None, header_style="bold", pad_edge=False)
         table.add_column("node", no_wrap=True)
         table.add_column("load", no_wrap=True)
         for name in ("backlog", "local", "offloaded", "received", "dropped", "goodput"):
             table.add_column(name, justify="right", no_wrap=True)
-        if not narrow:
+        if not is_narrow:
             table.add_column("version", no_wrap=True)
             table.add_column("models")
+
         for member in self._members:
             groups = member.groups
             cells: list[RenderableType] = [
                 Text(member.node, style="bold"),
-                load_bar(member.load.utilisation, _SHORT_BAR if narrow else _BAR),
+                load_bar(member.load.utilisation, _SHORT_BAR_WIDTH if is_narrow else _BAR_WIDTH),
                 f"{member.load.backlog_ms:.0f} ms",
                 *(str(n) for n in (groups.kept, groups.offloaded, groups.received, groups.dropped)),
                 share(member.goodput),
             ]
-            if not narrow:
+            if not is_narrow:
                 cells += [Text(_release(member)), self._details_text(member)]
             table.add_row(*cells)
         return table
 
     def _details_text(self, member: MemberStatus) -> Text:
         residents = [*member.residents, *(f"({name})" for name in member.loading)]
-        less_exact = (
+        degraded_streams = (
             f"{stream.app} on {stream.camera}: rung {stream.rung}, accuracy {stream.accuracy:.2f}"
             for stream in member.streams
             if stream.rung
         )
-        note = "   ".join(filter(None, (self._notes.get(member.node, ""), *less_exact)))
+        note = "   ".join(filter(None, (self._notes.get(member.node, ""), *degraded_streams)))
         return Text.assemble(
             ", ".join(residents) or "no models", (f"   {note}" if note else "", "dim")
         )
@@ -115,12 +123,14 @@ def clients_table(clients_by_node: Mapping[str, Sequence[ClientView]]) -> list[R
     for node, clients in clients_by_node.items():
         for client in clients:
             by_name.setdefault(client.name, {})[node] = client
+
     table = Table(box=None, header_style="bold", pad_edge=False)
     table.add_column("client", no_wrap=True)
     for name in ("per second", "answered"):
         table.add_column(name, justify="right", no_wrap=True)
     for name in ("without results", "model", "connected to"):
         table.add_column(name)
+
     for name, views in sorted(by_name.items()):
         reasons = sum((Counter(view.nothing) for view in views.values()), Counter[str]())
         nodes = [node for node, view in views.items() if view.connections]
@@ -136,14 +146,17 @@ def clients_table(clients_by_node: Mapping[str, Sequence[ClientView]]) -> list[R
 
 
 def links_table(members: Sequence[MemberStatus]) -> RenderableType:
-    """Renders one row per connection between nodes, with its latency and state, and below the
-    table why offloads came to nothing."""
+    """Renders one row per connection between nodes, with its latency and state.
+
+    The reasons for refused and failed offloads follow below the table.
+    """
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("from", "to", "address"):
         table.add_column(name, no_wrap=True)
     for name in ("round trip", "wire", "sent", "failed"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("state", no_wrap=True)
+
     explanations = []
     for member in members:
         for link in member.links:
@@ -159,6 +172,7 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
                 str(link.failed),
                 _state(link),
             )
+
     if not table.rows:
         return Text("no connections between nodes", style="dim")
     return Group(table, *explanations)
@@ -183,18 +197,28 @@ def _state(link: LinkStatus) -> Text:
     return Text("in use" if link.watched else "connected", style="green" if link.watched else "")
 
 
-def load_bar(part: float, width: int = _BAR) -> Text:
+def load_bar(part: float, width: int = _BAR_WIDTH) -> Text:
     """Renders a load from 0 to 1 as a bar."""
-    full = round(width * min(1.0, part))
-    style = "red" if part > 0.9 else "yellow" if part > 0.7 else "green"
-    return Text.assemble(("█" * full, style), ("·" * (width - full), "dim"), f" {part:4.0%}")
+    filled = round(width * min(1.0, part))
+    if part > 0.9:
+        style = "red"
+    elif part > 0.7:
+        style = "yellow"
+    else:
+        style = "green"
+    return Text.assemble(("█" * filled, style), ("·" * (width - filled), "dim"), f" {part:4.0%}")
 
 
 def share(value: float | None) -> Text:
     """Renders a success ratio from 0 to 1 as a coloured percentage."""
     if value is None:
         return Text("-", style="dim")
-    style = "green" if value >= 0.95 else "yellow" if value >= 0.8 else "red"
+    if value >= 0.95:
+        style = "green"
+    elif value >= 0.8:
+        style = "yellow"
+    else:
+        style = "red"
     return Text(f"{value:.1%}", style=style)
 
 

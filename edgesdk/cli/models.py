@@ -6,7 +6,7 @@ import os
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich import box
@@ -24,6 +24,8 @@ from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
     from edgesdk.models.validation.verify import VerifyResult
+
+_LISTED_CLASSES = 3
 
 app = typer.Typer(
     help="List, download, add, verify, evaluate and adapt models.\n\n\b\nExample:\n  edgesdk "
@@ -67,25 +69,41 @@ def list_(as_json: Json = False, cache: Cache = None) -> None:
         document = {"schema": 1, "command": "models list", "cache": cache_dir, "models": rows}
         print_line({**document, "choices": registry.choices()})
         return
+
     table = Table(box=box.SIMPLE)
     table.add_column("model", no_wrap=True, overflow="fold")
     for column in ("task", "classes", "backends", "installed", "licence"):
         table.add_column(column)
     for row in rows:
-        heads = (name for names in row["heads"].values() for name in names)
-        classes = sorted({*row["labels"].values(), *heads})
-        class_summary = ", ".join(classes[:3]) + (f" +{len(classes) - 3}" if classes[3:] else "")
-        backends = dict.fromkeys(b for v in row["variants"] for b in v["backends"])
-        pullable = any(v["pullable"] for v in row["variants"])
-        installed = "yes" if row["present"] else "pull" if pullable else "no"
-        if row["problem"]:
-            installed, class_summary = "BROKEN", row["problem"]
-        table.add_row(
-            row["name"], row["task"], class_summary, ", ".join(backends), installed, row["licence"]
-        )
+        _add_model_row(table, row)
     Console().print(table)
     for requirement, name in registry.choices().items():
         print(f"{requirement!r} uses {name}")
+
+
+def _add_model_row(table: Table, row: dict[str, Any]) -> None:
+    """Adds *row*, a result of ``describe_entry``, to the table of ``models list``."""
+    class_names = set(row["labels"].values())
+    for head_labels in row["heads"].values():
+        class_names.update(head_labels)
+    class_summary = ", ".join(sorted(class_names)[:_LISTED_CLASSES])
+    if len(class_names) > _LISTED_CLASSES:
+        class_summary += f" +{len(class_names) - _LISTED_CLASSES}"
+
+    if row["problem"]:
+        installed = "BROKEN"
+        class_summary = row["problem"]
+    elif row["present"]:
+        installed = "yes"
+    elif any(variant["pullable"] for variant in row["variants"]):
+        installed = "pull"
+    else:
+        installed = "no"
+
+    backends = dict.fromkeys(name for variant in row["variants"] for name in variant["backends"])
+    table.add_row(
+        row["name"], row["task"], class_summary, ", ".join(backends), installed, row["licence"]
+    )
 
 
 @app.command()
@@ -115,6 +133,7 @@ def pull(
         cards = [e.card for e in registry.list() if e.origin == "catalogue" and e.card]
     else:
         cards = [registry.resolve(name) for name in names or []]
+
     failures = []
     with progress_display(as_json) as show_progress:
         # One unreachable host must not block the other downloads.
@@ -123,11 +142,14 @@ def pull(
                 registry.pull([card], fetching(show_progress))
             except (ModelError, NetworkUnavailable) as error:  # noqa: PERF203
                 failures.append((card.name, error))
+
     if failures:
-        first = failures[0][1]
-        if cards[1:]:
-            first.args = (f"not pulled: {', '.join(name for name, _ in failures)}. {first}",)
-        raise first
+        _, first_error = failures[0]
+        if len(cards) > 1:
+            failed_names = ", ".join(name for name, _ in failures)
+            first_error.args = (f"not pulled: {failed_names}. {first_error}",)
+        raise first_error
+
     files = {c.name: [str(c.file_of(v)) for v in c.variants] for c in cards}
     document = {"schema": 1, "command": "models pull", "files": files}
     answer(document, as_json, *(f"{name}: {', '.join(paths)}" for name, paths in files.items()))
@@ -157,27 +179,30 @@ def add(
     from edgesdk.models.validation.verify import check
 
     registry = ModelRegistry(cache)
-    file, draft = Path(path), None
+    file = Path(path)
+    draft = None
     if is_address(str(path)):
         with progress_display(as_json) as show_progress:
             file, draft = import_address(str(path), registry.cache, fetching(show_progress))
     elif file.is_dir():
         raise UsageError(f"{file} is a folder; name a card (.toml, .json) or a model file in it")
     elif file.suffix.lower() not in (".toml", ".json"):
-        read_only = file.is_file() and not os.access(file.parent, os.W_OK)
-        file, draft = import_file(file, registry.cache) if read_only else write_draft(file)
-    doubtful = draft.doubtful if draft else ()
+        is_read_only = file.is_file() and not os.access(file.parent, os.W_OK)
+        file, draft = import_file(file, registry.cache) if is_read_only else write_draft(file)
+
+    doubtful_parts = draft.doubtful if draft else ()
     if draft and draft.missing_keys:
         raise CardError(
             f"{file} is a draft, because the model file lacks some of what a card needs; "
-            f"add to it: {'; '.join((*draft.missing_keys, *doubtful))}. "
+            f"add to it: {'; '.join((*draft.missing_keys, *doubtful_parts))}. "
             f"Then run: edgesdk models add {file}"
         )
+
     check(load_card(file))
     card = registry.add(file)
     document = describe_card("models add", card, "added")
-    check_it = [f"  check in the card: {part}" for part in doubtful]
-    answer(document, as_json, f"added {card.name} ({card.task}) from {card.path}", *check_it)
+    review_lines = [f"  check in the card: {part}" for part in doubtful_parts]
+    answer(document, as_json, f"added {card.name} ({card.task}) from {card.path}", *review_lines)
 
 
 @app.command()
@@ -226,7 +251,18 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
     if as_json:
         print_line(document)
         return
+
     console = Console()
+    rows = _card_rows(card, document)
+
+    for key, value in rows.items():
+        if value:
+            console.print(f"[bold]{key}[/]: ", end="", highlight=False)
+            console.print(value, markup=False, highlight=False, soft_wrap=True)
+
+
+def _card_rows(card: ModelCard, document: dict[str, Any]) -> dict[str, Any]:
+    """Returns the lines of ``models show`` by heading. *document* describes *card*."""
     model = document["model"]
     rows = {
         "name": f"{card.name} ({model['origin']})",
@@ -240,30 +276,31 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
         "labels": ", ".join(f"{i} {name}" for i, name in card.labels.items()),
         **{f"labels of {head}": ", ".join(names) for head, names in model["heads"].items()},
     }
+
     for variant in card.variants:
-        file_state = (
-            "installed"
-            if card.is_present(variant)
-            else "not pulled"
-            if variant.source
-            else "missing"
-        )
-        backends_text = " or ".join(variant.backends) + (
-            f", {variant.precision}" if variant.precision else ""
-        )
+        if card.is_present(variant):
+            file_state = "installed"
+        else:
+            file_state = "not pulled" if variant.source else "missing"
+        backends_text = " or ".join(variant.backends)
+        if variant.precision:
+            backends_text += f", {variant.precision}"
         rows[f"file {variant.file}"] = f"{file_state}; {backends_text}; {card.file_of(variant)}"
-    rows |= {
-        f"on {device}": variant_text for device, variant_text in _variants_by_device(card).items()
-    }
+
+    for device, variant_text in _variants_by_device(card).items():
+        rows[f"on {device}"] = variant_text
+
     for spec in document["inputs"]:
-        head = ("shape", "dtype", "output", "constant") if card.backbone else spec
-        fields = {k: v for k, v in spec.items() if v is not None and k != "name" and k in head}
-        rows[f"input {spec['name']}"] = ", ".join(f"{k} {v}" for k, v in fields.items())
+        shown_keys = (
+            {"shape", "dtype", "output", "constant"} if card.backbone else {*spec} - {"name"}
+        )
+        rows[f"input {spec['name']}"] = ", ".join(
+            f"{key} {value}"
+            for key, value in spec.items()
+            if key in shown_keys and value is not None
+        )
     rows |= {f"output {role}": tensor for role, tensor in document["outputs"].items()}
-    for key, value in rows.items():
-        if value:
-            console.print(f"[bold]{key}[/]: ", end="", highlight=False)
-            console.print(value, markup=False, highlight=False, soft_wrap=True)
+    return rows
 
 
 def _quality(card: ModelCard) -> str:
@@ -277,42 +314,54 @@ def _variants_by_device(card: ModelCard) -> dict[str, str]:
     """Returns, for each local device, the variant of *card* that would run or how to get one."""
     from edgesdk.inference import discover
 
-    runs: dict[str, list[str]] = {}
+    runnable_by_chip: dict[str, list[str]] = {}
     failures: dict[str, str] = {}
     for entry in discover():
         if entry.backend is None or not entry.probe().available:
             continue
+
         runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
         matching = [
             variant for variant in card.variants if runnable_backends & set(variant.backends)
         ]
         present = [variant for variant in matching if card.is_present(variant)]
         remedy = getattr(entry.backend, "variant_from", "") or f"add a variant for {entry.name}"
-        step = remedy
+        next_step = remedy
         if matching:
-            step = f"{matching[0].file} is not installed"
-            step += f": edgesdk models pull {card.name}" if matching[0].source else ""
+            next_step = f"{matching[0].file} is not installed"
+            next_step += f": edgesdk models pull {card.name}" if matching[0].source else ""
+
         try:
             devices = entry.backend.devices()
         except BackendError as error:
-            runs[entry.name], failures[entry.name] = [], str(error)
+            runnable_by_chip[entry.name] = []
+            failures[entry.name] = str(error)
             continue
+
         for device in devices:
-            where = device.chip(entry.name)
-            judged = [(v, entry.backend.supports(card.model_file(v), device.name)) for v in present]
-            fit = [f"{v.file} by {entry.name}" for v, support in judged if support]
+            chip = device.chip(entry.name)
+            verdicts = [
+                (variant, entry.backend.supports(card.model_file(variant), device.name))
+                for variant in present
+            ]
+            supported = [f"{v.file} by {entry.name}" for v, support in verdicts if support]
+            runnable = runnable_by_chip.setdefault(chip, [])
             # A runtime may list the CPU as several devices.
-            runs[where] = list(dict.fromkeys([*runs.get(where, ()), *fit[:1]]))
-            unfit = "; ".join(support.reason for _, support in judged if not support)
-            if matching or where not in failures:
-                failures[where] = f"{unfit}: {remedy}" if unfit else step
-    quickest = "the fastest of "
-    return {
-        where: quickest * (len(variant_names) > 1) + ", ".join(variant_names)
-        if variant_names
-        else f"nothing yet: {failures[where]}"
-        for where, variant_names in runs.items()
-    }
+            if supported and supported[0] not in runnable:
+                runnable.append(supported[0])
+            reasons = "; ".join(support.reason for _, support in verdicts if not support)
+            if matching or chip not in failures:
+                failures[chip] = f"{reasons}: {remedy}" if reasons else next_step
+
+    descriptions = {}
+    for chip, runnable in runnable_by_chip.items():
+        if not runnable:
+            descriptions[chip] = f"nothing yet: {failures[chip]}"
+        elif len(runnable) == 1:
+            descriptions[chip] = runnable[0]
+        else:
+            descriptions[chip] = f"the fastest of {', '.join(runnable)}"
+    return descriptions
 
 
 @app.command()
@@ -340,12 +389,14 @@ def verify(
         verdicts.append(verdict)
         if not as_json:
             _print_verify_result(verdict)
+
     outcomes = {v.outcome for v in verdicts}
     agrees = not outcomes & {"disagrees", "failed"} and bool(outcomes & {"agrees", "runs"})
     if as_json:
         rows = [{k: v for k, v in asdict(result).items() if k != "outputs"} for result in verdicts]
         document = {"schema": 1, "command": "models verify", "name": card.name}
         print_line({**document, "agrees": agrees, "verdicts": rows})
+
     if record:
         _record(card, verdicts)
     if not agrees:
@@ -375,11 +426,13 @@ def variant(
     registry = pool_registry() if cache is None else ModelRegistry(cache)
     if clear == (file is not None):
         raise UsageError("give either the variant's file or --clear")
+
     document = {"schema": 1, "command": "models variant"}
     if file is None:
         count = variants.remove_variants(registry, model)
         answer({**document, "removed": count}, as_json, f"variants removed: {count}")
         return
+
     if variants.is_awaited(registry, model):
         for result in variants.add_waiting_variant(registry, model, file):
             if not as_json:
@@ -387,9 +440,11 @@ def variant(
         text = f"added {file.name}; the pool uses it as soon as Frigate uploads {model}"
         answer({**document, "name": model, "compared": False}, as_json, text)
         return
+
     card, results, compared = variants.add_variant(registry, model, file)
-    for result in () if as_json else results:
-        _print_verify_result(result)
+    if not as_json:
+        for result in results:
+            _print_verify_result(result)
     text = f"added {file.name}; the model is now {card.name}"
     if not compared:
         text += (
@@ -419,12 +474,14 @@ app.command()(adapt)
 
 def _print_verify_result(verdict: VerifyResult) -> None:
     style = {"agrees": "green", "runs": "green", "disagrees": "bold red", "failed": "bold red"}
-    where = f" {verdict.backend_version} on {verdict.executed_on}" if verdict.executed_on else ""
+    runtime_text = (
+        f" {verdict.backend_version} on {verdict.executed_on}" if verdict.executed_on else ""
+    )
     timing = f", {verdict.milliseconds:.1f} ms" if verdict.milliseconds is not None else ""
     console = Console()
     console.print(verdict.outcome, style=style.get(verdict.outcome, "yellow"), end="")
     console.print(
-        f": {verdict.file} with {verdict.backend}{where}{timing}"
+        f": {verdict.file} with {verdict.backend}{runtime_text}{timing}"
         + (f" ({verdict.detail})" if verdict.detail else ""),
         markup=False,
         highlight=False,

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from edgesdk.models.validation.evaluation import EvalTarget, ModelAccuracy
 
 _PLOTTED_CLASSES = 8
+_LISTED_CLASSES = 8
 
 
 def evaluate(
@@ -72,6 +73,7 @@ def evaluate(
     data = read_dataset(dataset, images, card.labels)
     data = replace(data, images=data.images[:limit])
     threshold: float = getattr(card.decode, "score", 0.0) if score is None else score
+
     results: list[tuple[EvalTarget, ModelAccuracy]] = []
     failures: list[tuple[EvalTarget, EdgeError]] = []
     with progress_display(as_json) as show_progress:
@@ -86,14 +88,18 @@ def evaluate(
                 results.append((target, accuracy))
             except (ModelError, BackendError) as error:
                 failures.append((target, error))
+
     if failures and not results:
-        raise failures[0][1]
+        _, first_error = failures[0]
+        raise first_error
     if not results:
         supported = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
         subject = f"none of {', '.join(backend)}" if backend else "no installed backend"
         text = f"{subject} runs {card.name}, which is for {supported}; see: edgesdk doctor"
         raise BackendUnavailable(text, reason="package")
-    objects = sum(class_result.objects for class_result in results[0][1].classes)
+
+    _, first_accuracy = results[0]
+    objects = sum(class_result.objects for class_result in first_accuracy.classes)
     if as_json:
         dataset_facts = {
             "path": str(data.source),
@@ -134,42 +140,46 @@ def _title(target: EvalTarget) -> str:
 
 def _report(results: list[tuple[EvalTarget, ModelAccuracy]], score: float) -> list[str]:
     """Returns a table of the classes with columns for each target, then one of the targets."""
-    recall = f"recall@{score:g}"
-    first = results[0][1]
-    numbers = [f" [{n}]" if results[1:] else "" for n in range(1, len(results) + 1)]
-    by_class = [["class", "objects", *(f"{h}{n}" for n in numbers for h in ("AP", "AP50", recall))]]
-    for row in zip(*(accuracy.classes for _, accuracy in results), strict=True):
-        figures = (
-            f"{figure:.3f}"
-            for class_result in row
-            for figure in (class_result.ap, class_result.ap50, class_result.recall)
-        )
-        name = "".join(filter(str.isprintable, row[0].name))
-        if row[0].known:
-            by_class.append([name, str(row[0].objects), *figures])
-    by_target = [["variant and device", "precision", "mAP", "mAP50", recall, "ms/image"]]
-    for number, (target, target_result) in zip(numbers, results, strict=True):
-        means = (
-            f"{figure:.3f}"
-            for figure in (target_result.map, target_result.map50, target_result.recall)
-        )
-        title = f"{number} {_title(target)}".strip()
-        by_target.append(
-            [title, target_result.precision, *means, f"{target_result.milliseconds:.1f}"]
-        )
+    recall_title = f"recall@{score:g}"
+    # With several targets, a tag such as " [2]" links a target's columns to its row.
+    tags = [f" [{n}]" if len(results) > 1 else "" for n in range(1, len(results) + 1)]
+
+    header = ["class", "objects"]
+    for tag in tags:
+        header += [f"AP{tag}", f"AP50{tag}", f"{recall_title}{tag}"]
+    by_class = [header]
+    for class_results in zip(*(accuracy.classes for _, accuracy in results), strict=True):
+        first = class_results[0]
+        if first.known:
+            row = ["".join(filter(str.isprintable, first.name)), str(first.objects)]
+            for result in class_results:
+                row += [f"{figure:.3f}" for figure in (result.ap, result.ap50, result.recall)]
+            by_class.append(row)
+
+    by_target = [["variant and device", "precision", "mAP", "mAP50", recall_title, "ms/image"]]
+    for tag, (target, accuracy) in zip(tags, results, strict=True):
+        means = [f"{figure:.3f}" for figure in (accuracy.map, accuracy.map50, accuracy.recall)]
+        title = f"{tag} {_title(target)}".strip()
+        by_target.append([title, accuracy.precision, *means, f"{accuracy.milliseconds:.1f}"])
+
     lines = [*_align_columns(by_class), "", *_align_columns(by_target)]
-    if unknown := [class_result.name for class_result in first.classes if not class_result.known]:
-        examples = ", ".join(map(repr, unknown[:8])) + (" ..." if unknown[8:] else "")
+    _, accuracy = results[0]
+    if unknown := [result.name for result in accuracy.classes if not result.known]:
+        examples = ", ".join(map(repr, unknown[:_LISTED_CLASSES]))
+        if len(unknown) > _LISTED_CLASSES:
+            examples += " ..."
         lines.append(
-            f"\nThe model lacks {len(unknown)} of the {len(first.classes)} classes, which count as "
-            f"0: {examples}\nmAP of the others: {first.map_known:.3f}"
+            f"\nThe model lacks {len(unknown)} of the {len(accuracy.classes)} classes, which count "
+            f"as 0: {examples}\nmAP of the others: {accuracy.map_known:.3f}"
         )
     return lines
 
 
 def _align_columns(rows: list[list[str]]) -> list[str]:
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return ["  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
+    first_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return [
+        "  ".join([row[0].ljust(first_width), *map(str.rjust, row[1:], widths)]) for row in rows
+    ]
 
 
 def _prepare_plot(file: Path) -> Any:
@@ -192,19 +202,13 @@ def _plot(pyplot: Any, results: list[tuple[EvalTarget, ModelAccuracy]], file: Pa
         size = 6 * len(results), 5
         figure, panels = pyplot.subplots(1, len(results), figsize=size, squeeze=False)
         for panel, (target, accuracy) in zip(panels[0], results, strict=True):
-            for class_result in [
-                class_result for class_result in accuracy.classes if class_result.known
-            ][:_PLOTTED_CLASSES]:
-                panel.plot(
-                    recall,
-                    class_result.curve,
-                    linewidth=1,
-                    label=f"{class_result.name} {class_result.ap50:.2f}",
-                )
-            mean = np.mean(
-                [class_result.curve for class_result in accuracy.classes] or [[0.0] * len(recall)],
-                axis=0,
-            )
+            known_classes = [result for result in accuracy.classes if result.known]
+            for result in known_classes[:_PLOTTED_CLASSES]:
+                label = f"{result.name} {result.ap50:.2f}"
+                panel.plot(recall, result.curve, linewidth=1, label=label)
+
+            curves = [result.curve for result in accuracy.classes]
+            mean = np.mean(curves or [[0.0] * len(recall)], axis=0)
             panel.plot(recall, mean, "k", linewidth=2.5, label=f"all classes {accuracy.map50:.2f}")
             panel.set(xlabel="recall", ylabel="precision at IoU 0.5", xlim=(0, 1), ylim=(0, 1.02))
             panel.set_title(_title(target), fontsize="medium")

@@ -51,7 +51,8 @@ def open_span(
     from edgesdk.history.store.location import history_root
     from edgesdk.runtime.node_spec import state_directory
 
-    root, state = history_root(config, history), state_directory(config.node)
+    root = history_root(config, history)
+    state = state_directory(config.node)
     with progress_display(quiet) as show_progress:
         indexed = index_recordings(root, state, start_ns, end_ns, show_progress)
     return Span(indexed or Archive(root), start_ns, end_ns)
@@ -82,7 +83,7 @@ def run_over(
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.node.reprocessing import enlist_peers
 
-    before = out.stat().st_size if out is not None and out.is_file() else 0
+    initial_size = out.stat().st_size if out is not None and out.is_file() else 0
     started: list[Node] = []
     with progress_display(quiet) as show_progress:
         node_context = replay_node(
@@ -95,8 +96,9 @@ def run_over(
         )
         if not in_background(lambda: started.append(node_context.__enter__())):
             return None
+
     (node,) = started
-    share = 0.0
+    fraction_done = 0.0
     helpers: list[Helpers] = []
     try:
         with progress_display(quiet) as show_progress:
@@ -104,30 +106,35 @@ def run_over(
                 return None
         with progress_display(quiet) as show_progress:
             helpers = enlist_peers(config, node, apps)
-            while not (ended := node.wait(_POLL_S)) and not interrupts.requested.is_set():
-                share = share_done(node)
-                show_progress("key frames" if quick else str(span), share)
+            while True:
+                has_ended = node.wait(_POLL_S)
+                if has_ended or interrupts.requested.is_set():
+                    break
+                fraction_done = share_done(node)
+                show_progress("key frames" if quick else str(span), fraction_done)
     finally:
         for helper in helpers:
             helper.close()
         if not interrupts.left_behind:
             node.stop()
             node_context.__exit__(None, None, None)
+
     history = node.inference.history
     if isinstance(history, ReplayHistory) and history.left_out and not quiet:
-        lost = f"{history.left_out} frames were dropped in the live run"
-        console.print(f"{lost} and are skipped: use --complete to process them too")
-    helped = sum(helper.frames_done for helper in helpers)
-    if helped and not quiet:
-        console.print(f"other nodes processed {helped} frames")
-    if not ended:
+        dropped_text = f"{history.left_out} frames were dropped in the live run"
+        console.print(f"{dropped_text} and are skipped: use --complete to process them too")
+    offloaded_frames = sum(helper.frames_done for helper in helpers)
+    if offloaded_frames and not quiet:
+        console.print(f"other nodes processed {offloaded_frames} frames")
+
+    if not has_ended:
         if out is not None and out.is_file():
             with out.open("r+b") as file:
-                file.truncate(before)
+                file.truncate(initial_size)
         if not quiet:
             console.print(
-                f"stopped at {share:.0%}; progress is saved, and the same command resumes from "
-                "there"
+                f"stopped at {fraction_done:.0%}; progress is saved, and the same command resumes "
+                "from there"
             )
     return node
 
@@ -171,12 +178,14 @@ def compare_over(
     if names[0] == names[1]:
         names = [f"{names[0]}-1", f"{names[0]}-2"]
         loaded = [app.renamed(name) for app, name in zip(loaded, names, strict=True)]
+
     with tempfile.TemporaryDirectory(prefix="edgesdk-") as folder:
         out = Path(folder) / "results.jsonl"
         node = run_over(span, loaded, cameras, out=out, quiet=as_json)
         if node is None or interrupts.requested.is_set():
             return
         comparisons = compare_results(out, (names[0], names[1]))
+
     if as_json:
         document = {
             "schema": 1,
@@ -186,6 +195,7 @@ def compare_over(
         }
         print(encode_line(document).decode(), end="")
         return
+
     inferred = sum(node.summary().inferences.values())
     print(f"{span}, {inferred} inferences")
     for camera, comparison in comparisons.items():

@@ -29,7 +29,7 @@ DOCUMENTS = {
 }
 """The documents by name: first those that edgesdk writes, then those it reads."""
 
-_READ = ("model-card", "config")
+_INPUT_DOCUMENTS = ("model-card", "config")
 _WITH_OUTPUTS = ("result", "run")
 
 _MARKUP = re.compile(r"(?::\w+:)?`+~?([^`]*)`+")
@@ -105,27 +105,33 @@ _OUTPUTS = {
 
 def schema(name: str) -> dict[str, Any]:
     """Makes the JSON Schema of the document *name*, one of :data:`DOCUMENTS`."""
-    module, _, kind = DOCUMENTS[name].partition(":")
-    document = getattr(importlib.import_module(module), kind)
+    module, _, class_name = DOCUMENTS[name].partition(":")
+    document = getattr(importlib.import_module(module), class_name)
     outputs = [*_OUTPUTS.values()] if name in _WITH_OUTPUTS else []
     _, parts = msgspec.json.schema_components(
         [document, *outputs], schema_hook=_custom_type, ref_template=_REF
     )
-    of_outputs = {"DetectionItem", "ClassificationItem", "RawArray", *(o.__name__ for o in outputs)}
+
+    output_types = {
+        "DetectionItem",
+        "ClassificationItem",
+        "RawArray",
+        *(o.__name__ for o in outputs),
+    }
     for part_name, part in parts.items():
         part.pop("title", None)
         _make_portable(part)
         fields = part.get("properties", {})
-        if fields and name in _READ:
+        if fields and name in _INPUT_DOCUMENTS:
             part["additionalProperties"] = False
-        elif fields and part_name not in of_outputs:
+        elif fields and part_name not in output_types:
             part["required"] = list(fields)
             for field in fields.values():
                 field.pop("default", None)
-        for form in (fields.get("outputs", {}), *fields.get("outputs", {}).get("anyOf", ())):
-            if outputs and form.get("type") == "object" and not form.get("additionalProperties"):
-                form["additionalProperties"] = {"$ref": _REF.format(name="Output")}
-    root_schema = parts.pop(kind)
+        if outputs:
+            _refer_to_output_schema(fields.get("outputs", {}))
+
+    root_schema = parts.pop(class_name)
     if outputs:
         parts["Output"] = _output()
     defs = {"$defs": dict(sorted(parts.items()))} if parts else {}
@@ -135,6 +141,13 @@ def schema(name: str) -> dict[str, Any]:
         **root_schema,
         **defs,
     }
+
+
+def _refer_to_output_schema(field: dict[str, Any]) -> None:
+    """Types the values of a field ``outputs``, which may be optional, as ``Output``."""
+    for alternative in (field, *field.get("anyOf", ())):
+        if alternative.get("type") == "object" and not alternative.get("additionalProperties"):
+            alternative["additionalProperties"] = {"$ref": _REF.format(name="Output")}
 
 
 _BOUNDS = {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
@@ -155,10 +168,11 @@ def _make_portable(part: Any) -> None:
             part["description"] = " ".join(plain_text.split())
         if isinstance(part.get("pattern"), str):
             part["pattern"] = part["pattern"].replace(r"\Z", "$")
-    for inner in (
-        part.values() if isinstance(part, dict) else part if isinstance(part, list) else ()
-    ):
-        _make_portable(inner)
+        for value in part.values():
+            _make_portable(value)
+    elif isinstance(part, list):
+        for element in part:
+            _make_portable(element)
 
 
 def _output() -> dict[str, Any]:

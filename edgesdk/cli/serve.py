@@ -39,7 +39,7 @@ from edgesdk.support import aliases
 
 __all__ = ["invite", "join", "page_address", "serve"]
 
-_SERVICE = f"Log: journalctl -u edgesdk. To remove the service: {REMOVE_SERVICE}"
+_SERVICE_HINT = f"Log: journalctl -u edgesdk. To remove the service: {REMOVE_SERVICE}"
 
 Install = Annotated[
     bool,
@@ -176,6 +176,7 @@ def serve_command(
         check_installable()
     if not print_only:
         check_port(restarts=install)
+
     settings = None if frigate_config is None else converted_settings(frigate_config)
     if frigate_config and settings and frigate_variant:
         add_frigate_variants(settings, frigate_variant)
@@ -192,6 +193,7 @@ def serve_command(
         print(frigate_instructions(frigate or endpoints, settings, limit_ms), end="\n\n")
         print(verdict(limit_ms))
         return
+
     users = [] if frigate_user is None else [frigate_user]
     if settings is not None:
         users = users or settings.users
@@ -208,22 +210,24 @@ def serve_command(
         detector_servers=servers,
         frigate_users=users,
     )
+
     config = load_config(folder / "node.toml")  # user settings override the generated ones
     served = config.serve
     assert served is not None
     limit_ms = served.answer_limit and round(served.answer_limit / 1e6)
-    is_excluded = frigate_user not in (None, *served.frigate_users)
-    lost = any(f"zmq:{server}" not in config.node.devices for server in servers)
+    is_user_excluded = frigate_user not in (None, *served.frigate_users)
+    is_server_missing = any(f"zmq:{server}" not in config.node.devices for server in servers)
     for option, table, key, is_ignored in (
         ("model", "serve", "model", model and served.model != model),
         ("tiles", "serve", "tiles", tiles and not served.tiles),
         ("answer-limit", "serve", "answer_limit", answer_limit and limit_ms != answer_limit),
-        ("detector-server", "node", "devices", lost),
-        ("frigate-user", "serve", "frigate_users", is_excluded),
+        ("detector-server", "node", "devices", is_server_missing),
+        ("frigate-user", "serve", "frigate_users", is_user_excluded),
     ):
         if is_ignored:
-            where = f"[{table}] of {folder / 'node.toml'}"
-            print(f"warning: --{option} is ignored because {where} sets {key}", file=sys.stderr)
+            section = f"[{table}] of {folder / 'node.toml'}"
+            print(f"warning: --{option} is ignored because {section} sets {key}", file=sys.stderr)
+
     _warn_of_unusable_accelerators()
     readiness = verdict(limit_ms)  # before the node opens the devices
 
@@ -241,7 +245,7 @@ def serve_command(
     if install:
         install_service("serve", folder / "node.toml")
         greet()
-        print(f"\nThe service starts at boot. {_SERVICE}")
+        print(f"\nThe service starts at boot. {_SERVICE_HINT}")
     else:
         run_agent(folder / "node.toml", for_owners=True, started=lambda agent: greet())
 
@@ -290,19 +294,20 @@ def join_command(
     check_format(pool_folder())
     if install:
         check_installable()
+
     folder = pool_folder()
     set_up_member(token, restarts=install)
     _warn_of_unusable_accelerators()
-    watch = f"Status: edgesdk top, or http://{page_address()}"
+    status_hint = f"Status: edgesdk top, or http://{page_address()}"
     if install:
         install_service("join", folder / "node.toml")
-        print(f"This node has joined and rejoins at boot. {watch}\n{_SERVICE}")
+        print(f"This node has joined and rejoins at boot. {status_hint}\n{_SERVICE_HINT}")
     else:
         run_agent(
             folder / "node.toml",
             for_owners=True,
             started=lambda agent: print(
-                f"{agent.node.name} has joined; press Ctrl-C to stop. {watch}", flush=True
+                f"{agent.node.name} has joined; press Ctrl-C to stop. {status_hint}", flush=True
             ),
         )
 

@@ -197,6 +197,7 @@ def sim(
         )
     if accuracy is not None and not 0 < accuracy <= 1:
         raise UsageError(f"--accuracy is {accuracy:g}; it must be above 0 and at most 1")
+
     changes = {name: value for name, value in overrides.items() if value is not None}
     sim_deprecated.warn_of(
         policy=policy, trace=trace, write_trace=record, plot=plot, day=day, timing=timing,
@@ -207,17 +208,20 @@ def sim(
         return sim_deprecated.show_day(changes, zones, as_json=as_json)
     if plot is not None:
         return sim_deprecated.draw_sweeps(plot, case, changes)
+
     if trace is None:
         workload = draw(parameters_of_case(case, **changes))
     else:
-        workload, case = sim_deprecated.recorded_workload(trace, case, changes), "trace"
-    for warning in _never_comes(workload.parameters):
+        workload = sim_deprecated.recorded_workload(trace, case, changes)
+        case = "trace"
+    for warning in _ineffective_settings(workload.parameters):
         print(f"note: {warning}", file=sys.stderr)
     if record is not None:
         write_trace(record, workload)
         if not as_json:
             print(f"{record}: {len(workload.arrivals)} groups of {len(workload.nodes)} nodes")
             return
+
     with progress_display(quiet=as_json) as show_progress:
         document = report(
             workload, case=case, oracle=oracle, accuracy=accuracy, names=names, timing=timing,
@@ -229,32 +233,35 @@ def sim(
         _show(document)
 
 
-def _never_comes(parameters: SimulationParameters) -> Iterator[str]:
+def _ineffective_settings(parameters: SimulationParameters) -> Iterator[str]:
     """Lists the requested events and settings that have no effect."""
-    end = parameters.duration_s
-    if parameters.crash_share and parameters.crash_at_s >= end:
-        yield f"nothing crashes: --crash-at {parameters.crash_at_s:g} is not before {end:g} s"
-    if parameters.shift_at_s >= end:
-        yield f"no models shift: --shift-at {parameters.shift_at_s:g} is not before {end:g} s"
-    site = (parameters.overlap, parameters.cameras, parameters.senders)
-    if not parameters.device_ms and site != (0, 8, 1):
+    end_s = parameters.duration_s
+    if parameters.crash_share and parameters.crash_at_s >= end_s:
+        yield f"nothing crashes: --crash-at {parameters.crash_at_s:g} is not before {end_s:g} s"
+    if parameters.shift_at_s >= end_s:
+        yield f"no models shift: --shift-at {parameters.shift_at_s:g} is not before {end_s:g} s"
+    site_options = (parameters.overlap, parameters.cameras, parameters.senders)
+    defaults = SimulationParameters()
+    site_defaults = (defaults.overlap, defaults.cameras, defaults.senders)
+    if not parameters.device_ms and site_options != site_defaults:
         yield "--overlap, --cameras and --senders apply only with --device or --case site"
 
 
 def _show(document: SimDocument) -> None:
-    out = Console()
+    console = Console()
     parameters = document.parameters
-    out.print(
+    console.print(
         f"{document.case}: {parameters.nodes} nodes, load {parameters.load:g}, "
         f"seed {parameters.seed}, {parameters.duration_s:g} s of virtual time in "
         f"{document.seconds:.1f} s; service times x {document.scale:.3f}",
         highlight=False,
     )
+
     # Accuracy replaces a column that is nearly always 0, so that the table fits a terminal.
-    ladders = any(policy_result.policy == "ladders" for policy_result in document.policies)
+    has_ladders = any(policy_result.policy == "ladders" for policy_result in document.policies)
     table = Table(box=None, padding=(0, 1, 0, 0))
     for name in ("policy", "goodput", "p10", "worst", "p99 ms", "B/s", "max", "KB/s", "offloaded",
-                 "loads", "accuracy" if ladders else "repeated"):  # fmt: skip
+                 "loads", "accuracy" if has_ladders else "repeated"):  # fmt: skip
         table.add_column(name, justify="left" if name == "policy" else "right", no_wrap=True)
     for policy_result in document.policies:
         table.add_row(
@@ -268,12 +275,13 @@ def _show(document: SimDocument) -> None:
             f"{policy_result.data_bytes / 1000:.0f}",
             f"{policy_result.offloaded_share:.2f}",
             str(policy_result.loads),
-            f"{policy_result.accuracy:.4f}" if ladders else str(policy_result.duplicates),
+            f"{policy_result.accuracy:.4f}" if has_ladders else str(policy_result.duplicates),
         )
-    out.print(table)
+
+    console.print(table)
     if document.decision_us is not None:
-        out.print(f"the balancer's median decision time: {document.decision_us:.0f} us")
-    out.print(
+        console.print(f"the balancer's median decision time: {document.decision_us:.0f} us")
+    console.print(
         "goodput: fraction of frames that met their deadline; p10: goodput of the "
         "10th-percentile camera; worst: goodput of the worst-served model; B/s: control traffic "
         "per node; max: control traffic of the busiest node; KB/s: frame traffic per node; "

@@ -95,6 +95,7 @@ def draw_sweeps(folder: Path, name: str, changes: Mapping[str, Any]) -> None:
                 show_progress(title, done / len(values))
                 workload = draw(case(name, **{**changes, parameter: value}))
                 goodputs.append([run_named(workload, policy).goodput for policy in _PLOTTED])
+
             figure, axes = pyplot.subplots(figsize=(7, 4.5))
             axes.plot(values, goodputs, marker="o", markersize=4, label=_PLOTTED)
             axes.set(xlabel=axis, ylabel="goodput", ylim=(0, 1.02), title=f"{name}: {title}")
@@ -111,18 +112,21 @@ def show_day(changes: Mapping[str, Any], zones: str, *, as_json: bool) -> None:
     """Simulates a fleet's day under each policy, and prints the costs. Takes half a minute."""
     from edgesdk.sim.fleet_day_policies import day_report
 
-    if others := sorted(changes.keys() - {"seed"}):
-        raise UsageError(f"--day has its own workload: leave out {', '.join(others)}")
-    seed, hours = case("reference", **changes).seed, _hours(zones)
+    if unsupported := sorted(changes.keys() - {"seed"}):
+        raise UsageError(f"--day has its own workload: leave out {', '.join(unsupported)}")
+
+    seed = case("reference", **changes).seed
+    hours = _hours(zones)
     start_s = time.monotonic()
     report = day_report(seed, hours, clock=time.monotonic)
     if as_json:
         document = {"schema": 1, "command": "sim-day", "requirements": "reconstructed"}
         document |= asdict(report) | {"seed": seed, "zones": hours}
         rows = [asdict(row) for row in report.policies]
-        flat = [row.pop("result") | row for row in rows]
-        print_line(document | {"policies": flat, "seconds": time.monotonic() - start_s})
+        flat_rows = [row.pop("result") | row for row in rows]
+        print_line(document | {"policies": flat_rows, "seconds": time.monotonic() - start_s})
         return
+
     print(
         f"24 h of CAM2 scenario {report.scenario} (requirements reconstructed), {report.streams} "
         f"streams in zones {', '.join(f'{hour:+g}' for hour in hours)} h, seed {seed}\n"

@@ -28,7 +28,7 @@ __all__ = ["app", "pool_table"]
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
-_EVERY_S = 1.0
+_REFRESH_S = 1.0
 _CAUSES = {
     "busy": "no node had capacity",
     "loading": "the model was loading",
@@ -79,8 +79,9 @@ def top(
         read_status = _cluster_reader(bundle, peer)
     else:
         read_status = partial(read_pool, None if config is None else _web_address(config))
+
     if duration is None and not sys.stdout.isatty():
-        duration = _EVERY_S  # on a joined node, the first request only triggers a status fetch
+        duration = _REFRESH_S  # on a joined node, the first request only triggers a status fetch
     end = None if duration is None else time.monotonic() + duration
     console = Console(stderr=as_json, highlight=False)
     document, screen = read_status()
@@ -91,10 +92,11 @@ def top(
         while True:
             if console.is_terminal and not as_json:
                 live.update(screen, refresh=True)
-            wait_s = _EVERY_S if end is None else min(_EVERY_S, end - time.monotonic())
+            wait_s = _REFRESH_S if end is None else min(_REFRESH_S, end - time.monotonic())
             if wait_s <= 0 or interrupts.requested.wait(wait_s):
                 break
             document, screen = read_status()
+
     if as_json:
         print_line(document)
     else:
@@ -130,14 +132,19 @@ def read_pool(address: str | None = None) -> tuple[PoolDocument, RenderableType]
         parts = [Text(f"{status.node} has joined and is searching for the edgesdk serve node")]
     else:
         parts = [Text(f"{status.node} is running; its web UI is at http://{address}")]
-    if (own := status.membership) is not None:
-        if status.pool is None and not own.valid and address is None:
+
+    membership = status.membership
+    if membership is not None:
+        if status.pool is None and not membership.valid and address is None:
             parts = [Text(f"{status.node} is not connected to the pool")]
-        parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in own.warnings]
-        parts += clients_table({status.node: own.clients})
-        if own.valid:
-            until = time.strftime("%Y-%m-%d", time.gmtime(own.expires))
+        parts[:0] = [
+            Text(f"Warning: {warning}", style="bold yellow") for warning in membership.warnings
+        ]
+        parts += clients_table({status.node: membership.clients})
+        if membership.valid:
+            until = time.strftime("%Y-%m-%d", time.gmtime(membership.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
+
     warnings = (*status.fallbacks, *status.slow_analyses)
     parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in warnings]
     return status, Group(*parts)
@@ -145,13 +152,13 @@ def read_pool(address: str | None = None) -> tuple[PoolDocument, RenderableType]
 
 def pool_table(pool: PoolView) -> RenderableType:
     """Renders the pool's nodes, clients and empty responses."""
-    parts: list[RenderableType] = [_headline(pool), "", _boxes(pool)]
+    parts: list[RenderableType] = [_headline(pool), "", _nodes_table(pool)]
     if pool.unheard:
         parts.insert(1, Text(f"Cannot publish to Home Assistant: {pool.unheard}", style="bold red"))
     if any(box.device_status for box in pool.boxes if not box.away):
-        parts += ["", _devices(pool)]
+        parts += ["", _devices_table(pool)]
     if pool.clients:
-        parts += ["", _clients(pool)]
+        parts += ["", _clients_table(pool)]
     if pool.nothing:
         causes = (f"{n} {cause} ({_CAUSES.get(cause, cause)})" for cause, n in pool.nothing.items())
         parts += ["", Text("Empty responses: " + ", ".join(causes))]
@@ -163,8 +170,8 @@ def pool_table(pool: PoolView) -> RenderableType:
 def _headline(pool: PoolView) -> Text:
     if pool.blind:
         return Text(f"Detection unavailable: {pool.blind}", style="bold red")
-    present = sum(not box.away for box in pool.boxes)
-    line = Text(f"{present} node{'s' * (present != 1)}", style="bold")
+    node_count = sum(not box.away for box in pool.boxes)
+    line = Text("1 node" if node_count == 1 else f"{node_count} nodes", style="bold")
     if pool.model:
         line.append(f" · {pool.per_second:.0f} detections per second, capacity {pool.possible:.0f}")
     else:
@@ -174,10 +181,12 @@ def _headline(pool: PoolView) -> Text:
     return line
 
 
-def _boxes(pool: PoolView) -> Table:
+def _nodes_table(pool: PoolView) -> Table:
     table = _table("node", "load", "per second", "capacity", "devices")
     for box in pool.boxes:
-        devices_text = ", ".join(box.devices) + " (emulated)" * box.emulated
+        devices_text = ", ".join(box.devices)
+        if box.emulated:
+            devices_text += " (emulated)"
         if box.loading:
             devices_text += f"; loading {', '.join(box.loading)}"
         if box.away:
@@ -194,11 +203,15 @@ def _boxes(pool: PoolView) -> Table:
     return table
 
 
-def _devices(pool: PoolView) -> Table:
+def _devices_table(pool: PoolView) -> Table:
     table = _table("node", "device", "status")
-    table.columns[-1].no_wrap, table.columns[-1].overflow = False, "fold"  # it holds the remedy
+    status_column = table.columns[-1]
+    status_column.no_wrap = False  # it holds the remedy
+    status_column.overflow = "fold"
     for box in pool.boxes:
-        for device in () if box.away else box.device_status:
+        if box.away:
+            continue
+        for device in box.device_status:
             table.add_row(
                 Text(box.name, style="bold"),
                 Text(device.name),
@@ -207,7 +220,7 @@ def _devices(pool: PoolView) -> Table:
     return table
 
 
-def _clients(pool: PoolView) -> Table:
+def _clients_table(pool: PoolView) -> Table:
     table = _table("client", "per second", "answered", "empty", "model")
     for client in pool.clients:
         table.add_row(
@@ -224,10 +237,10 @@ def _table(*columns: str) -> Table:
     """Returns a table whose last column takes the rest of the line, and is cut there."""
     table = Table(box=None, header_style="dim", pad_edge=False, expand=True)
     for name in columns:
-        figure = name in ("per second", "capacity", "answered", "empty")
+        is_numeric = name in ("per second", "capacity", "answered", "empty")
         table.add_column(
             name,
-            justify="right" if figure else "left",
+            justify="right" if is_numeric else "left",
             no_wrap=True,
             overflow="ellipsis",
             ratio=1 if name == columns[-1] else None,
