@@ -74,14 +74,16 @@ def check_node(config: str | Path | Config) -> ConfigReport:
             resolve(Config(), cameras={name: camera.uri}, standing=True).sources[name].check()
     for name, app in config.apps.items():
         with checking(f"apps.{name}"):
-            applications[name], used = _check_application(
+            applications[name], used_cards = _check_application(
                 replace(config, apps={name: app}), registry
             )
-            cards |= {card.name: card for card in used}
+            cards |= {card.name: card for card in used_cards}
+
     if config.serve is not None and config.serve.http is not None:
         with checking("serve.model"):
             card = registry.resolve(config.serve.model)
             cards[card.name] = card
+
     downloads = []
     loader = ModelLoader(backends=config.node.backends)
     for name, card in cards.items():
@@ -93,6 +95,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
                 card.check_file((present or card.variants)[0])
             elif has_source and not (config.cluster and loader.obstacle(card, assume_files=True)):
                 downloads.append(name)
+
     try:
         check_notifications(config)
     except ConfigError as error:
@@ -109,6 +112,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     for key, folder in _folders(config):
         with checking(key):
             _check_writable(folder)
+
     if errors:
         raise ConfigError("\n".join(errors))
     return ConfigReport(
@@ -134,8 +138,10 @@ def _check_application(
         # Without a camera here, it is still installed for peers and for cameras that come later.
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
-    used = [operator.model for operator in plan.operators if isinstance(operator.model, ModelCard)]
-    return list(placement.cameras), used
+    used_cards = [
+        operator.model for operator in plan.operators if isinstance(operator.model, ModelCard)
+    ]
+    return list(placement.cameras), used_cards
 
 
 def _folders(config: Config) -> Iterator[tuple[str, Path]]:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import HistogramView, PeerCameraView
 
-# Any number of open pages then cost the peers the same.
+# A collected view is reused this long, so the number of open pages does not affect the peers' load.
 _REUSE_S = 2.0
 
 T = TypeVar("T")
@@ -62,8 +62,10 @@ class ClusterOverview(NodeService):
         self.peer_cameras: PeerCameraView | None = None
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
-        self._recording, self._collecting = threading.Lock(), threading.Lock()
-        self._latest: tuple[float, ClusterActivity] | None = None
+        self._log_lock = threading.Lock()
+        self._collect_lock = threading.Lock()
+        self._latest: ClusterActivity | None = None
+        self._collected_at = 0.0
         self._closed = threading.Event()
 
     def start(self) -> None:
@@ -90,11 +92,11 @@ class ClusterOverview(NodeService):
         }
 
     def activity(self) -> ClusterActivity:
-        with self._collecting:
-            if self._latest is None or time.monotonic() - self._latest[0] > _REUSE_S:
-                activity = self._collect()
-                self._latest = time.monotonic(), activity
-            return self._latest[1]
+        with self._collect_lock:
+            if self._latest is None or time.monotonic() - self._collected_at > _REUSE_S:
+                self._latest = self._collect()
+                self._collected_at = time.monotonic()
+            return self._latest
 
     def diagnosis(self, node: str, camera: str, *, start: bool) -> CameraDiagnosis:
         peers = None if self._member is None else self._member.peer_requests
@@ -111,17 +113,17 @@ class ClusterOverview(NodeService):
 
     def _record(self) -> None:
         while True:
-            sent = {} if self._member is None else self._member.groups_sent()
-            counters = counters_of(self._node.snapshot(), sent, self._pool_latency())
-            with self._recording:
+            groups_sent = {} if self._member is None else self._member.groups_sent()
+            counters = counters_of(self._node.snapshot(), groups_sent, self._pool_latency())
+            with self._log_lock:
                 self._log.add(time.monotonic(), counters)
             if self._closed.wait(STEP_S):
                 return
 
     def _own_activity(self) -> NodeActivity:
-        now = self._node.snapshot()
-        with self._recording:
-            return msgspec.structs.replace(self._log.report(now), node=self._name)
+        snapshot = self._node.snapshot()
+        with self._log_lock:
+            return msgspec.structs.replace(self._log.report(snapshot), node=self._name)
 
     def _collect(self) -> ClusterActivity:
         nodes = [self._own_activity()]
@@ -134,16 +136,17 @@ class ClusterOverview(NodeService):
 
     def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:
         node = self._node
-        configured, now = node.spec.cameras.get(camera), node.snapshot().cameras.get(camera)
-        if configured is None or now is None:
+        camera_config = node.spec.cameras.get(camera)
+        view = node.snapshot().cameras.get(camera)
+        if camera_config is None or view is None:
             raise UsageError(f"node {self._name} has no camera {camera[:80]!r}")
         if start:
-            if now.state == "streaming":  # many cameras allow only one or two connections
+            if view.state == "streaming":  # many cameras allow only one or two connections
                 raise UsageError(f"camera {camera} is streaming, so it is not tested")
-            if now.state == "standby":
+            if view.state == "standby":
                 raise UsageError(f"camera {camera} runs on another node, so it is not tested")
-            self._diagnoses.start(camera, configured.uri)
-        return self._diagnoses.state(camera, configured.uri)
+            self._diagnoses.start(camera, camera_config.uri)
+        return self._diagnoses.state(camera, camera_config.uri)
 
 
 def _validate_body(body: Any, kind: type[T]) -> T:

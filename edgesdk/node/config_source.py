@@ -122,12 +122,12 @@ class ConfigSource:
     def reloading(self, config: str | Path | Config | None) -> Iterator[None]:
         """Excludes other such blocks, and switches to *config*, if any, unless the block raises."""
         with self._reloading:
-            before = self._source
-            self._source = before if config is None else _source_of(config)
+            previous_source = self._source
+            self._source = previous_source if config is None else _source_of(config)
             try:
                 yield
             except BaseException:
-                self._source = before
+                self._source = previous_source
                 raise
 
     def is_outdated(self, node: Node) -> bool:

@@ -80,11 +80,11 @@ def member_of(
             all_verbs |= service.verbs()
         return {name: handler_of(verb) for name, verb in all_verbs.items()}
 
-    def joined(peer: Peer) -> None:
+    def on_peer_joined(peer: Peer) -> None:
         for service in services():
             service.peer_joined(peer)
 
-    def left(peer: Peer) -> None:
+    def on_peer_left(peer: Peer) -> None:
         for service in services():
             service.peer_left(peer)
 
@@ -96,8 +96,8 @@ def member_of(
         verbs=handlers,
         authority=authority,
         roster=roster,
-        on_joined=joined,
-        on_left=left,
+        on_joined=on_peer_joined,
+        on_left=on_peer_left,
     )
     member.certificates.copy_if_mounted(state_directory(config.node))
     return member
@@ -118,7 +118,8 @@ def _replace_bundle(authority: Path, cluster: ClusterConfig, node: NodeConfig) -
     from edgesdk.cluster.pki.renewal_policy import OnlineAuthority
 
     with suppress(EdgeError):
-        name, now = node_name(node).replace(".", "-")[:50], datetime.now(timezone.utc)
+        name = node_name(node).replace(".", "-")[:50]
+        now = datetime.now(timezone.utc)
         OnlineAuthority(authority).replace_bundle(name, Path(cluster.bundle), now)
         log.warning("%s was damaged, and has been replaced", cluster.bundle)
         return True
@@ -132,7 +133,8 @@ def node_credentials(cluster: ClusterConfig, *, valid: bool = True) -> Credentia
     """
     from edgesdk.cluster.pki.credentials import Credentials
 
-    credentials = (Credentials.load if valid else Credentials.read)(cluster.bundle)
+    load = Credentials.load if valid else Credentials.read
+    credentials = load(cluster.bundle)
     if credentials.role != "node":
         raise BundleError(
             f"{cluster.bundle}: this is the bundle of an operator, which administers the "

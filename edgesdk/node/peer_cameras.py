@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
 _MAX_CAMERAS = 64
-_REUSE_S = 0.8  # any number of open pages then cost the peers the same
+_REUSE_S = 0.8  # the list is cached, so the number of open pages does not affect the peers' load
 _LINGER_S = 3.0
 _TIMEOUT_S = 3.0
 _PRIVATE = "its frames may not leave their node or site; open the web UI of {node} to see them"
@@ -125,7 +125,8 @@ class PeerCameras(NodeService):
         with self._lock:
             fetcher = self._fetchers.get((node, style))
             if fetcher is None or not fetcher.is_alive():
-                fetcher = self._fetchers[node, style] = _ImageFetcher(self._member, node, style)
+                fetcher = _ImageFetcher(self._member, node, style)
+                self._fetchers[node, style] = fetcher
                 fetcher.start()
         return fetcher.latest(key.partition("@")[0])
 
@@ -149,30 +150,33 @@ class PeerCameras(NodeService):
 
     def _own_cameras(self, request: tuple[str, Any]) -> list[PeerCamera]:
         """Returns the cameras that this node runs, or reports on while nobody does."""
-        now = self._node.snapshot()
+        caller, _ = request
+        snapshot = self._node.snapshot()
         shared = self._node.host.shared_cameras()
         cameras = []
-        for name, view in now.cameras.items():
+        for name, view in snapshot.cameras.items():
             if name in shared and not shared[name].is_reporter:
                 continue
             reason = view.reason
-            if not self._may_see(request[0], name):
+            if not self._may_see(caller, name):
                 reason = _PRIVATE.format(node=self._name)
             camera = msgspec.structs.replace(view, uri="", reason=reason)
-            cameras.append(PeerCamera(name=name, camera=camera, applications=now.frames_of(name)))
+            cameras.append(
+                PeerCamera(name=name, camera=camera, applications=snapshot.frames_of(name))
+            )
         return cameras
 
     def _own_images(self, request: tuple[str, Any]) -> _Images:
         caller, body = request
         try:
-            asked = msgspec.convert(body, _ImagesRequest)
+            images_request = msgspec.convert(body, _ImagesRequest)
         except msgspec.ValidationError as error:
             raise WireError(f"malformed message from a peer: {error}") from None
-        cameras = [name for name in set(asked.cameras) if self._may_see(caller, name)]
+        cameras = [name for name in set(images_request.cameras) if self._may_see(caller, name)]
 
         hub, loop = self._hub_and_loop()
         drawing = asyncio.run_coroutine_threadsafe(
-            hub.update(cameras, asked.style, asked.cursor), loop
+            hub.update(cameras, images_request.style, images_request.cursor), loop
         )
         if not futures.wait([drawing], _TIMEOUT_S).done:
             raise EdgeError(f"{self._name} is too busy to draw its cameras")

@@ -12,16 +12,16 @@ if TYPE_CHECKING:
     from edgesdk.history.replay.segment_offload import Helpers
     from edgesdk.runtime import Node
 
-_HELP_S = 90.0
+_SEGMENT_TIMEOUT_S = 90.0
 
 
 def enlist_peers(
     config: Config | None, node: Node, apps: Sequence[Application[Any] | str]
 ) -> list[Helpers]:
-    """Asks the local node's peers to process part of the recordings, starting from the end. This
-    requires a single application whose file the peers also have.
+    """Asks the local node's peers to process part of the recordings, starting from the end.
 
-    The running node decides which peers may have a camera's video, again before each segment.
+    This requires a single application whose file the peers also have. The running node decides
+    which peers may have a camera's video, and decides again before each segment.
     """
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.history.store.location import read_note
@@ -29,7 +29,8 @@ def enlist_peers(
     if config is None:
         return []
     note = read_note(config)
-    history, plan = node.inference.history, node.plan
+    history = node.inference.history
+    plan = node.plan
     if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
         return []
     assert isinstance(history, ReplayHistory)
@@ -55,23 +56,31 @@ def enlist_peers(
     helpers = []
     for camera in history.rows:
         operators = [operator for operator in plan.operators if operator.camera == camera]
-        own_pixels = any(
+        needs_pixels = any(
             operator.custom is not None
             and any(plan.operators[i].gives == "frames" for i in operator.inputs)
             for operator in operators
         )
         # The node may not have reloaded the file yet.
-        stays = camera in config.cameras and config.cameras[camera].frames == "node"
-        if own_pixels or stays or not (members := recipients(camera)):
+        is_local_only = camera in config.cameras and config.cameras[camera].frames == "node"
+        if needs_pixels or is_local_only:
+            continue
+        members = recipients(camera)
+        if not members:
             continue
 
         def ask(member: Any, body: Any, camera: str = camera) -> Any:
             node_id, *address = member
             if node_id not in (name for name, *_ in recipients(camera)):
                 raise UsageError(f"{node_id} may no longer have the video of {camera}")
-            where = str(address[0]), int(address[1])
+            host_and_port = str(address[0]), int(address[1])
             return request(
-                credentials, where, "history.fill", body, timeout=_HELP_S, expected=node_id
+                credentials,
+                host_and_port,
+                "history.fill",
+                body,
+                timeout=_SEGMENT_TIMEOUT_S,
+                expected=node_id,
             )
 
         def frames_done(camera: str = camera) -> int:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
     from edgesdk.support.records import RunSummary
 
-# Waiters are woken. This covers a program that stops the lower layer instead of calling close().
+# Waiters are normally woken. They also poll, in case a program stops the lower layer directly.
 _RECHECK_S = 5.0
 
 
@@ -120,7 +120,8 @@ class RunningNode:
         buffer_results: bool = True,
         **options: Any,
     ) -> None:
-        self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._stopping = threading.Event()
+        self._stopped = threading.Event()
         self._may_have_ended = threading.Condition()
         self._services = NodeServices(
             config,
@@ -179,10 +180,10 @@ class RunningNode:
         self.node.owner.require()
         if timeout is None and self._buffer is not None:
             self._buffer.release_thread()  # or this thread and the files would wait for each other
-        until = time.monotonic() + (float("inf") if timeout is None else timeout)
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         with self._may_have_ended:
             while not self._has_ended():
-                if (remaining_s := until - time.monotonic()) <= 0:
+                if (remaining_s := deadline - time.monotonic()) <= 0:
                     return False
                 self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
         return True
@@ -228,8 +229,8 @@ class RunningNode:
 
     def _has_cameras(self) -> bool:
         config = self.node.config
-        recorded = config.history is not None and any(c.keep for c in config.cameras.values())
-        return bool(self.node.feeds or recorded or not self.agent.standing)
+        is_recording = config.history is not None and any(c.keep for c in config.cameras.values())
+        return bool(self.node.feeds or is_recording or not self.agent.standing)
 
     def _has_ended(self) -> bool:
         self.node.check()

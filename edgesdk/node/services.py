@@ -43,9 +43,9 @@ log = logging.getLogger(__name__)
 class NodeServices(NodeHost):
     """Owns the node that *config* describes, and all that runs beside it. Thread-safe.
 
-    *on_swept* is called as :meth:`NodeHost.swept` is. *folder*, by default that of the file, and
-    *options* are those of :class:`~edgesdk.runtime.agent.Agent`. Raises EdgeError, and leaves
-    nothing open then.
+    *on_swept* is called for each :meth:`NodeHost.swept`. *folder* and *options* are passed to
+    :class:`~edgesdk.runtime.agent.Agent`; *folder* defaults to that of the configuration file. On
+    failure it raises EdgeError and leaves nothing open.
 
     Attributes:
         buffer: With *buffer_results*, holds the records for the program that started the node.
@@ -88,7 +88,9 @@ class NodeServices(NodeHost):
 
     def _create_services(self) -> list[NodeService]:
         """Returns the services in the order in which they start. They close in reverse."""
-        agent, node, member = self.agent, self.agent.node, self._member
+        agent = self.agent
+        node = self.agent.node
+        member = self._member
         self._pool = PoolService(node, member)
         self._home_assistant = HomeAssistantService(agent, member)
         overview = ClusterOverview(node, member, self._pool.latency)
@@ -101,7 +103,8 @@ class NodeServices(NodeHost):
             from edgesdk.integrations.clients.server import ClientServer
             from edgesdk.node.peer_cameras import PeerCameras
 
-            overview.peer_cameras = peer_cameras = PeerCameras(node, member)
+            peer_cameras = PeerCameras(node, member)
+            overview.peer_cameras = peer_cameras
             services += [
                 peer_cameras,
                 ClientServer(node, member),
@@ -128,7 +131,8 @@ class NodeServices(NodeHost):
         from edgesdk.node.sharing.entry_store import EntryStore
         from edgesdk.node.sharing.service import CameraSharing
 
-        source, node = self.source, self.agent.node
+        source = self.source
+        node = self.agent.node
         if source.entries is None:  # the member has just replaced a damaged bundle
             source.entries = EntryStore(state_directory(node.config.node), member.credentials)
         edits = SharedEdits(self.agent, member, source.entries, partial(source.reloading, None))
@@ -158,7 +162,9 @@ class NodeServices(NodeHost):
     def close(self) -> None:
         """Closes the services and stops the node, even if one of them raises. Idempotent."""
         with self._lock, ExitStack() as closing:
-            services, self._services, self._started = self._services, [], []
+            services, self._services = self._services, []
+            self._started = []
+            # The stack unwinds in reverse: ordinary services, the node, those that outlive it.
             for service in services:
                 if service.outlives_node:
                     closing.callback(service.close)

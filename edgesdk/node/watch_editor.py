@@ -204,8 +204,10 @@ class WatchEditor(NodeService):
         """Returns a warning for each zone or line that is gone, and that a notification names."""
         warnings = []
         for rule_name, rule in self._agent.node.config.notifications.items():
+            if not rule.covers(camera):
+                continue
             for key, names in (("zones", rule.zones), ("lines", rule.lines)):
-                for name in names if rule.covers(camera) else ():
+                for name in names:
                     if name in before.get(key, {}) and name not in after.get(key, {}):
                         warnings.append(f"[notifications.{rule_name}] still names {name!r}.")
         return warnings

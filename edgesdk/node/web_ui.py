@@ -42,7 +42,8 @@ class WebParts:
     """What the servers of one node share. Methods raise EdgeError."""
 
     def __init__(self, node: Node, cluster: ClusterView, editor: WatchEditing) -> None:
-        self._node, self._cluster = node, cluster
+        self._node = node
+        self._cluster = cluster
         self._editor = editor
         self._state = state_directory(node.config.node)
         self._tls: ssl.SSLContext | None = None
@@ -50,7 +51,8 @@ class WebParts:
 
     def server(self, key: str, web: WebConfig) -> HttpServer:
         """Returns the server for the address in *web*'s *key*, not started yet."""
-        node, address = self._node, getattr(web, key)
+        node = self._node
+        address = getattr(web, key)
         access = _access(node)
         if key == "listen":
             return WebServer(
@@ -63,6 +65,7 @@ class WebParts:
             )
         if key == "monitoring":
             return HttpServer(make_monitoring_app(node, access), address, exposed=True)
+
         from edgesdk.node.web.remote import make_remote_app
 
         hub = PreviewHub(node, self._cluster.peer_cameras)
@@ -79,6 +82,7 @@ class WebParts:
             raise UsageError(
                 f"[web] remote needs {error.name}: install edgesdk with its extra [cluster]"
             ) from None
+
         certificate = Path(web.certificate or self._state / tls.SELF_SIGNED_FILE)
         if web.certificate is None:
             host = socket.gethostname()
@@ -87,6 +91,7 @@ class WebParts:
             if fingerprint != self._fingerprint:
                 _log.info("the web UI's self-signed certificate has SHA-256 %s", fingerprint)
             self._fingerprint = fingerprint
+
         key = None if web.key is None else Path(web.key)
         if self._tls is None:
             self._tls = tls.server_context(certificate, key)
@@ -98,10 +103,11 @@ class WebParts:
         """Stores and returns the address for browsers, given the *url* that the server bound."""
         host = web.behind[0] if web.behind else _lan_address(url)
         port = "" if web.behind else f":{urlsplit(url).port}"
-        public = f"https://[{host}]{port}" if ":" in host else f"https://{host}{port}"
+        public_url = f"https://[{host}]{port}" if ":" in host else f"https://{host}{port}"
         is_self_signed = not web.behind and web.certificate is None
+
         try:
-            self._accounts.advertise(public, self._fingerprint if is_self_signed else "")
+            self._accounts.advertise(public_url, self._fingerprint if is_self_signed else "")
         except PortalError as error:  # a full disk must not stop the cameras
             _log.warning("signing in to the web UI may fail: %s", error)
         if not self._accounts.names():
@@ -109,7 +115,7 @@ class WebParts:
                 "nobody can sign in to the web UI yet; run: edgesdk account NAME --state %s",
                 self._state,
             )
-        return public
+        return public_url
 
     @cached_property
     def _history(self) -> HistoryView | None:

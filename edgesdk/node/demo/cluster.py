@@ -37,7 +37,7 @@ THREADS = 1
 
 _STOP_S = 4.0
 _RELOAD_S = 2.0
-_AGAIN_S = 3.0  # delay before a crashed node restarts, long enough to be visible
+_RESTART_DELAY_S = 3.0  # delay before a crashed node restarts, long enough to be visible
 
 
 @dataclass(eq=False)
@@ -80,22 +80,28 @@ class DemoCluster:
         from edgesdk.cluster.status import MemberStatus, StatusCollector
         from edgesdk.cluster.transport.requests import sender
 
-        self.real_devices, self.cache, self._web = real_devices, cache, web
+        self.real_devices = real_devices
+        self.cache = cache
+        self._web = web
         self.model = MODEL
         """The name of the detector; set it before :meth:`start`."""
         self.agents: list[DemoAgent] = []
         self.newest: dict[str, MemberStatus] = {}
         self.reachable: set[str] = set()
         self._offloads = True
+
         authority = Authority.create(folder / "operator", "demo")
         operator = Credentials.load(authority.operator_bundle)
         self._send = sender(operator)
-        first = free_port(len(SCENES))
-        for port, scene in enumerate(SCENES, first):
-            own = folder / scene.name
-            own.mkdir()
-            authority.add(scene.name, out=own / "node.bundle")
-            self.agents.append(DemoAgent(scene, own, port, NodeProcess(own, log="agent.log")))
+        first_port = free_port(len(SCENES))
+        for port, scene in enumerate(SCENES, first_port):
+            node_folder = folder / scene.name
+            node_folder.mkdir()
+            authority.add(scene.name, out=node_folder / "node.bundle")
+            self.agents.append(
+                DemoAgent(scene, node_folder, port, NodeProcess(node_folder, log="agent.log"))
+            )
+
         addresses = [("127.0.0.1", agent.port) for agent in self.agents]
         self._status = StatusCollector(self._send, operator.fingerprint, addresses, retry=False)
 
@@ -118,10 +124,11 @@ class DemoCluster:
         died = []
         for agent in self.agents:
             if not agent.running:
-                if time.monotonic() - agent.died_at > _AGAIN_S:
+                if time.monotonic() - agent.died_at > _RESTART_DELAY_S:
                     self._start(agent)
             elif (code := agent.process.exit_code) is not None:
-                agent.running, agent.died_at = False, time.monotonic()
+                agent.running = False
+                agent.died_at = time.monotonic()
                 agent.video = None  # it would replay frames that this half has already counted
                 signal_name = signal.Signals(-code).name if code < 0 else ""
                 agent.deaths.append(
@@ -164,16 +171,19 @@ class DemoCluster:
         agent.running = True
 
     def _write_config(self, agent: DemoAgent) -> None:
-        name, service = agent.scene.name, f"{agent.scene.service_ms}ms"
-        model = EmulatedModel(base=Duration(parse_duration(service)))
+        name = agent.scene.name
+        service_time = f"{agent.scene.service_ms}ms"
+        model = EmulatedModel(base=Duration(parse_duration(service_time)))
         web = self._web if agent is self.agents[0] else None
-        cameras, apps = {}, {}
+        cameras = {}
+        apps = {}
         if agent.video is not None:
             uri = f"file:{agent.folder / agent.video}"
             cameras[name] = CameraConfig(uri=uri, frames="cluster" if self._offloads else "node")
             apps["people"] = ApplicationConfig(
                 app="edgesdk.node.demo.scenes:people", cameras=(name,)
             )
+
         config = Config(
             node=NodeConfig(
                 name=name, state="state", threads=THREADS, cache=str(self.cache.absolute())
@@ -184,7 +194,7 @@ class DemoCluster:
             apps=apps,
             emulated=None
             if self.real_devices
-            else EmulatedConfig(name=service, models={self.model: model}),
+            else EmulatedConfig(name=service_time, models={self.model: model}),
         )
         agent.process.configure(config)
 
@@ -205,6 +215,7 @@ class Collector:
         self._start_times: list[int] = []
         # By half and camera: frames by state, and those that another node computed.
         self._counts: list[dict[str, Counter[str]]] = [{}, {}]
+        # The number of frames that each camera plays in a half.
         self._offered = {a.scene.name: len(a.scene.offered_frames(half_s)) for a in agents}
         self._playing: set[str] = set()
         self._offsets = {agent.folder / "results.jsonl": 0 for agent in agents}
@@ -235,11 +246,12 @@ class Collector:
                 continue
             with path.open("rb") as file:
                 file.seek(offset)
-                block = file.read()
-            lines = block[: block.rfind(b"\n") + 1]
+                new_bytes = file.read()
+            lines = new_bytes[: new_bytes.rfind(b"\n") + 1]
             if not lines:
                 continue
             self._offsets[path] += len(lines)
+
             try:
                 with self._target.open("ab") as out:
                     out.write(lines)
@@ -257,17 +269,20 @@ class Collector:
             self.duplicates += 1
             return
         self._seen_frames.add(key)
+
         # Results are in frame order. One that arrives after its half has ended counts as dropped.
         if not self.is_playing(record.camera) or record.captured.mono_ns < self._start_times[-1]:
             return
         if record.sequence == self._offered[record.camera]:
             self._playing.remove(record.camera)
+
         counts = self._counts[len(self._start_times) - 1].setdefault(record.camera, Counter())
         counts[record.state] += 1
         if record.outputs is not None:
-            counts["elsewhere"] += node_of(record) != record.camera
-            record_so_far = self.crowds.get(record.camera)
-            if record_so_far is None or _people(record) > _people(record_so_far):
+            if node_of(record) != record.camera:
+                counts["elsewhere"] += 1
+            most_crowded = self.crowds.get(record.camera)
+            if most_crowded is None or _people(record) > _people(most_crowded):
                 self.crowds[record.camera] = record
 
     def half(self, number: int) -> DemoHalf:

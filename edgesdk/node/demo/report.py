@@ -5,26 +5,37 @@ from __future__ import annotations
 from collections import Counter
 from itertools import count
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from edgesdk.errors import SinkError
-from edgesdk.node.demo.cluster import Collector, DemoCluster, node_of
+from edgesdk.node.demo.cluster import Collector, DemoAgent, DemoCluster, node_of
 from edgesdk.node.demo.scenes import read_frame
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
     DemoNode,
     DemoSummary,
+    ResultRecord,
     RunSummary,
 )
 
-_TILE = (360, 640)  # height and width of one camera's tile in the summary image
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
+# One camera's tile in the summary image, in pixels. The caption is below the frame.
+_TILE_WIDTH = 640
+_TILE_HEIGHT = 360
+_CAPTION_HEIGHT = 40
+_BACKGROUND_GREY = 28
 
 
 def fresh_results(directory: Path) -> Path:
-    """Creates ``results.jsonl`` in *directory*, or ``results-2.jsonl`` and so on, so that an
-    existing file of unknown origin is never modified.
+    """Creates ``results.jsonl`` in *directory*, or ``results-2.jsonl`` and so on.
+
+    An existing file with content is never modified.
     """
     path = directory / "results.jsonl"
     try:
@@ -46,41 +57,50 @@ def draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path 
     import cv2
     import numpy as np
 
-    from edgesdk.node.web.drawing import draw
-    from edgesdk.support.snapshot import PreviewFrame
-    from edgesdk.values import Detections
-
-    tiles = []
-    for agent in cluster.agents:
-        name = agent.scene.name
-        crowd = collector.crowds.get(name)
-        items = crowd.outputs["tracks"]["items"] if crowd and crowd.outputs else []
-        detections = Detections(
-            np.array([item["box"] for item in items], np.float32).reshape(-1, 4),
-            np.array([item["score"] for item in items], np.float32),
-            np.array([item["label_id"] for item in items], np.int32),
-            tuple(item["label"] for item in items),
-            np.array([item["track_id"] for item in items], np.int64),
-        )
-        sequence = crowd.sequence if crowd else 1
-        pixels = read_frame(agent.folder / "scene.mp4", sequence - 1)
-        jpeg = draw(PreviewFrame(0, sequence, 0, pixels, {"people.tracks": detections}))
-        image = np.asarray(cv2.imdecode(np.frombuffer(jpeg, np.uint8), cv2.IMREAD_COLOR))
-        height = min(_TILE[0], _TILE[1] * image.shape[0] // image.shape[1])
-        width = height * image.shape[1] // image.shape[0]
-        left, top = (_TILE[1] - width) // 2, (_TILE[0] - height) // 2
-        tile = np.full((_TILE[0] + 40, _TILE[1], 3), 28, np.uint8)
-        tile[top : top + height, left : left + width] = cv2.resize(image, (width, height))
-        caption = f"{name}: analysed on {node_of(crowd) if crowd else name}"
-        place = (12, _TILE[0] + 27)
-        cv2.putText(tile, caption, place, cv2.FONT_HERSHEY_SIMPLEX, 0.7, (230,) * 3, 1, cv2.LINE_AA)
-        tiles.append(tile)
+    tiles = [_draw_tile(agent, collector.crowds.get(agent.scene.name)) for agent in cluster.agents]
     rows = [np.hstack(tiles[first : first + 2]) for first in range(0, len(tiles), 2)]
     try:
         path.write_bytes(cv2.imencode(".jpg", np.vstack(rows))[1].tobytes())
     except OSError as error:
         raise SinkError(f"{path}: {error.strerror}; choose another folder with --out") from None
     return path
+
+
+def _draw_tile(agent: DemoAgent, crowd: ResultRecord | None) -> NDArray[np.uint8]:
+    """Draws the frame of the record *crowd* with its tracks; without a record, the first frame."""
+    import cv2
+    import numpy as np
+
+    from edgesdk.node.web.drawing import draw
+    from edgesdk.support.snapshot import PreviewFrame
+    from edgesdk.values import Detections
+
+    items = crowd.outputs["tracks"]["items"] if crowd and crowd.outputs else []
+    detections = Detections(
+        np.array([item["box"] for item in items], np.float32).reshape(-1, 4),
+        np.array([item["score"] for item in items], np.float32),
+        np.array([item["label_id"] for item in items], np.int32),
+        tuple(item["label"] for item in items),
+        np.array([item["track_id"] for item in items], np.int64),
+    )
+    sequence = crowd.sequence if crowd else 1
+    pixels = read_frame(agent.folder / "scene.mp4", sequence - 1)
+    jpeg = draw(PreviewFrame(0, sequence, 0, pixels, {"people.tracks": detections}))
+    image = np.asarray(cv2.imdecode(np.frombuffer(jpeg, np.uint8), cv2.IMREAD_COLOR))
+
+    image_height, image_width = image.shape[:2]
+    height = min(_TILE_HEIGHT, _TILE_WIDTH * image_height // image_width)
+    width = height * image_width // image_height
+    left = (_TILE_WIDTH - width) // 2
+    top = (_TILE_HEIGHT - height) // 2
+    tile = np.full((_TILE_HEIGHT + _CAPTION_HEIGHT, _TILE_WIDTH, 3), _BACKGROUND_GREY, np.uint8)
+    tile[top : top + height, left : left + width] = cv2.resize(image, (width, height))
+
+    name = agent.scene.name
+    caption = f"{name}: analysed on {node_of(crowd) if crowd else name}"
+    origin = (12, _TILE_HEIGHT + 27)
+    cv2.putText(tile, caption, origin, cv2.FONT_HERSHEY_SIMPLEX, 0.7, (230,) * 3, 1, cv2.LINE_AA)
+    return tile
 
 
 def summarise_demo(
@@ -91,17 +111,19 @@ def summarise_demo(
     inferences: Counter[str] = Counter()
     total = DemoSummary(seconds=0, applications={}, cameras={}, inferences={}, operators={})
     overshoots: list[float] = []
-    accounted = collector.duplicates == 0
+    is_accounted = collector.duplicates == 0
     for agent in cluster.agents:
-        printed = agent.folder / "summary.json"
-        lines = printed.read_bytes().splitlines() if printed.exists() else []
+        summary_file = agent.folder / "summary.json"
+        lines = summary_file.read_bytes().splitlines() if summary_file.exists() else []
         if not lines:  # it was killed, or never ran
             continue
+
         run = msgspec.json.decode(lines[-1], type=RunSummary, strict=False)
         for app, app_summary in run.applications.items():
             applications.setdefault(app, {}).update(app_summary.cameras)
             if not agent.deaths:
-                accounted = accounted and all(map(_adds_up, app_summary.cameras.values()))
+                is_accounted = is_accounted and all(map(_adds_up, app_summary.cameras.values()))
+
         total = msgspec.structs.replace(
             total,
             seconds=max(total.seconds, run.seconds),
@@ -112,12 +134,14 @@ def summarise_demo(
         inferences.update(run.inferences)
         if run.emulated is not None and run.emulated.overshoot_p99_ms is not None:
             overshoots.append(run.emulated.overshoot_p99_ms)
+
     nodes = {}
     for agent in cluster.agents:
         status = cluster.newest.get(agent.scene.name)
         groups = {} if status is None else msgspec.structs.asdict(status.groups)
         counts = {name: groups[name] for name in DemoNode.__struct_fields__ if name in groups}
         nodes[agent.scene.name] = DemoNode(**counts, deaths=agent.deaths)
+
     people = [record.outputs["tracks"]["items"] for record in collector.crowds.values()]  # type: ignore[index]
     return msgspec.structs.replace(
         total,
@@ -131,13 +155,13 @@ def summarise_demo(
         nodes=nodes,
         with_cluster=collector.half(0),
         without_cluster=collector.half(1),
-        accounted=accounted,
+        accounted=is_accounted,
     )
 
 
-def _adds_up(counted: CameraFrames) -> bool:
-    f = counted.frames
+def _adds_up(camera_frames: CameraFrames) -> bool:
+    counts = camera_frames.frames
     return (
-        f.captured == f.skipped_sample + f.held + f.passed
-        and f.passed == f.ok + f.late + f.dropped + f.failed
+        counts.captured == counts.skipped_sample + counts.held + counts.passed
+        and counts.passed == counts.ok + counts.late + counts.dropped + counts.failed
     )

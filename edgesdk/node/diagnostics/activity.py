@@ -64,7 +64,7 @@ class _Sample(NamedTuple):
 
 
 def counters_of(
-    now: NodeSnapshot, sent: Mapping[str, int], pool_latency: HistogramView | None
+    snapshot: NodeSnapshot, sent: Mapping[str, int], pool_latency: HistogramView | None
 ) -> Counters:
     """Extracts what :class:`ActivityLog` records.
 
@@ -72,26 +72,26 @@ def counters_of(
     pool_latency: the response times of the detector pool, if this node serves it.
     """
     counters: Counters = {("sent", peer): count for peer, count in sent.items()}
-    counters["executed", ""] = now.placed.executed
-    for app, summary in now.applications.items():
+    counters["executed", ""] = snapshot.placed.executed
+    for app, summary in snapshot.applications.items():
         for camera, camera_frames in summary.cameras.items():
             counters["done", (app, camera)] = camera_frames.frames.ok + camera_frames.frames.late
             counters["dropped", (app, camera)] = (
                 camera_frames.frames.dropped + camera_frames.frames.failed
             )
-    for client in () if now.membership is None else now.membership.clients:
-        counters["done", f"client/{client.name}"] = client.answered
-        counters["dropped", f"client/{client.name}"] = sum(client.nothing.values())
-    latency: dict[Hashable, HistogramView] = dict(now.latency.items())
-    if pool_latency is not None and now.pool is not None:
+    if snapshot.membership is not None:
+        for client in snapshot.membership.clients:
+            counters["done", f"client/{client.name}"] = client.answered
+            counters["dropped", f"client/{client.name}"] = sum(client.nothing.values())
+
+    latency: dict[Hashable, HistogramView] = dict(snapshot.latency.items())
+    if pool_latency is not None and snapshot.pool is not None:
         latency["pool"] = pool_latency
         counters["done", "pool"] = sum(pool_latency.counts)
-        counters["dropped", "pool"] = sum(now.pool.nothing.values())
+        counters["dropped", "pool"] = sum(snapshot.pool.nothing.values())
     for source, histogram in latency.items():
-        counters["timed", source], counters["seconds", source] = (
-            sum(histogram.counts),
-            histogram.sum,
-        )
+        counters["timed", source] = sum(histogram.counts)
+        counters["seconds", source] = histogram.sum
     return counters
 
 
@@ -106,29 +106,38 @@ class ActivityLog:
     def add(self, now_s: float, counters: Counters) -> None:
         """Records the *counters* at the monotonic time *now_s*; call it every :data:`STEP_S`."""
         previous, self._previous = self._previous, (now_s, counters)
-        if previous is None or now_s <= previous[0]:
+        if previous is None:
             return
-        seconds = now_s - previous[0]
-        totals = dict.fromkeys(("done", "dropped", "executed", "timed", "seconds"), 0.0)
-        sent = {}
-        for key, count in counters.items():
-            before = previous[1].get(key, 0)
-            rate = (count - before if count >= before else count) / seconds  # a stream restarted
-            if key[0] == "sent":
-                sent[str(key[1])] = rate
-            else:
-                totals[key[0]] += rate
-        latency = round(1000 * totals["seconds"] / totals["timed"], 1) if totals["timed"] else None
-        done, dropped, executed = (round(totals[k], 2) for k in ("done", "dropped", "executed"))
-        self._samples.extend([_Sample()] * min(SAMPLES, round(seconds / STEP_S) - 1))
-        self._samples.append(_Sample(done, latency, dropped, executed))
-        self._sent.append(sent)
+        previous_s, previous_counters = previous
+        if now_s <= previous_s:
+            return
 
-    def report(self, now: NodeSnapshot) -> NodeActivity:
-        """Returns the series, with the cameras of *now*."""
+        elapsed_s = now_s - previous_s
+        totals = dict.fromkeys(("done", "dropped", "executed", "timed", "seconds"), 0.0)
+        sent_rates = {}
+        for (quantity, source), count in counters.items():
+            previous_count = previous_counters.get((quantity, source), 0)
+            # A counter that has fallen belongs to a stream that has restarted from 0.
+            increase = count - previous_count if count >= previous_count else count
+            if quantity == "sent":
+                sent_rates[str(source)] = increase / elapsed_s
+            else:
+                totals[quantity] += increase / elapsed_s
+
+        latency_ms = None
+        if totals["timed"]:
+            latency_ms = round(1000 * totals["seconds"] / totals["timed"], 1)
+        done, dropped, executed = (round(totals[k], 2) for k in ("done", "dropped", "executed"))
+        missed_steps = round(elapsed_s / STEP_S) - 1
+        self._samples.extend([_Sample()] * min(SAMPLES, missed_steps))
+        self._samples.append(_Sample(done, latency_ms, dropped, executed))
+        self._sent.append(sent_rates)
+
+    def report(self, snapshot: NodeSnapshot) -> NodeActivity:
+        """Returns the series, with the cameras of *snapshot*."""
         peers = sorted({peer for sent in self._sent for peer, rate in sent.items() if rate})
         return NodeActivity(
-            node=now.name,
+            node=snapshot.name,
             throughput=[sample.throughput for sample in self._samples],
             latency_ms=[sample.latency_ms for sample in self._samples],
             dropped=[sample.dropped for sample in self._samples],
@@ -141,8 +150,8 @@ class ActivityLog:
                 CameraActivity(
                     name=name, title=c.title, state=c.state, reason=c.reason or "", fps=c.fps
                 )
-                for name, c in now.cameras.items()
+                for name, c in snapshot.cameras.items()
             ],
-            peers=[] if now.membership is None else list(now.membership.peers),
-            clients=[] if now.membership is None else list(now.membership.clients),
+            peers=[] if snapshot.membership is None else list(snapshot.membership.peers),
+            clients=[] if snapshot.membership is None else list(snapshot.membership.clients),
         )

@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 
 WATCH_SECONDS = 5.0
 
+# RTSP status codes (RFC 2326).
+_NOT_ENOUGH_BANDWIDTH = 453
+_UNSUPPORTED_TRANSPORT = 461
+
 
 class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The output of ``edgesdk doctor URI --json``.
@@ -40,8 +44,10 @@ class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def diagnose_camera(uri: str) -> CameraDoctorDocument:
-    """Returns the result of each connection step. Raises UsageError for an invalid source, and for
-    a client, to which nothing can connect."""
+    """Returns the result of each connection step.
+
+    Raises UsageError for an invalid source, and for a client, to which nothing can connect.
+    """
     from edgesdk.capture import Kind, parse_source
 
     source = parse_source(uri)
@@ -58,24 +64,26 @@ class _Examination:
         from edgesdk.capture import Kind
 
         self._source = source
-        self._network = source.kind in (Kind.RTSP, Kind.HTTP)
+        self._is_network = source.kind in (Kind.RTSP, Kind.HTTP)
         self._steps: list[Check] = []
-        self._other_path = True  # whether a different URL path could help
+        self._may_be_wrong_path = True  # whether a different URL path could help
         self._other_ports: list[int] = []  # that are open, if the URL's port is wrong
-        self._probe = StreamProbe(login_of(source.location) if self._network else "")
+        self._probe = StreamProbe(login_of(source.location) if self._is_network else "")
 
     def run(self) -> CameraDoctorDocument:
         """Takes the steps in order, up to the first that fails."""
-        ready = (not self._network or self._connect()) and self._read_stream(self._source)
+        ready = (not self._is_network or self._connect()) and self._read_stream(self._source)
         working: list[str] = []
         addresses: dict[str, str] = {}
-        if self._network and not ready:
+        if self._is_network and not ready:
             onvif = self._ask_onvif()
             addresses = self._at_other_ports(self._source.redacted)
-            working = self._try(self._at_other_ports(self._source.location), shown=addresses)
+            working = self._working_urls(
+                self._at_other_ports(self._source.location), shown=addresses
+            )
             suggestions = self._suggestions(onvif)
             addresses |= suggestions
-            working = working or self._try(suggestions, shown=suggestions)
+            working = working or self._working_urls(suggestions, shown=suggestions)
         return CameraDoctorDocument(
             camera=self._source.redacted,
             ready=ready,
@@ -85,6 +93,7 @@ class _Examination:
         )
 
     def _step(self, name: str, state: CheckState, detail: str, next_step: str = "") -> bool:
+        """Records the result of a step, and returns whether it is ok."""
         self._steps.append(Check(name, state, detail, next_step))
         return state == "ok"
 
@@ -97,12 +106,14 @@ class _Examination:
         host = parts.hostname or ""
         port = parts.port or vendors.PORTS[parts.scheme][0]
         try:
-            address = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
+            *_, socket_address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+            address = str(socket_address[0])
         except OSError as error:
             advice = "use the camera's IP address, which its app or your router shows"
             return self._step("name", "broken", f"{host}: {error.strerror}", advice)
         if address != host:
             self._step("name", "ok", f"{host} is {address}")
+
         try:
             socket.create_connection((host, port), self._source.timeout).close()
         except ConnectionRefusedError:
@@ -118,10 +129,11 @@ class _Examination:
             )
             detail = f"{host}, port {port}: {message}"
             return self._step("connection", "broken", detail, self._port_advice(advice))
-        self._step("connection", "ok", f"port {port} is open")
-        return not parts.scheme.endswith("s") or self._secure(host, port)
 
-    def _port_advice(self, otherwise: str) -> str:
+        self._step("connection", "ok", f"port {port} is open")
+        return not parts.scheme.endswith("s") or self._check_tls(host, port)
+
+    def _port_advice(self, fallback_advice: str) -> str:
         """Looks for open ports in place of the URL's, and returns what to try."""
         parts = split_url(self._source.location)
         usual_ports = vendors.PORTS[parts.scheme]
@@ -129,14 +141,14 @@ class _Examination:
         candidates = [port for port in usual_ports if port != own_port]
         self._other_ports = open_ports(parts.hostname or "", candidates)
         if not self._other_ports:
-            return otherwise
+            return fallback_advice
 
         advice = f"try port {' or '.join(map(str, self._other_ports))}, which is open"
         if vendors.UNIFI_PORTS.get(parts.scheme) in self._other_ports:
             advice += f" ({vendors.UNIFI_ADVICE})"
-        return f"{advice}; or {otherwise}"
+        return f"{advice}; or {fallback_advice}"
 
-    def _secure(self, host: str, port: int) -> bool:
+    def _check_tls(self, host: str, port: int) -> bool:
         """Makes the TLS handshake, and verifies the certificate if the camera's reader will."""
         from edgesdk.capture import Kind
         from edgesdk.capture.tls import camera_tls_context
@@ -177,26 +189,7 @@ class _Examination:
             reader = open_reader(source, time.sleep)
             return self._watch(reader)
         except CameraRefusal as error:
-            message = error_text(error)
-            if error.status in (401, 403):
-                advice = (
-                    "many cameras have a separate user for RTSP and ONVIF, set up in their app; "
-                    "some lock the account after several failed attempts: wait a few minutes"
-                )
-                if "@" not in source.redacted:
-                    advice = "add the credentials before the host: //USER:PASSWORD@HOST"
-                return self._step("login", "broken", message, advice)
-            if self._network:
-                self._step("login", "ok", "accepted, or not required")
-            if error.status == 453 or error.status >= 500:
-                advice = "close other programs that stream from this camera, or restart it"
-                return self._step("pictures", "broken", message, advice)
-            advice = "the path after the host is wrong: try the addresses below"
-            if error.status == 461:
-                other = "udp" if source.transport == "tcp" else "tcp"
-                advice = f"add edge.transport={other} to the URL, after a '?' or '&'"
-                self._other_path = False
-            return self._step("stream", "broken", message, advice)
+            return self._explain_refusal(source, error.status, error_text(error))
         except Silent as error:
             advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
@@ -209,30 +202,59 @@ class _Examination:
             elif "'text/html'" in str(error):
                 advice = "this is a web page; the stream has another path: see below"
             elif "answer in RTSP" in str(error):
-                self._other_path = False
+                self._may_be_wrong_path = False
                 advice = self._port_advice(
                     "try another port: RTSP normally uses 554, or the port in the camera's settings"
                 )
-            elif not self._network:
+            elif not self._is_network:
                 advice = ""
             return self._step("stream", "broken", error_text(error), advice)
         finally:
             if reader is not None:
                 reader.close()
 
+    def _explain_refusal(self, source: Source, status: int, message: str) -> bool:
+        """Records the step that the camera refused with an HTTP or RTSP *status*."""
+        if status in (401, 403):
+            advice = (
+                "many cameras have a separate user for RTSP and ONVIF, set up in their app; "
+                "some lock the account after several failed attempts: wait a few minutes"
+            )
+            if "@" not in source.redacted:
+                advice = "add the credentials before the host: //USER:PASSWORD@HOST"
+            return self._step("login", "broken", message, advice)
+
+        if self._is_network:
+            self._step("login", "ok", "accepted, or not required")
+        if status == _NOT_ENOUGH_BANDWIDTH or status >= 500:
+            advice = "close other programs that stream from this camera, or restart it"
+            return self._step("pictures", "broken", message, advice)
+
+        advice = "the path after the host is wrong: try the addresses below"
+        if status == _UNSUPPORTED_TRANSPORT:
+            other_transport = "udp" if source.transport == "tcp" else "tcp"
+            advice = f"add edge.transport={other_transport} to the URL, after a '?' or '&'"
+            self._may_be_wrong_path = False
+        return self._step("stream", "broken", message, advice)
+
     def _watch(self, reader: Reader) -> bool:
-        start_s, count, size = time.monotonic(), 0, ""
+        start_s = time.monotonic()
+        count = 0
+        size = ""
         for frame in reader:
-            count, size = count + 1, f"{frame.width}x{frame.height}"
+            count = count + 1
+            size = f"{frame.width}x{frame.height}"
             if time.monotonic() - start_s > WATCH_SECONDS:
                 break
+
         seconds = max(time.monotonic() - start_s, 0.001)
-        if self._network:
+        if self._is_network:
             self._step("login", "ok", "accepted, or not required")
         self._step("stream", "ok", f"{reader.codec}, {size}")
+
         damaged = reader.damaged
         detail = f"{count} in {seconds:.1f} s, {damaged} damaged"
-        if damaged > count // 20:
+        if damaged > count // 20:  # more than 5 %
             advice = (
                 "the network is losing data: use a cable, or lower the bit rate in the camera's "
                 "settings"
@@ -264,8 +286,10 @@ class _Examination:
         """Returns the path of *url*, if it has one, at each port that is open instead."""
         parts = split_url(self._source.location)
         path = "/" + url.partition("://")[2].partition("/")[2]
+        if path == "/":
+            return {}
         urls = {}
-        for port in self._other_ports if path != "/" else ():
+        for port in self._other_ports:
             urls[f"port {port}"] = vendors.origin(parts.scheme, parts.hostname or "", port) + path
         return urls
 
@@ -274,7 +298,7 @@ class _Examination:
         parts = split_url(self._source.location)
         host = parts.hostname or ""
         ports = self._other_ports
-        if self._has_failed("stream") and self._other_path:
+        if self._has_failed("stream") and self._may_be_wrong_path:
             ports = [parts.port or vendors.PORTS[parts.scheme][0]]
 
         urls = {}
@@ -288,7 +312,7 @@ class _Examination:
                 urls[makes] = usual.main
         return urls
 
-    def _try(self, urls: dict[str, str], shown: dict[str, str]) -> list[str]:
+    def _working_urls(self, urls: dict[str, str], shown: dict[str, str]) -> list[str]:
         """Returns those of *urls* that deliver a frame with the user's credentials, as *shown*."""
         working = []
         for label, url in urls.items():

@@ -21,13 +21,14 @@ from edgesdk.inference.selftest import TOLERANCE, SelfTest, self_test_of
 from edgesdk.inference.session import rows_agree, samples
 from edgesdk.node.diagnostics.trials import installed_for
 
-_SUSTAINED = 100
+_LOAD_INFERENCES = 100
 _TIMEOUT_S = 60
 
 
 def check_conformance(backend: Backend, device: str, cache: Path) -> dict[str, Any]:
-    """Returns the ``outcome`` (``passed``, ``failed`` or ``not tested``) and each of the ``checks``
-    for *device*. The model is its self-test, or else one from the model cache *cache*.
+    """Checks *device* with its self-test model, or else with one from the model cache *cache*.
+
+    Returns the ``outcome`` (``passed``, ``failed`` or ``not tested``) and each of the ``checks``.
     """
     target = {"backend": backend.name, "device": device}
     test = self_test_of(backend, device)
@@ -46,7 +47,10 @@ class _Suite:
     session: Session
 
     def __init__(self, backend: Backend, device: str, model: ModelFile, test: SelfTest | None):
-        self._backend, self._device, self._model, self._test = backend, device, model, test
+        self._backend = backend
+        self._device = device
+        self._model = model
+        self._test = test
         self._options = LoadOptions(threads=1, batches=(1, 2, 4))
         self._inputs: list[Tensors] = []
         self._outputs: list[Tensors] = []
@@ -65,15 +69,18 @@ class _Suite:
             self.unloading_ends_the_session,
             self.the_model_loads_again,
         ]
+
         with tempfile.TemporaryDirectory(prefix="edgesdk-") as self._folder:
             # With a store, a model that takes minutes to compile is compiled once.
             self._options = replace(self._options, store=ArtifactCache(self._folder))
-            checks = [_run_checks(self.the_model_loads_and_runs)]
+            checks = [_run_check(self.the_model_loads_and_runs)]
             try:
-                checks += map(_run_checks, remaining if checks[0]["passed"] else ())
+                if checks[0]["passed"]:
+                    checks += map(_run_check, remaining)
             finally:
                 if hasattr(self, "session"):
                     self.session.unload()
+
         failed = [check for check in checks if not check["passed"]]
         return {
             "model": self._model.path.name,
@@ -101,7 +108,8 @@ class _Suite:
         rules.outputs_are_not_overwritten(self.session, self._inputs[0], self._inputs[1])
 
     def batches_match_single_inferences(self) -> None:
-        spec, run = self.session.describe(), self.session.infer
+        spec = self.session.describe()
+        run = self.session.infer
         for size in spec.batches[1:]:
             rules.require(rows_agree(spec.inputs, run, run, size), f"a batch of {size} differs")
 
@@ -116,7 +124,7 @@ class _Suite:
         rules.threads_get_their_own_outputs(self.session, self._inputs, self._check_outputs)
 
     def results_are_stable_under_load(self) -> None:
-        for _ in range(_SUSTAINED // len(self._inputs)):
+        for _ in range(_LOAD_INFERENCES // len(self._inputs)):
             self._expect([self.session.infer(inputs) for inputs in self._inputs])
 
     def a_truncated_file_is_refused(self) -> None:
@@ -149,15 +157,13 @@ class _Suite:
             rules.require(is_same, f"{name!r} differs from its first result for the same input")
 
 
-def _run_checks(rule: Callable[[], None]) -> dict[str, Any]:
+def _run_check(rule: Callable[[], None]) -> dict[str, Any]:
     result = {"name": rule.__name__.replace("_", " "), "passed": True, "detail": ""}
     try:
         rule()
     except Exception as error:  # a faulty adapter may raise anything
-        text = (
-            str(error)
-            if isinstance(error, rules.RuleViolation)
-            else f"{type(error).__name__}: {error}"
-        )
+        text = str(error)
+        if not isinstance(error, rules.RuleViolation):
+            text = f"{type(error).__name__}: {text}"
         result |= {"passed": False, "detail": text, "log": getattr(error, "detail", "")}
     return result

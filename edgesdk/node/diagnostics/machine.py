@@ -19,6 +19,16 @@ from edgesdk.node.diagnostics.conformance import check_conformance
 from edgesdk.node.diagnostics.system import check_machine, interpreter
 from edgesdk.support.records import Check, CheckState
 
+_TRIAL_FIELDS = (
+    "backend",
+    "device",
+    "outcome",
+    "detail",
+    "milliseconds",
+    "difference",
+    "precision",
+)
+
 
 def examine(*, conformance: bool = False) -> dict[str, Any]:
     """Runs all checks, which imports every inference runtime. Never raises EdgeError.
@@ -36,7 +46,8 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
     except EdgeError as error:
         step = "uninstall one of the two"
         findings.append(Check("backends", "broken", str(error), step, area="extras"))
-    working = any(backend["available"] for backend in backends)
+
+    has_backend = any(backend["available"] for backend in backends)
     devices = {b["name"]: [d.name for d in b["devices"] if d.kind != "cpu"] for b in backends}
     cache = cache_directory(NodeConfig())
     trials = try_devices(devices, cache)
@@ -45,18 +56,13 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
     }
     agreeing = {(t.backend, t.device) for t in trials if t.outcome == "agrees"}
     located = [(d.pci, (b["name"], d.name)) for b in backends for d in b["devices"] if d.pci]
-    places = dict(sorted(located, key=lambda entry: entry[1] in agreeing))
-    checks = check_accelerators(Path("/"), unavailable, devices, trials, places=places)
+    # Of several backends for one PCI address, one with a correct result sorts last and wins.
+    device_by_pci = dict(sorted(located, key=lambda entry: entry[1] in agreeing))
+    checks = check_accelerators(Path("/"), unavailable, devices, trials, places=device_by_pci)
     findings += [msgspec.structs.replace(finding, area="accelerators") for finding in checks]
-    vital = any(f.area in ("core", "capture") and f.state == "broken" for f in findings)
-    trial_fields = (
-        "backend",
-        "device",
-        "outcome",
-        "detail",
-        "milliseconds",
-        "difference",
-        "precision",
+
+    is_essential_broken = any(
+        f.area in ("core", "capture") and f.state == "broken" for f in findings
     )
     document = {
         "schema": 1,
@@ -67,10 +73,10 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
         "numpy": np.__version__,
         "processor": processor(),
         "cores": cores(),
-        "ready": working and not vital,  # a model can run on frames here
+        "ready": has_backend and not is_essential_broken,  # a model can run on frames here
         "backends": backends,
         "findings": findings,
-        "trials": [{"model": t.file, **{k: getattr(t, k) for k in trial_fields}} for t in trials],
+        "trials": [{"model": t.file, **{k: getattr(t, k) for k in _TRIAL_FIELDS}} for t in trials],
     }
     if conformance:
         document["conformance"] = [
@@ -87,47 +93,53 @@ def backend_checks(document: dict[str, Any]) -> list[Check]:
     It is ``ok`` if a device gave a correct result: a CPU in the probe, or another one in a trial.
     """
     agreeing = {(t["backend"], t["device"]) for t in document["trials"] if t["outcome"] == "agrees"}
-    checks = []
-    for backend in document["backends"]:
-        name, detail, step = backend["name"], backend["detail"], backend["next_step"]
-        versions = [f"{part} {version}" for part, version in backend["versions"].items()]
-        version_list = ", ".join(versions) if len(versions) > 1 else ""
-        working_devices = [
-            d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing
-        ]
-        others = ", ".join(d.name for d in backend["devices"] if d not in working_devices)
-        state: CheckState = "ok" if working_devices else "limited" if others else "missing"
-        if backend["devices"]:
-            detail = version_list or backend["version"]
-            detail += " on " * bool(working_devices) + ", ".join(
-                f"{d.name} ({d.full_name})" for d in working_devices
-            )
-            detail += f"; unconfirmed, see accelerators: {others}" * bool(others)
-            step = backend["warning"] if others else ""
-        else:
-            detail = f"{version_list}: " * bool(version_list) + (detail or "no device found")
-        checks.append(Check(name, state, detail, step))
-    return checks
+    return [_backend_check(backend, agreeing) for backend in document["backends"]]
+
+
+def _backend_check(backend: dict[str, Any], agreeing: set[tuple[str, str]]) -> Check:
+    """*agreeing* has the backend and device of each trial that gave a correct result."""
+    name = backend["name"]
+    versions = [f"{part} {version}" for part, version in backend["versions"].items()]
+    version_list = ", ".join(versions) if len(versions) > 1 else ""
+    if not backend["devices"]:
+        detail = backend["detail"] or "no device found"
+        if version_list:
+            detail = f"{version_list}: {detail}"
+        return Check(name, "missing", detail, backend["next_step"])
+
+    working = [d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing]
+    unconfirmed = ", ".join(d.name for d in backend["devices"] if d not in working)
+    detail = version_list or backend["version"]
+    state: CheckState = "limited" if unconfirmed else "missing"
+    if working:
+        state = "ok"
+        detail += " on " + ", ".join(f"{d.name} ({d.full_name})" for d in working)
+    if unconfirmed:
+        detail += f"; unconfirmed, see accelerators: {unconfirmed}"
+    return Check(name, state, detail, backend["warning"] if unconfirmed else "")
 
 
 def conformance_checks(document: dict[str, Any]) -> list[Check]:
     """Returns one check for each device that :func:`examine` ran the conformance checks on."""
     checks = []
     for result in document.get("conformance", ()):
-        name, count = f"{result['backend']}:{result['device']}", len(result["checks"])
+        name = f"{result['backend']}:{result['device']}"
+        count = len(result["checks"])
         if result["outcome"] != "passed":
             state: CheckState = "broken" if result["checks"] else "limited"
             checks.append(Check(name, state, f"{result['outcome']}: {result['detail']}"))
             continue
+
         # Consistent results may still be wrong ones.
-        is_right = any("the cpu" in check["name"] for check in result["checks"]) or any(
+        is_confirmed = any("the cpu" in check["name"] for check in result["checks"]) or any(
             (t["backend"], t["device"], t["outcome"])
             == (result["backend"], result["device"], "agrees")
             for t in document["trials"]
         )
         detail = f"{count} checks passed with {result['model']}"
-        detail += "" if is_right else "; agreement with the CPU is not confirmed"
-        checks.append(Check(name, "ok" if is_right else "limited", detail))
+        if not is_confirmed:
+            detail += "; agreement with the CPU is not confirmed"
+        checks.append(Check(name, "ok" if is_confirmed else "limited", detail))
     return checks
 
 

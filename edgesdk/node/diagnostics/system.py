@@ -23,14 +23,15 @@ from msgspec.structs import replace
 
 from edgesdk.support.records import Check
 
-_FRAME_1080P = 1920 * 1080 * 3
-_RINGS_WANTED = 8 * 4 * _FRAME_1080P  # eight cameras of 1080p with four slots each
+_FRAME_1080P_BYTES = 1920 * 1080 * 3
+_RECOMMENDED_SHM_BYTES = 8 * 4 * _FRAME_1080P_BYTES  # eight cameras of 1080p with four slots each
 _EARLIEST_PLAUSIBLE_TIME = 1_767_225_600  # 2026-01-01: this version did not exist before
 
 
 def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Check]:
-    """Runs all checks except those of backends and accelerators. Never raises: an exception becomes
-    a finding.
+    """Runs all checks except those of backends and accelerators.
+
+    It never raises: an exception becomes a finding.
 
     root: the directory that contains ``dev``, ``etc`` and ``sys``.
     now: Unix time in seconds.
@@ -43,7 +44,7 @@ def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Chec
         ("capture", _video),
         ("capture", partial(_v4l2, root)),
         ("capture", _gstreamer),
-        ("models", _clients),
+        ("models", _package_clients),
         ("models", _cache),
         ("cluster", _cluster),
         ("cluster", _pool),
@@ -95,10 +96,11 @@ def _shared_memory(root: Path) -> Iterator[Check]:
         detail = f"{folder} is missing or cannot be written"
         yield Check("shared memory", "broken", detail, "mount a tmpfs at /dev/shm")
         return
-    free = shutil.disk_usage(folder).free
-    detail = f"{free >> 20} MB free in {folder}, {free // (4 * _FRAME_1080P)} cameras at 1080p"
+    free_bytes = shutil.disk_usage(folder).free
+    camera_count = free_bytes // (4 * _FRAME_1080P_BYTES)
+    detail = f"{free_bytes >> 20} MB free in {folder}, {camera_count} cameras at 1080p"
     step = "enlarge /dev/shm (in a container: --shm-size=1g)"
-    yield _component_check("shared memory", free >= _RINGS_WANTED, detail, step)
+    yield _component_check("shared memory", free_bytes >= _RECOMMENDED_SHM_BYTES, detail, step)
 
 
 def _clock(now: float) -> Iterator[Check]:
@@ -121,11 +123,11 @@ def _video() -> Iterator[Check]:
     decodes = f"cannot decode {', '.join(missing)}" if missing else "decodes H.264, H.265, MJPEG"
     yield _component_check("PyAV", not missing, f"{av.__version__}, {decodes}", step)
     if "libx264" in av.codecs_available:
-        decoders = _decodes() or "software: no hardware video decoder found"
+        decoders = _hardware_decoder() or "software: no hardware video decoder found"
         yield Check("decode", "ok", f'"auto" is {decoders}')
 
 
-def _decodes() -> str:
+def _hardware_decoder() -> str:
     """Returns the hardware H.264 decoding interface, or an empty string if there is none."""
     import av
 
@@ -134,10 +136,14 @@ def _decodes() -> str:
     interfaces = interfaces_here()
     if not interfaces:
         return ""
+
     encoder = av.CodecContext.create("libx264", "w")
-    encoder.width, encoder.height, encoder.pix_fmt = 640, 352, "yuv420p"
+    encoder.width = 640
+    encoder.height = 352
+    encoder.pix_fmt = "yuv420p"
     encoder.time_base = Fraction(1, 25)
     packets = [p for _ in range(40) for p in encoder.encode(av.VideoFrame(640, 352, "yuv420p"))]
+
     decoder = VideoDecoder(av.CodecContext.create("h264", "r"), lambda context: None, interfaces)
     for packet in packets:
         decoder.decode(packet)
@@ -150,10 +156,10 @@ def _v4l2(root: Path) -> Iterator[Check]:
         step = "plug a camera in, or pass the device to the container"
         yield Check("V4L2", "missing", "no /dev/video*", step)
         return
-    closed = [d for d in devices if not os.access(d, os.R_OK | os.W_OK)]
+    inaccessible = [d for d in devices if not os.access(d, os.R_OK | os.W_OK)]
     detail = ", ".join(f"/dev/{d.name}" for d in devices)
-    detail += f"; no permission for {len(closed)} of them" if closed else ""
-    yield _component_check("V4L2", not closed, detail, "add this user to the group video")
+    detail += f"; no permission for {len(inaccessible)} of them" if inaccessible else ""
+    yield _component_check("V4L2", not inaccessible, detail, "add this user to the group video")
 
 
 def _gstreamer() -> Iterator[Check]:
@@ -169,7 +175,7 @@ def _gstreamer() -> Iterator[Check]:
         yield Check("GStreamer", "missing", detail, step)
 
 
-def _clients() -> Iterator[Check]:
+def _package_clients() -> Iterator[Check]:
     for name, is_installed, step in (
         ("pip", find_spec("pip") is not None, "python -m ensurepip"),
         ("npm", shutil.which("npm") is not None, "apt install npm"),
@@ -186,14 +192,14 @@ def _cache() -> Iterator[Check]:
 
     registry = ModelRegistry()
     folder = registry.cache
-    above = next(p for p in (folder, *folder.parents) if p.exists())
-    if not os.access(above, os.W_OK):
+    existing_folder = next(p for p in (folder, *folder.parents) if p.exists())
+    if not os.access(existing_folder, os.W_OK):
         step = "set XDG_CACHE_HOME to a writable folder"
-        yield Check("cache", "broken", f"{above} cannot be written", step)
+        yield Check("cache", "broken", f"{existing_folder} cannot be written", step)
         return
-    free = shutil.disk_usage(above).free >> 20
+    free_mb = shutil.disk_usage(existing_folder).free >> 20
     step = "free disk space, or set XDG_CACHE_HOME"
-    yield _component_check("cache", free >= 200, f"{folder}, {free} MB free", step)
+    yield _component_check("cache", free_mb >= 200, f"{folder}, {free_mb} MB free", step)
     present = [entry.name for entry in registry.list() if entry.present]
     if present:
         yield Check("on this machine", "ok", ", ".join(present))
@@ -238,8 +244,10 @@ def _pool() -> Iterator[Check]:
         step = "start edgesdk serve on the NVR host, and open TCP port 7440 in firewalls"
         yield Check("pool", "limited", "the edgesdk serve node was not found", step)
         return
-    present = sum(not box.away for box in pool.boxes)
-    detail = f"detection is unavailable: {pool.blind}" if pool.blind else f"nodes online: {present}"
+    online_count = sum(not box.away for box in pool.boxes)
+    detail = (
+        f"detection is unavailable: {pool.blind}" if pool.blind else f"nodes online: {online_count}"
+    )
     yield _component_check("pool", not pool.blind, detail, "edgesdk top")
 
 
@@ -267,11 +275,13 @@ def _conflicting_packages() -> Iterator[Check]:
         detail = f"the installed pycoral is {summary!r}, not Google's, and hides it"
         yield Check("pycoral", "limited", detail, "pip uninstall pycoral (edgesdk needs neither)")
     names = ("opencv-python", "opencv-contrib-python", "opencv-python-headless")
-    rivals = [name for name in names if _is_installed(name)]
-    if rivals:
+    conflicting = [name for name in names if _is_installed(name)]
+    if conflicting:
         expected = "opencv-contrib-python-headless"
-        detail = f"{', '.join(rivals)}: writes the same files as {expected}"
-        step = f"pip uninstall {' '.join(rivals)}, then pip install --force-reinstall {expected}"
+        detail = f"{', '.join(conflicting)}: writes the same files as {expected}"
+        step = (
+            f"pip uninstall {' '.join(conflicting)}, then pip install --force-reinstall {expected}"
+        )
         yield Check("opencv", "limited", detail, step)
 
 

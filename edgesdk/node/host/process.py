@@ -18,7 +18,7 @@ from edgesdk.config import Config, format_config
 from edgesdk.node.host.status import LIFELINE_VARIABLE, STATUS_VARIABLE
 from edgesdk.support.files import write_atomically
 
-_LOG_END = 4000
+_LOG_END_BYTES = 4000
 _POLL_S = 0.02
 
 
@@ -81,7 +81,10 @@ class NodeProcess:
         self._release()
         self._identity.unlink(missing_ok=True)
         self._status.unlink(missing_ok=True)
-        own = {STATUS_VARIABLE: str(self._status), LIFELINE_VARIABLE: "" if outlives else "1"}
+        node_variables = {
+            STATUS_VARIABLE: str(self._status),
+            LIFELINE_VARIABLE: "" if outlives else "1",
+        }
         with self.log.open("wb") as log, self.summary.open("wb") as out:
             self._child = subprocess.Popen(
                 [sys.executable, "-m", "edgesdk", *arguments],
@@ -90,7 +93,7 @@ class NodeProcess:
                 stderr=log,
                 cwd=self.folder,
                 start_new_session=True,
-                env={**os.environ, "NO_COLOR": "1", **own, **(environment or {})},
+                env={**os.environ, "NO_COLOR": "1", **node_variables, **(environment or {})},
             )
         self._terminated = None
         if stat := _stat(self._child.pid):
@@ -108,11 +111,9 @@ class NodeProcess:
         except (OSError, msgspec.DecodeError):
             return self._find_unrecorded_process()
         stat = _stat(identity.pid)
-        return (
-            identity.pid
-            if stat and (stat.started, _boot()) == (identity.started, identity.boot)
-            else None
-        )
+        if stat and (stat.started, _boot()) == (identity.started, identity.boot):
+            return identity.pid
+        return None
 
     @property
     def exit_code(self) -> int | None:
@@ -129,7 +130,7 @@ class NodeProcess:
         if pid is None or self._identity.exists():
             return None
         # A node of release 0.2 writes no status file, and has only this line in its log.
-        tokens = self.log_end(4 * _LOG_END).partition("previews: ")[2].split()
+        tokens = self.log_end(4 * _LOG_END_BYTES).partition("previews: ")[2].split()
         return tokens[0] if tokens and tokens[0].startswith("http://127.0.0.1:") else None
 
     def pids(self) -> list[int]:
@@ -157,7 +158,7 @@ class NodeProcess:
         for pid in self.pids():
             _signal(pid, signal.SIGKILL)
 
-    def log_end(self, max_bytes: int = _LOG_END) -> str:
+    def log_end(self, max_bytes: int = _LOG_END_BYTES) -> str:
         """Returns the last *max_bytes* bytes of the log, which may contain camera addresses."""
         with suppress(OSError), self.log.open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - max_bytes))
@@ -197,10 +198,11 @@ _JOB_COMMANDS = [
 
 def stop_all(processes: Iterable[NodeProcess], within_s: float) -> None:
     """Stops *processes* concurrently, and kills those that still run after *within_s* seconds."""
-    stopping, end = list(processes), time.monotonic() + within_s
+    stopping = list(processes)
+    deadline = time.monotonic() + within_s
     for process in stopping:
         process.terminate()
-    while time.monotonic() < end and any(process.pid for process in stopping):
+    while time.monotonic() < deadline and any(process.pid for process in stopping):
         time.sleep(_POLL_S)
     for process in stopping:
         process.kill()

@@ -74,25 +74,25 @@ def install_service(command: str, file: Path) -> None:
     from edgesdk.config import load_config
     from edgesdk.runtime.node_spec import state_directory
 
-    unit, config = _unit_file(command), load_config(file)
+    unit = _unit_file(command)
+    config = load_config(file)
     text = service_unit(command, file, config)
-    written = (state_directory(config.node) if command == "agent" else file.parent) / unit.name
-    written.write_text(text)
+    staged_file = (state_directory(config.node) if command == "agent" else file.parent) / unit.name
+    staged_file.write_text(text)
+
     steps = [
-        ["install", "-m", "644", os.fspath(written), os.fspath(unit)],
+        ["install", "-m", "644", os.fspath(staged_file), os.fspath(unit)],
         ["systemctl", "daemon-reload"],
         ["systemctl", "enable", unit.stem],
         ["systemctl", "restart", unit.stem],
     ]
-    become_root = [] if os.geteuid() == 0 else ["sudo"]
-    if become_root and shutil.which("sudo") is None:
+    sudo = [] if os.geteuid() == 0 else ["sudo"]
+    if sudo and shutil.which("sudo") is None:
         lines = "; ".join(map(shlex.join, steps))
         raise UsageError(f"there is no sudo on this machine: become root (su) and run: {lines}")
     for step in steps:
-        if subprocess.run([*become_root, *step]).returncode:
-            raise UsageError(
-                f"{shlex.join([*become_root, *step])} failed; see journalctl -u {unit.stem}"
-            )
+        if subprocess.run([*sudo, *step]).returncode:
+            raise UsageError(f"{shlex.join([*sudo, *step])} failed; see journalctl -u {unit.stem}")
 
 
 def service_unit(command: str, file: Path, config: Config) -> str:
@@ -100,31 +100,21 @@ def service_unit(command: str, file: Path, config: Config) -> str:
 
     Secrets stay in *file*, which only its owner can read.
     """
-    from edgesdk.runtime.node_spec import cache_directory, state_directory
-
     endpoints = () if config.serve is None else config.serve.frigate
-    shared = [Path(e.removeprefix("ipc://")).parent for e in endpoints if e.startswith("ipc:")]
-    folders = [state_directory(config.node), cache_directory(config.node), *shared]
-    folders += [] if config.history is None else [Path(config.history.path)]
-    folders += [] if config.results.out is None else [Path(config.results.out).parent]
-    config_folder = file.resolve().parent
-    if command == "agent" and config.web.has_ui and os.access(config_folder, os.W_OK):
-        folders.append(config_folder)  # the web UI replaces the file atomically
-    try:
-        for folder in folders:
-            folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise UsageError(
-            f"cannot create {error.filename}: {error.strerror}; create it for the user "
-            f"{getpass.getuser()}, or name another folder in {file}"
-        ) from None
-    folders = list(dict.fromkeys(Path(os.path.abspath(folder)) for folder in folders))
+    socket_folders = [
+        Path(endpoint.removeprefix("ipc://")).parent
+        for endpoint in endpoints
+        if endpoint.startswith("ipc:")
+    ]
+    folders = _create_writable_folders(command, file, config, socket_folders)
+
     capabilities = []
     if os.geteuid() == 0:
-        if any(folder.stat().st_uid for folder in shared):
+        if any(folder.stat().st_uid for folder in socket_folders):
             capabilities += ["CAP_CHOWN", "CAP_DAC_OVERRIDE"]  # for a socket in the NVR's folder
         if command == "agent":
             capabilities += ["CAP_SETFCAP"]  # for root to enter the sandbox of scripts
+
     program = [os.path.abspath(sys.argv[0]), "agent", "--config", os.path.abspath(file)]
     settings = [
         f"Environment={quoted(f'{name}={os.environ[name]}')}"
@@ -153,6 +143,32 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     )
 
 
+def _create_writable_folders(
+    command: str, file: Path, config: Config, socket_folders: Sequence[Path]
+) -> list[Path]:
+    """Creates the folders that the service writes to, and returns them as absolute paths."""
+    from edgesdk.runtime.node_spec import cache_directory, state_directory
+
+    folders = [state_directory(config.node), cache_directory(config.node), *socket_folders]
+    if config.history is not None:
+        folders.append(Path(config.history.path))
+    if config.results.out is not None:
+        folders.append(Path(config.results.out).parent)
+    config_folder = file.resolve().parent
+    if command == "agent" and config.web.has_ui and os.access(config_folder, os.W_OK):
+        folders.append(config_folder)  # the web UI replaces the file atomically
+
+    try:
+        for folder in folders:
+            folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise UsageError(
+            f"cannot create {error.filename}: {error.strerror}; create it for the user "
+            f"{getpass.getuser()}, or name another folder in {file}"
+        ) from None
+    return list(dict.fromkeys(Path(os.path.abspath(folder)) for folder in folders))
+
+
 def _folder_creation_settings(folder: Path) -> list[str]:
     """Returns the settings that create *folder* again, as it is now, if it is missing at a start.
 
@@ -167,6 +183,7 @@ def _folder_creation_settings(folder: Path) -> list[str]:
         name = quoted(str(folder.relative_to("/run")))
         options = [f"RuntimeDirectoryMode={mode}", "RuntimeDirectoryPreserve=yes"]
         return [f"RuntimeDirectory={name}", *options]
+
     # Root must not follow a path in which the service's user can place a symbolic link.
     parents = [parent.stat() for parent in folder.parents]
     as_root = is_root or not any(parent.st_uid or parent.st_mode & 0o022 for parent in parents)
@@ -175,6 +192,7 @@ def _folder_creation_settings(folder: Path) -> list[str]:
     mount = next(filter(os.path.ismount, (folder, *folder.parents)), Path("/"))
     if mount != Path("/"):  # without its disk, the recordings would fill the system's
         script = f'mountpoint -q "$1" || exit 0; {script}'
+
     as_user = f"/usr/bin/setpriv --reuid={os.geteuid()} --regid={os.getegid()} --init-groups "
     arguments = _command_line([script, str(folder), str(mount)])
     return [f"ExecStartPre=-+{'' if as_root else as_user}/bin/sh -c {arguments}"]

@@ -6,7 +6,9 @@ import contextlib
 from pathlib import Path
 
 _PROC = Path("/proc/self")
-_ARG_START, _ARG_END = 45, 46  # fields 48 and 49 of proc(5), of those after the name
+# Fields 48 and 49 of proc(5), as indices among the fields that follow the process's name.
+_ARG_START = 45
+_ARG_END = 46
 
 
 def conceal_arguments() -> None:
@@ -19,10 +21,12 @@ def conceal_arguments() -> None:
     with contextlib.suppress(OSError, ValueError, IndexError):
         stat = (_PROC / "stat").read_text(errors="replace")
         fields = stat[stat.rindex(")") + 2 :].split()
-        start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
+        start = int(fields[_ARG_START])
+        end = int(fields[_ARG_END])
         command_line = (_PROC / "cmdline").read_bytes()
         if not start or len(command_line) != end - start:
             return
+
         arguments = [
             _redact_argument(argument.decode(errors="surrogateescape"))
             for argument in command_line.split(b"\0")

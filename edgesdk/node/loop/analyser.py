@@ -71,15 +71,15 @@ class Analyser:
         self._pending: dict[int, tuple[NDArray[np.uint8], Future[RunResult]]] = {}  # by sequence
         self._is_closed = False
 
-        with ExitStack() as parts:
-            config = private_config(private_folder(parts))
+        with ExitStack() as resources:
+            config = private_config(private_folder(resources))
             self._node = Node([application], {CAMERA: _SOURCE}, config=config)
             self._node.pipeline_manager.opens_cameras = False
             self._node.observe(self._on_frame_done, every_frame=True)
             self._node.start(ProgressLines() if progress else no_progress)
-            parts.callback(self._node.stop)
+            resources.callback(self._node.stop)
             _refuse_tracking(self._node)
-            self._parts = parts.pop_all()
+            self._resources = resources.pop_all()
         atexit.register(self.close)
 
     def analyse(self, image: NDArray[Any] | bytes | str | os.PathLike[str]) -> RunResult:
@@ -115,7 +115,7 @@ class Analyser:
         self._is_closed = True
         atexit.unregister(self.close)
         if self._owner.is_current:
-            self._parts.close()
+            self._resources.close()
 
     def __enter__(self) -> Analyser:
         return self

@@ -41,7 +41,8 @@ class CameraVideos:
 
     def __init__(self, path: Path, on_error: Callable[[], object]) -> None:
         self.videos: dict[str, AnnotatedVideo] = {}
-        self._path, self._on_error = path, on_error
+        self._path = path
+        self._on_error = on_error
         self._tap = FrameTap(every_frame=True)
         self._closing = threading.Event()
         self._error: Exception | None = None

@@ -104,7 +104,8 @@ class RunResult:
         """
         from edgesdk.node.web.drawing import annotate
 
-        detections, measurements = {}, {}
+        detections = {}
+        measurements = {}
         for name, value in self._latest.items():
             if isinstance(value, Detections):
                 detections[name] = value

@@ -190,7 +190,11 @@ class Run:
 
 @dataclass(eq=False)
 class _Loop:
-    """Holds the arguments of a run, and the parts of its latest pass over the source."""
+    """Holds the arguments of a run, and the resources of its latest pass over the source.
+
+    Each pass has its own ExitStack. Closing the loop replaces the stack, so a pass whose stack is
+    no longer the current one has been closed.
+    """
 
     application: Application[Any]
     source: str | Iterable[Any]
@@ -202,7 +206,7 @@ class _Loop:
     tap: FrameTap | None = None
     feeder: ImageFeeder | None = None
     was_left_early: bool = False
-    _parts: ExitStack = field(default_factory=ExitStack)
+    _resources: ExitStack = field(default_factory=ExitStack)
     _lock: threading.RLock = field(default_factory=threading.RLock)  # guards closing and the video
     _owner: OwnerProcess | None = None  # of the pass that is under way
     _has_video_failed: bool = False
@@ -216,10 +220,10 @@ class _Loop:
         if owner is not None and not owner.is_current:
             return
         with self._lock:
-            parts = self._parts
-            self._parts = ExitStack()
+            resources = self._resources
+            self._resources = ExitStack()
             self._owner = None
-            parts.close()
+            resources.close()
 
     def results(self) -> _Pass:
         if (previous_owner := self._owner) is not None:
@@ -228,62 +232,62 @@ class _Loop:
         owner = OwnerProcess("this loop")
         self._owner = owner
         self.was_left_early = True
-        parts = self._parts
+        resources = self._resources
 
         # At exit, a suspended generator is closed only after the node's threads are frozen.
         atexit.register(self.close)
-        parts.callback(atexit.unregister, self.close)
+        resources.callback(atexit.unregister, self.close)
         try:
-            for result in self._results(parts):
+            for result in self._results(resources):
                 yield result
                 owner.require()
             self.was_left_early = False
         finally:
-            owner.call_if_current(partial(self._end_pass, parts))
+            owner.call_if_current(partial(self._end_pass, resources))
 
-    def _end_pass(self, parts: ExitStack) -> None:
+    def _end_pass(self, resources: ExitStack) -> None:
         with self._lock:
-            if parts is self._parts:
+            if resources is self._resources:
                 self.close()
-            parts.close()  # what has started since another thread called close()
+            resources.close()  # what has started since another thread called close()
 
-    def _results(self, parts: ExitStack) -> Iterator[RunResult]:
+    def _results(self, resources: ExitStack) -> Iterator[RunResult]:
         progress = ProgressLines() if self.shows_progress else no_progress
-        folder = private_folder(parts)
-        uri = self._open_source(parts, folder, progress)
+        folder = private_folder(resources)
+        uri = self._open_source(resources, folder, progress)
 
         # A live camera does not wait for the loop, so its video is written on another thread.
         video = None
         live_video = None
         if self.video is not None and parse_source(uri).lossless:
             video = AnnotatedVideo(self.video)
-            parts.callback(video.close)
+            resources.callback(video.close)
         elif self.video is not None:
             self._has_video_failed = False
             live_video = CameraVideos(self.video, self._note_video_failure)
-            parts.callback(live_video.close)
+            resources.callback(live_video.close)
 
         tap = FrameTap(every_frame=self.every_frame or video is not None, newest_only=True)
         node = self._start_node(folder, uri, tap, live_video, progress)
-        parts.callback(node.close)
+        resources.callback(node.close)
 
-        for result in self._take_all(parts, node, tap, progress):
+        for result in self._take_all(resources, node, tap, progress):
             with self._lock:
-                if parts is not self._parts:
+                if resources is not self._resources:
                     return
                 if video is not None:
                     video.add(result)
             if self.every_frame or result.state not in ("skipped", "dropped"):
                 yield result
-        if parts is self._parts:
+        if resources is self._resources:
             self._check_end(node)
 
-    def _open_source(self, parts: ExitStack, folder: Path, progress: Progress) -> str:
+    def _open_source(self, resources: ExitStack, folder: Path, progress: Progress) -> str:
         """Returns the URI from which the node reads the frames."""
         if isinstance(self.source, str):
             return download_if_finite(self.source, folder, progress)
         self.feeder = ImageFeeder(self.source, folder / "frames", self.fps)
-        parts.callback(self.feeder.close)
+        resources.callback(self.feeder.close)
         return self.feeder.uri
 
     def _start_node(
@@ -315,14 +319,16 @@ class _Loop:
         self._has_video_failed = True  # closing the video then raises its error
 
     def _take_all(
-        self, parts: ExitStack, node: RunningNode, tap: FrameTap, progress: Progress
+        self, resources: ExitStack, node: RunningNode, tap: FrameTap, progress: Progress
     ) -> Iterator[RunResult]:
-        feed, has_ended = node.node.feeds[CAMERA], False
+        feed = node.node.feeds[CAMERA]
+        has_ended = False
         name = Path(node.node.spec.sources[CAMERA].redacted.rpartition("?")[0]).name or "images"
         images = self.source if self.feeder is not None else ()
         image_count = len(images) if isinstance(images, Sized) else 0
         give_up_at = time.monotonic() + _CONNECT_S
-        while parts is self._parts and not self._has_video_failed:
+
+        while resources is self._resources and not self._has_video_failed:
             entry = tap.take(0 if has_ended else _POLL_S)
             total = image_count or feed.status.length
             progress(name, feed.frames / total if total else None)

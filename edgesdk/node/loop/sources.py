@@ -23,7 +23,7 @@ AnyPath: TypeAlias = "str | os.PathLike[str]"
 LoopSource: TypeAlias = "AnyPath | int | NDArray[Any] | Iterable[NDArray[Any] | AnyPath]"
 
 _IMAGE_SUFFIXES = READABLE_SUFFIXES | UNSUPPORTED_SUFFIXES
-_ANIMATION_SUFFIXES = {".gif", ".apng"}  # a video alone, and one frame in a folder
+_ANIMATION_SUFFIXES = {".gif", ".apng"}  # a single such file is a video; in a folder, an image
 _VIDEO_SUFFIXES = {".avi", ".m4v", ".mkv", ".mov", ".mp4", ".webm"}
 
 
@@ -80,12 +80,16 @@ def at_full_speed(uri: str) -> str:
     """Returns *uri* with ``pace=fast`` if it is a file or scene that sets no pace."""
     if parse_source(uri).live or re.search(r"[?&]pace=", uri):
         return uri
-    return f"{uri}{'&' if re.search(r'[?][a-z_]+=[^?]*$', uri) else '?'}pace=fast"
+    has_options = re.search(r"[?][a-z_]+=[^?]*$", uri)
+    return f"{uri}{'&' if has_options else '?'}pace=fast"
 
 
 def download_if_finite(uri: str, folder: Path, progress: Progress) -> str:
-    """Returns the URI of a copy in *folder* if *uri* is a video file on a web server, and otherwise
-    *uri*: as a camera, it would lose frames and repeat forever. Raises CaptureError."""
+    """Downloads *uri* to *folder* if it is a video file on a web server, and returns the new URI.
+
+    Read as a camera, such a file would lose frames and repeat forever. Any other *uri* is returned
+    unchanged. Raises CaptureError.
+    """
     source = parse_source(uri)
     suffix = Path(urlsplit(source.location).path).suffix.lower() if source.kind is Kind.HTTP else ""
     if suffix not in _VIDEO_SUFFIXES or not source.private:

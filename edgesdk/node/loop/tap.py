@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.results import FrameResult
 
 # Files wait, and live frames are dropped, once this many frames or BGR bytes are unread.
-_MAX_FRAMES, _MIN_FRAMES, _MAX_BYTES = 32, 2, 96 << 20
+_MAX_FRAMES = 32
+_MAX_BYTES = 96 << 20
+_MIN_FRAMES = 2  # however large they are
 _STATES: tuple[State, ...] = ("failed", "dropped", "late", "ok")  # the worst first
 
 Position = tuple[int, int]  # incarnation and sequence
@@ -49,12 +51,13 @@ class FrameTap:
 
     def __init__(self, *, every_frame: bool, newest_only: bool = False) -> None:
         self.dropped = 0
-        self._every_frame, self._newest_only = every_frame, newest_only
+        self._every_frame = every_frame
+        self._newest_only = newest_only
         self._node: Node | None = None
         self._cameras: dict[str, _CameraState] = {}
         self._unread: deque[tuple[str, RunResult]] = deque()
         self._changed = threading.Condition()
-        self._held = 0  # frames that are unread, or wait for older ones
+        self._buffered_frames = 0  # frames that are unread, or wait for older ones
         self._limit = _MAX_FRAMES
         self._has_paused = False
 
@@ -69,8 +72,8 @@ class FrameTap:
         with self._changed:
             if not self._changed.wait_for(lambda: self._unread, timeout):
                 return None
-            self._held -= 1
-            if self._has_paused and self._held <= self._limit // 2:
+            self._buffered_frames -= 1
+            if self._has_paused and self._buffered_frames <= self._limit // 2:
                 self._has_paused = False
                 assert self._node is not None
                 self._node.dispatcher.post([self._resume])
@@ -83,8 +86,8 @@ class FrameTap:
                 self._release(camera, None)
 
     def _is_backed_up(self) -> bool:
-        self._has_paused = self._has_paused or self._held >= self._limit
-        return self._held >= self._limit
+        self._has_paused = self._has_paused or self._buffered_frames >= self._limit
+        return self._buffered_frames >= self._limit
 
     def _resume(self) -> None:
         assert self._node is not None
@@ -100,27 +103,30 @@ class FrameTap:
             return
         result = result_of(info, _copy_pixels(view), results)
         pipeline = node.feeds[camera].pipeline
+
         with self._changed:
             if camera not in self._cameras:
                 self._cameras[camera] = _CameraState(shapes_of(node, camera))
             frames_that_fit = _MAX_BYTES // (3 * info.width * info.height or 1)
             self._limit = max(_MIN_FRAMES, min(_MAX_FRAMES, frames_that_fit))
             self._cameras[camera].completed[info.incarnation, info.sequence] = result, results
-            self._held += 1
+            self._buffered_frames += 1
             self._release(camera, pipeline.oldest)
             if not pipeline.lossless:
                 self._drop_oldest(camera)
 
-    def _release(self, camera: str, oldest_in_flight: FrameInfo | None) -> None:
-        state, oldest = self._cameras[camera], oldest_in_flight
+    def _release(self, camera: str, in_flight: FrameInfo | None) -> None:
+        """Makes completed frames readable, up to the oldest one that is still *in_flight*."""
+        state = self._cameras[camera]
         for position in sorted(state.completed):
-            if oldest is not None and position > (oldest.incarnation, oldest.sequence):
+            if in_flight is not None and position > (in_flight.incarnation, in_flight.sequence):
                 break
             result, app_results = state.completed.pop(position)
             state.latest = note_latest(state.latest, app_results)
             if result.state == "dropped" and not self._every_frame:
-                self._held -= 1  # the ledger counts it
+                self._buffered_frames -= 1  # the ledger counts it
                 continue
+
             if state.first_ns is None:
                 state.first_ns = result.info.capture_mono_ns
             result.seconds = (result.info.capture_mono_ns - state.first_ns) / 1e9
@@ -131,9 +137,10 @@ class FrameTap:
 
     def _drop_oldest(self, camera: str) -> None:
         unread = [entry for entry in self._unread if entry[0] == camera]
-        for entry in unread[: -(_MIN_FRAMES if self._newest_only else self._limit)]:
+        keep_count = _MIN_FRAMES if self._newest_only else self._limit
+        for entry in unread[:-keep_count]:
             self._unread.remove(entry)
-            self._held -= 1
+            self._buffered_frames -= 1
             self.dropped += 1
 
 

@@ -30,8 +30,9 @@ _STALL_NS = 3500 * MILLISECOND
 _MIN_LISTEN_NS = SECOND  # claims that were queued during a stall may be outdated
 _MAX_LISTEN_NS = 3 * SECOND
 _SPREAD_NS = 10 * SECOND
-_REST_NS = 300 * SECOND
-# Longer than an offer stands, so that several busy nodes do not all count on one idle node.
+_REST_NS = 300 * SECOND  # after a move or a failed one, a camera is not spread for this long
+# For this long, a node accepts cameras only from the peer (the "giver") whose offer it took last.
+# That is longer than an offer stands, so several busy nodes do not all count on one idle node.
 _ONE_GIVER_NS = 5 * SECOND
 _MAX_CLAIMS = 4096
 
@@ -102,8 +103,11 @@ class Coordinator:
 
         has_changed = False
         for claim in announcement.claims:
-            before = peer.claims.get(claim.camera)
-            if before is None or (before.state, before.successor) != (claim.state, claim.successor):
+            previous = peer.claims.get(claim.camera)
+            if previous is None or (previous.state, previous.successor) != (
+                claim.state,
+                claim.successor,
+            ):
                 has_changed = True
             since_ns = now_ns - claim.age_ms * MILLISECOND
             peer.claims[claim.camera] = PeerClaim(
@@ -207,7 +211,7 @@ class Coordinator:
         """Makes this node the owner. A camera that *rests* is not spread again for minutes."""
         if camera in self.roles:
             self.roles[camera] = CameraRole(ClaimState.RUNNING, now_ns)
-            self._rests_until_ns[camera] = now_ns + _REST_NS * rests
+            self._rests_until_ns[camera] = now_ns + _REST_NS if rests else now_ns
 
     def handover_ended(self, camera: str, now_ns: int, *, has_succeeded: bool) -> None:
         """Ends this node's offer of *camera*."""
@@ -290,6 +294,7 @@ class Coordinator:
                 self._giver_until_ns = now_ns + _ONE_GIVER_NS
 
     def _takers(self, camera: str, state: ClaimState, now_ns: int) -> list[str]:
+        """Returns the peers that are in *state* for *camera* and could take it over."""
         claims = self.claims_on(camera, now_ns).items()
         return [node for node, claim in claims if claim.state is state and not claim.is_leaving]
 

@@ -35,8 +35,10 @@ _BLOB = NodeRequest[str, bytes]("cameras.entry", bytes, timeout_s=15.0)
 
 
 class SharedEdits(NodeService):
-    """Signs the shared cameras of *agent* if it holds the authority, and otherwise follows the
-    revisions that the peers of *member* announce. Thread-safe.
+    """Distributes the entries of shared cameras. Thread-safe.
+
+    If *agent* holds the authority, this signs its shared cameras. Otherwise it follows the
+    revisions that the peers of *member* announce.
 
     *reloading* returns a context that excludes other reloads.
 
@@ -152,7 +154,8 @@ class SharedEdits(NodeService):
 
         administrator = Credentials.load(authority / "operator.bundle")
         cameras, blobs = build_entries(config, self._agent.node.spec.pairs, administrator)
-        # After a restore from a backup, peers have a later one. Two editors must not race, though.
+        # After a restore from a backup, peers have a later revision, which this node overrules. It
+        # does so once per reload, so that two editors do not overrule each other forever.
         peers_revision = max(self._peer_revisions.copy().values(), default=0)
         overrules = self._may_overrule and peers_revision > self.revision
         if latest is not None and latest.signed.index().cameras == cameras and not overrules:

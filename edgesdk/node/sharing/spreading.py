@@ -60,7 +60,7 @@ def choose_moves(
 def _best_move(
     load: float, cameras: Mapping[str, MovableCamera], peers: Mapping[str, PeerLoad]
 ) -> tuple[str, str] | None:
-    """Returns the camera and the peer of the move that leaves the busier node least busy."""
+    """Returns the camera and peer of the move that minimises the higher of the two loads."""
     options = []
     for name, camera in cameras.items():
         for node in camera.takers:
@@ -74,26 +74,34 @@ def _best_move(
             load_there = peer.load + cost_there
             if load_there < load - _MARGIN * min(camera.cost, cost_there):
                 options.append((max(load - camera.cost, load_there), load_there, name, node))
-    return min(options)[2:] if options else None
+    if not options:
+        return None
+    *_, name, node = min(options)
+    return name, node
+
+
+class _CostSample(NamedTuple):
+    node: str | None  # None for this node
+    cost: float
+    measured_ns: int
 
 
 class CostRatios:
     """Learns how much more cameras cost on each peer than here, from those that have moved."""
 
     def __init__(self) -> None:
-        # By camera: the node that measured it last (None for this one), its cost there, and when.
-        self._latest: dict[str, tuple[str | None, float, int]] = {}
-        # The same, for its previous owner.
-        self._previous: dict[str, tuple[str | None, float, int]] = {}
+        # By camera: its latest sample, and the last one from its previous owner.
+        self._latest: dict[str, _CostSample] = {}
+        self._previous: dict[str, _CostSample] = {}
         # By peer and camera: the cost here and there.
         self._pairs: dict[str, dict[str, tuple[float, float]]] = {}
 
     def note(self, camera: str, node: str | None, cost: float, now_ns: int) -> None:
         """Records that *camera* has the positive *cost* on *node*; None is this node."""
         latest = self._latest.get(camera)
-        if latest is not None and latest[0] != node:
+        if latest is not None and latest.node != node:
             self._previous[camera] = latest
-        self._latest[camera] = node, cost, now_ns
+        self._latest[camera] = _CostSample(node, cost, now_ns)
         if camera not in self._previous:
             return
 

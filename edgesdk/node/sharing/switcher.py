@@ -14,7 +14,7 @@ from edgesdk.support.log import ThrottledLogger
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
-_seldom = ThrottledLogger(logging.getLogger(__name__))
+_throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
 _RETRY_S = 5.0
 
@@ -73,6 +73,8 @@ class CameraSwitcher:
             return True
         except Exception as error:
             names = ", ".join([*opening, *closing])
-            _seldom.warn(f"switching the shared cameras {names} failed", error, time.monotonic_ns())
+            _throttled_log.warn(
+                f"switching the shared cameras {names} failed", error, time.monotonic_ns()
+            )
             return False
         return True

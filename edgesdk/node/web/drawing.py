@@ -17,10 +17,10 @@ from edgesdk.values import Detections
 
 _MIN_SIDE = 640
 _QUALITY = 80
-_BOXES = 1000
+_MAX_BOXES = 1000
 # Lines and labels grow with frames whose shorter side is longer than this.
 _PLAIN_SIDE = 720
-_KEYPOINT_SCORE = 0.5
+_MIN_KEYPOINT_SCORE = 0.5
 # The limbs between COCO's 17 key points.
 _LIMBS = (
     *((0, 1), (0, 2), (1, 3), (2, 4), (5, 6), (5, 7), (7, 9), (6, 8), (8, 10)),
@@ -28,8 +28,8 @@ _LIMBS = (
 )
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
 _GREY = (150, 150, 150)
-_SHAPE = (255, 200, 60)
-_REGION = (120, 255, 120)
+_SHAPE_COLOUR = (255, 200, 60)
+_REGION_COLOUR = (120, 255, 120)
 _DARK = (20, 20, 20)
 
 Canvas = NDArray[np.uint8]
@@ -53,8 +53,10 @@ def draw(frame: PreviewFrame, max_width: int = 960, *, regions: bool = False) ->
     canvas = np.ascontiguousarray(resized, np.uint8)
     if canvas is frame.pixels:  # a resize to the same size may hand back its input
         canvas = canvas.copy()
-    for examined in frame.regions if regions else ():
-        _draw_regions(canvas, examined, scale * frame.scale)
+
+    if regions:
+        for examined in frame.regions:
+            _draw_regions(canvas, examined, scale * frame.scale)
     _draw_results(canvas, frame, scale)
     return _encode(canvas)
 
@@ -72,7 +74,7 @@ def annotate(frame: PreviewFrame, note: str = "") -> Canvas:
         if name not in on_shapes and _summarise(value):
             captions.append(_describe_output(name, value))
     for row, caption in enumerate(captions):
-        _draw_label(canvas, caption, 4, round((row + 1) * 22 * _zoom(canvas)), _SHAPE)
+        _draw_label(canvas, caption, 4, round((row + 1) * 22 * _zoom(canvas)), _SHAPE_COLOUR)
     return canvas
 
 
@@ -101,17 +103,19 @@ def _draw_shape(canvas: Canvas, shape: PreviewShape, measured: Mapping[str, Any]
     corners = points.round().astype(np.int32)
     if not shape.is_line:
         filled = canvas.copy()
-        cv2.fillPoly(filled, [corners], _SHAPE, cv2.LINE_AA)
+        cv2.fillPoly(filled, [corners], _SHAPE_COLOUR, cv2.LINE_AA)
         cv2.addWeighted(filled, 0.15, canvas, 0.85, 0, dst=canvas)
-    for colour, weight in ((_DARK, 4), (_SHAPE, 2)):  # visible on light and dark frames
+
+    for colour, weight in ((_DARK, 4), (_SHAPE_COLOUR, 2)):  # visible on light and dark frames
         thickness = round(weight * _zoom(canvas))
         cv2.polylines(canvas, [corners], not shape.is_line, colour, thickness, cv2.LINE_AA)
         if shape.is_line:
             _draw_arrow(canvas, points, colour, thickness)
+
     x, y = points.mean(axis=0) if shape.is_line else points[points[:, 1].argmin()]
     captions = [_describe_output(name, measured.get(name)) for name in shape.outputs]
     if captions:
-        _draw_label(canvas, "   ".join(captions), round(x) + 8, round(y) - 4, _SHAPE)
+        _draw_label(canvas, "   ".join(captions), round(x) + 8, round(y) - 4, _SHAPE_COLOUR)
 
 
 def _draw_arrow(canvas: Canvas, line: NDArray[np.float64], colour: Colour, thickness: int) -> None:
@@ -150,13 +154,15 @@ def _draw_regions(canvas: Canvas, regions: Detections, scale: float) -> None:
     corners = (regions.boxes * scale).round().astype(int).tolist()
     for (x1, y1, x2, y2), kind in zip(corners, regions.labels, strict=True):
         if kind != "frame":
-            cv2.rectangle(canvas, (x1, y1), (x2 - 1, y2 - 1), _REGION, 1)
-            _draw_label(canvas, kind, x1, y2, _REGION)
+            cv2.rectangle(canvas, (x1, y1), (x2 - 1, y2 - 1), _REGION_COLOUR, 1)
+            _draw_label(canvas, kind, x1, y2, _REGION_COLOUR)
 
 
 def _draw_boxes(canvas: Canvas, detections: Detections, scale: float) -> None:
     thickness = round(2 * _zoom(canvas))
-    for row, (x1, y1, x2, y2) in enumerate(_to_pixels(canvas, detections.boxes[:_BOXES], scale)):
+    for row, (x1, y1, x2, y2) in enumerate(
+        _to_pixels(canvas, detections.boxes[:_MAX_BOXES], scale)
+    ):
         track = None if detections.track_ids is None else int(detections.track_ids[row])
         label = detections.labels[row]
         colour = _colour(label if track is None else track)
@@ -171,10 +177,11 @@ def _draw_keypoints(
     canvas: Canvas, keypoints: NDArray[np.float32], scale: float, colour: Colour, thickness: int
 ) -> None:
     points = _to_pixels(canvas, keypoints[:, :2], scale)
-    is_visible = keypoints[:, 2] >= _KEYPOINT_SCORE
-    for start, end in _LIMBS if len(points) == 17 else ():
-        if is_visible[start] and is_visible[end]:
-            cv2.line(canvas, points[start], points[end], colour, thickness, cv2.LINE_AA)
+    is_visible = keypoints[:, 2] >= _MIN_KEYPOINT_SCORE
+    if len(points) == 17:
+        for start, end in _LIMBS:
+            if is_visible[start] and is_visible[end]:
+                cv2.line(canvas, points[start], points[end], colour, thickness, cv2.LINE_AA)
     for index in np.flatnonzero(is_visible):
         cv2.circle(canvas, points[index], thickness + 1, colour, cv2.FILLED, cv2.LINE_AA)
 
@@ -195,12 +202,13 @@ def _draw_label(canvas: Canvas, caption: str, x: int, y: int, colour: Colour) ->
 def _colour(key: str | int) -> Colour:
     """Returns a bright colour, always the same for a track or label; neighbours differ."""
     number = key if isinstance(key, int) else sum(key.encode())
-    red, green, blue = colorsys.hsv_to_rgb(0.1 + number * 0.618034 % 1.0, 0.55, 1.0)
+    hue = 0.1 + (number * 0.618034) % 1.0  # steps of the golden ratio
+    red, green, blue = colorsys.hsv_to_rgb(hue, 0.55, 1.0)
     return round(blue * 255), round(green * 255), round(red * 255)
 
 
 def _encode(canvas: Canvas) -> bytes:
-    done, data = cv2.imencode(".jpg", canvas, (cv2.IMWRITE_JPEG_QUALITY, _QUALITY))
-    if not done:
+    is_encoded, data = cv2.imencode(".jpg", canvas, (cv2.IMWRITE_JPEG_QUALITY, _QUALITY))
+    if not is_encoded:
         raise ValueError(f"cannot encode an image of {canvas.shape[1]}x{canvas.shape[0]}")
     return data.tobytes()

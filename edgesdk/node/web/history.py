@@ -33,7 +33,8 @@ def history_routes(history: HistoryView) -> list[Route]:
         ``node=`` names a peer. A shared camera has the periods of all of its nodes, and in
         ``missing`` those of nodes that do not answer.
         """
-        start, end = time_ms(request, "from"), time_ms(request, "to")
+        start = time_ms(request, "from")
+        end = time_ms(request, "to")
         if start is None or end is None or start >= end:
             return PlainTextResponse("expected from= and to= in milliseconds\n", 400)
         return json_response(await ask_node(history, request, "timeline", at=start, until=end))
@@ -98,9 +99,9 @@ def history_routes(history: HistoryView) -> list[Route]:
     async def export(request: Request) -> Response:
         """Returns all annotations and their images as a ZIP archive in COCO format."""
         archive = await run_in_threadpool(history.export)
-        name = 'attachment; filename="verdicts-coco.zip"'
+        disposition = 'attachment; filename="verdicts-coco.zip"'
         return Response(
-            archive, media_type="application/zip", headers={"Content-Disposition": name}
+            archive, media_type="application/zip", headers={"Content-Disposition": disposition}
         )
 
     return [

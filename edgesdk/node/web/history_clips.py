@@ -21,7 +21,8 @@ from edgesdk.support.snapshot import HistoryView
 _log = logging.getLogger("edgesdk.node.web")
 
 # The first part is small, so that a player can begin.
-_FIRST_BYTES, _PART_BYTES = 512 << 10, 4 << 20
+_FIRST_BYTES = 512 << 10
+_PART_BYTES = 4 << 20
 _RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 
 
@@ -76,21 +77,26 @@ def clip_routes(history: HistoryView) -> list[Route]:
                 if part is None or not part.data:
                     raise HistoryError("it has expired")
                 yield part.data[: end - offset]
-                offset, chunk_bytes = offset + len(part.data), _PART_BYTES
+                offset = offset + len(part.data)
+                chunk_bytes = _PART_BYTES
 
-        empty = await read(0, 0)
-        if empty is None:
+        probe = await read(0, 0)
+        if probe is None:
             return PlainTextResponse("the clip has expired; request it again\n", 404)
-        requested = byte_range(request.headers.get("range", ""), empty.size)
-        start, end = requested or (0, empty.size)
+
+        requested_range = byte_range(request.headers.get("range", ""), probe.size)
+        start, end = requested_range or (0, probe.size)
         if start >= end:
-            return Response(status_code=416, headers={"Content-Range": f"bytes */{empty.size}"})
+            return Response(status_code=416, headers={"Content-Range": f"bytes */{probe.size}"})
+
         headers = {"Accept-Ranges": "bytes", "Content-Length": str(end - start)}
-        if requested:
-            headers["Content-Range"] = f"bytes {start}-{end - 1}/{empty.size}"
+        if requested_range:
+            headers["Content-Range"] = f"bytes {start}-{end - 1}/{probe.size}"
         if name := re.sub(r"[^A-Za-z0-9._-]", "_", request.query_params.get("name", "")[:150]):
             headers["Content-Disposition"] = f'attachment; filename="{name}"'
-        return _ClipResponse(parts(start, end), 206 if requested else 200, headers, "video/mp4")
+        return _ClipResponse(
+            parts(start, end), 206 if requested_range else 200, headers, "video/mp4"
+        )
 
     @reporting
     async def boxes(request: Request) -> Response:
@@ -125,4 +131,5 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
         return max(0, size - int(last)), size
     if last and int(last) < int(first):
         return None
-    return min(int(first), size), min(int(last) + 1, size) if last else size
+    end = min(int(last) + 1, size) if last else size
+    return min(int(first), size), end

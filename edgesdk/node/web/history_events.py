@@ -18,7 +18,8 @@ from edgesdk.node.web.routing import json_response
 from edgesdk.support.snapshot import HistoryView
 from edgesdk.support.spreadsheet import csv_chunks
 
-_CSV_PAGE, _CSV_ROWS = 5000, 100_000
+_CSV_PAGE_ROWS = 5000
+_MAX_CSV_ROWS = 100_000
 _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
 _DETAILS = ("direction", "track", "score", "application", "output", "zones")
 
@@ -44,9 +45,9 @@ def event_routes(history: HistoryView) -> list[Route]:
         ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If the list is
         incomplete, its last rows say why.
         """
-        query = {**_query(request), "limit": _CSV_PAGE}
-        first = await run_in_threadpool(history.call, "events", query)
-        rows = _rows(history, query, first, _time_zone(request.query_params.get("tz", "")))
+        query = {**_query(request), "limit": _CSV_PAGE_ROWS}
+        first_page = await run_in_threadpool(history.call, "events", query)
+        rows = _rows(history, query, first_page, _time_zone(request.query_params.get("tz", "")))
         return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS), rows))
 
     @reporting
@@ -95,50 +96,56 @@ def _time_zone(name: str) -> tzinfo:
 def _rows(
     history: HistoryView, query: Mapping[str, Any], page: Any, time_zone: tzinfo
 ) -> Iterator[tuple[object, ...]]:
+    """Yields the CSV rows of *page* and of all that follow it, and then notes on any gaps."""
     count = 0
-    notes: dict[str, None] = {}
+    notes: dict[str, None] = {}  # an ordered set
     while True:
-        notes |= {
-            f"node {node} is missing: {reason}": None for node, reason in page["absent"].items()
-        }
-        for period in page["missing"]:
-            start, end = (
-                datetime.fromtimestamp(period[k] / 1000, time_zone) for k in ("from", "to")
-            )
-            times = f"from {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S}"
-            notes[f"{period['camera']} {times} is on node {period['node']}"] = None
-        notes |= dict.fromkeys(page["notes"])
-        for event in page["events"][: _CSV_ROWS - count]:
-            start = datetime.fromtimestamp(event.start_us // 1_000_000, time_zone)
-            duration_us = event.end_us - event.start_us
-            seconds = round(duration_us / 1e6, 1) if event.box or duration_us else None
-            # Excel recognises a time only without a zone.
-            time_cells = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
-            event_cells = (
-                event.node,
-                event.camera,
-                event.title,
-                event.label,
-                event.kind,
-                event.direction,
-                event.track,
-            )
-            yield (
-                *time_cells,
-                *event_cells,
-                event.score if event.box else None,
-                event.app,
-                event.output,
-                "; ".join(event.zones),
-            )
+        notes |= dict.fromkeys(_gap_notes(page, time_zone))
+        for event in page["events"][: _MAX_CSV_ROWS - count]:
+            yield _event_row(event, time_zone)
         count += len(page["events"])
-        if count > _CSV_ROWS:
-            notes[f"only the newest {_CSV_ROWS} events are listed; narrow the filters"] = None
-        if page["next"] is None or count > _CSV_ROWS:
+        if count > _MAX_CSV_ROWS:
+            notes[f"only the newest {_MAX_CSV_ROWS} events are listed; narrow the filters"] = None
+        if page["next"] is None or count > _MAX_CSV_ROWS:
             break
+
         before = page["next"].split(":", 1)
         if before == query.get("before"):
             raise UsageError("a node repeats its page of events")
         query = {**query, "before": before}
         page = history.call("events", query)
     yield from ((f"Incomplete: {note}",) for note in notes)
+
+
+def _gap_notes(page: Any, time_zone: tzinfo) -> Iterator[str]:
+    """Yields the reasons why *page* may lack events."""
+    for node, reason in page["absent"].items():
+        yield f"node {node} is missing: {reason}"
+    for period in page["missing"]:
+        start = datetime.fromtimestamp(period["from"] / 1000, time_zone)
+        end = datetime.fromtimestamp(period["to"] / 1000, time_zone)
+        times = f"from {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S}"
+        yield f"{period['camera']} {times} is on node {period['node']}"
+    yield from page["notes"]
+
+
+def _event_row(event: Any, time_zone: tzinfo) -> tuple[object, ...]:
+    start = datetime.fromtimestamp(event.start_us // 1_000_000, time_zone)
+    duration_us = event.end_us - event.start_us
+    duration_s = round(duration_us / 1e6, 1) if event.box or duration_us else None
+    return (
+        f"{start:%Y-%m-%d %H:%M:%S}",  # Excel recognises a time only without a zone
+        f"UTC{start:%z}",
+        duration_s,
+        event.node,
+        event.camera,
+        event.title,
+        event.label,
+        event.kind,
+        event.direction,
+        event.track,
+        event.score if event.box else None,
+        event.app,
+        event.output,
+        "; ".join(event.zones),
+    )

@@ -45,42 +45,47 @@ class _NodeCollector(Collector):
         self._view = view
 
     def collect(self) -> Iterator[Metric]:
-        now = self._view.snapshot()
+        snapshot = self._view.snapshot()
         info = InfoMetricFamily("edgesdk_node", "Node name and edgesdk version.")
-        info.add_metric([], {"node": now.name, "version": now.version})
+        info.add_metric([], {"node": snapshot.name, "version": snapshot.version})
         yield info
-        yield _gauge("ready", "1 once all models are loaded and warmed up.", [], [((), now.ready)])
-        yield _gauge("uptime_seconds", "Seconds since the node started.", [], [((), now.seconds)])
-        yield from _frames(now)
-        yield from _applications(now)
-        yield from _cameras(now)
-        yield from _work(now)
-        yield from _devices(now)
-        yield from _sinks(now)
+        yield _gauge(
+            "ready", "1 once all models are loaded and warmed up.", [], [((), snapshot.ready)]
+        )
+        yield _gauge(
+            "uptime_seconds", "Seconds since the node started.", [], [((), snapshot.seconds)]
+        )
+        yield from _frames(snapshot)
+        yield from _applications(snapshot)
+        yield from _cameras(snapshot)
+        yield from _work(snapshot)
+        yield from _devices(snapshot)
+        yield from _sinks(snapshot)
         help_text = "The number of model requirements that use a fallback model."
-        yield _gauge("fallback_models", help_text, [], [((), len(now.fallbacks))])
-        if now.membership is not None:
-            yield from _membership(now.membership)
-        if now.pool is not None:
-            yield from _pool(now.pool)
+        yield _gauge("fallback_models", help_text, [], [((), len(snapshot.fallbacks))])
+        if snapshot.membership is not None:
+            yield from _membership(snapshot.membership)
+        if snapshot.pool is not None:
+            yield from _pool(snapshot.pool)
 
 
-def _frames(now: NodeSnapshot) -> Iterator[Metric]:
+def _frames(snapshot: NodeSnapshot) -> Iterator[Metric]:
     labels = ["app", "camera"]
-    counts = [
-        ((app, n), c)
-        for app, app_summary in now.applications.items()
-        for n, c in app_summary.cameras.items()
+    streams = [
+        ((app, camera), stream)
+        for app, app_summary in snapshot.applications.items()
+        for camera, stream in app_summary.cameras.items()
     ]
 
     def rows(**fields: str) -> Rows:
         """Yields the frame counts in *fields*, using each key as an additional label value."""
-        for label_values, counted in counts:
+        for label_values, stream in streams:
             for label, name in fields.items():
-                yield (*label_values, label), getattr(counted.frames, name)
+                yield (*label_values, label), getattr(stream.frames, name)
 
-    captured = ((label_values, counted.frames.captured) for label_values, counted in counts)
+    captured = ((label_values, stream.frames.captured) for label_values, stream in streams)
     yield _counter("frames_captured", "Frames received by the application.", labels, captured)
+
     skipped = rows(sample="skipped_sample", gate="held")
     yield _counter(
         "frames_skipped",
@@ -88,80 +93,106 @@ def _frames(now: NodeSnapshot) -> Iterator[Metric]:
         [*labels, "by"],
         skipped,
     )
-    passed = ((label_values, counted.frames.passed) for label_values, counted in counts)
+
+    passed = ((label_values, stream.frames.passed) for label_values, stream in streams)
     yield _counter("frames_passed", "Frames that passed the selectors.", labels, passed)
+
     help_text = "Passed frames by final state. The remainder is in flight."
     ended = rows(ok="ok", late="late", dropped="dropped", failed="failed")
     yield _counter("frames_ended", help_text, [*labels, "state"], ended)
+
     dropped = (
-        ((*label_values, r), n)
-        for label_values, c in counts
-        for r, n in c.dropped_by_reason.items()
+        ((*label_values, reason), count)
+        for label_values, stream in streams
+        for reason, count in stream.dropped_by_reason.items()
     )
     yield _counter("frames_dropped", "Dropped frames by reason.", [*labels, "reason"], dropped)
-    accuracy = ((label_values, counted.accuracy) for label_values, counted in counts)
+
+    accuracy = ((label_values, stream.accuracy) for label_values, stream in streams)
     yield _gauge(
         "accuracy",
         "Accuracy at the current degradation level, relative to the best level.",
         labels,
         accuracy,
     )
+
     help_text = "1 while too few frames are analysed for the application's counting operators."
     unreliable = (
-        (label_values, bool(counted.counts_unreliable)) for label_values, counted in counts
+        (label_values, bool(stream.counts_unreliable)) for label_values, stream in streams
     )
     yield _gauge("counts_unreliable", help_text, labels, unreliable)
+
     help_text = "1 while a camera is analysed at well under its configured rate."
     slow = (
-        ((*label_values, counted.slow.cause, counted.slow.remedy), 1)
-        for label_values, counted in counts
-        if counted.slow is not None
+        ((*label_values, stream.slow.cause, stream.slow.remedy), 1)
+        for label_values, stream in streams
+        if stream.slow is not None
     )
     yield _gauge("analysis_slow", help_text, [*labels, "cause", "remedy"], slow)
+
     numbers = (
         ((*label_values, *field), n)
-        for label_values, counted in counts
-        for field, n in _numbers(counted)
+        for label_values, stream in streams
+        for field, n in _numbers(stream)
     )
     yield _gauge(
         "output", "Numeric fields of the latest outputs.", [*labels, "output", "field"], numbers
     )
+
     yield _histogram(
-        "latency_seconds", "Latency from capture to result, in seconds.", labels, now.latency
+        "latency_seconds", "Latency from capture to result, in seconds.", labels, snapshot.latency
     )
 
 
-def _numbers(counted: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
-    for name, value in counted.outputs.items():
-        for field, number in value.items() if isinstance(value, dict) else ():
+def _numbers(stream: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
+    for name, value in stream.outputs.items():
+        if not isinstance(value, dict):
+            continue
+        for field, number in value.items():
             if isinstance(number, int | float) and not isinstance(number, bool):
                 yield (name, field), number
 
 
-def _applications(now: NodeSnapshot) -> Iterator[Metric]:
-    health = now.health.items()
-    states = (((app, s), h.state == s) for app, h in health for s in get_args(ApplicationState))
+def _applications(snapshot: NodeSnapshot) -> Iterator[Metric]:
+    health = snapshot.health.items()
+    states = (
+        ((app, state), status.state == state)
+        for app, status in health
+        for state in get_args(ApplicationState)
+    )
     help_text = "1 for the current state of the application's own code, 0 for the others."
     yield _gauge("application_state", help_text, ["app", "state"], states)
-    problems = (((app, h.operator, h.state), 1) for app, h in health if h.state != "running")
+
+    problems = (
+        ((app, status.operator, status.state), 1)
+        for app, status in health
+        if status.state != "running"
+    )
     help_text = "1 for the operator that keeps an application from running normally."
     yield _gauge("application_problem", help_text, ["app", "operator", "state"], problems)
-    restarts = (((app,), h.restarts) for app, h in health)
+
+    restarts = (((app,), status.restarts) for app, status in health)
     help_text = "Restarts of the application's worker process after a failure."
     yield _counter("application_restarts", help_text, ["app"], restarts)
 
 
-def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
-    cameras = now.cameras.items()
-    states = (((n, s), c.state == s) for n, c in cameras for s in get_args(CameraState))
+def _cameras(snapshot: NodeSnapshot) -> Iterator[Metric]:
+    cameras = snapshot.cameras.items()
+    states = (
+        ((name, state), camera.state == state)
+        for name, camera in cameras
+        for state in get_args(CameraState)
+    )
     yield _gauge(
         "camera_state",
         "1 for the camera's current state, 0 for the others.",
         ["camera", "state"],
         states,
     )
+
     fps = (((name,), camera.fps) for name, camera in cameras)
     yield _gauge("camera_fps", "Frames received per second.", ["camera"], fps)
+
     for metric, field, help_text in (
         ("frames", "frames", "Frames received from the camera."),
         ("restarts", "restarts", "Restarts of the camera's capture worker."),
@@ -175,18 +206,20 @@ def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
         yield _counter(f"camera_{metric}", help_text, ["camera"], rows)
 
 
-def _work(now: NodeSnapshot) -> Iterator[Metric]:
+def _work(snapshot: NodeSnapshot) -> Iterator[Metric]:
     merged: dict[tuple[str, str], HistogramView] = {}
-    for operator in now.operators:  # one operator on several cameras is one series
+    for operator in snapshot.operators:  # one operator on several cameras is one series
         key = (operator.kind, operator.id[:16])
-        before = merged.get(key)
-        merged[key] = operator.seconds if before is None else _sum(before, operator.seconds)
+        earlier = merged.get(key)
+        merged[key] = operator.seconds if earlier is None else _sum(earlier, operator.seconds)
     yield _histogram(
         "operator_seconds", "Duration of one operator call, in seconds.", ["operator", "id"], merged
     )
-    inferences = (((model,), count) for model, count in now.inferences.items())
+
+    inferences = (((model,), count) for model, count in snapshot.inferences.items())
     yield _counter("inferences", "Frames and crops processed by the model.", ["model"], inferences)
-    placed = now.placed
+
+    placed = snapshot.placed
     requests: Rows = [
         (["here"], placed.executed - placed.received),
         (["here_for_others"], placed.received),
@@ -198,19 +231,22 @@ def _work(now: NodeSnapshot) -> Iterator[Metric]:
         "(here_for_others) or on a peer (elsewhere). Duplicate results are counted as twice."
     )
     yield _counter("requests", help_text, ["where"], requests)
-    waiting = (((queue,), count) for queue, count in now.queues.items())
+
+    waiting = (((queue,), count) for queue, count in snapshot.queues.items())
     yield _gauge("queue_depth", "Entries waiting in the queue.", ["queue"], waiting)
 
 
-def _devices(now: NodeSnapshot) -> Iterator[Metric]:
-    devices = now.devices.items()
+def _devices(snapshot: NodeSnapshot) -> Iterator[Metric]:
+    devices = snapshot.devices.items()
     executed = (((name,), device.executed) for name, device in devices)
     yield _counter(
         "device_requests", "Inference requests executed by the device.", ["device"], executed
     )
+
     lost = (((name,), bool(device.lost)) for name, device in devices)
     help_text = "1 while the device has failed and receives no requests."
     yield _gauge("device_lost", help_text, ["device"], lost)
+
     degrees = (((zone,), celsius) for zone, celsius in temperatures().items())
     yield _gauge(
         "temperature_celsius",
@@ -222,15 +258,18 @@ def _devices(now: NodeSnapshot) -> Iterator[Metric]:
     yield _gauge("power_watts", "Power draw of the supply rail, in watts.", ["rail"], watts)
 
 
-def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
+def _sinks(snapshot: NodeSnapshot) -> Iterator[Metric]:
     labels = ["sink", "kind"]
-    sinks = [((name, sink.kind), sink) for name, sink in now.sinks.items()]
+    sinks = [((name, sink.kind), sink) for name, sink in snapshot.sinks.items()]
     outcomes = ("delivered", "discarded")
     records = (
-        ((*label_values, o), getattr(sink, o)) for label_values, sink in sinks for o in outcomes
+        ((*label_values, outcome), getattr(sink, outcome))
+        for label_values, sink in sinks
+        for outcome in outcomes
     )
     help_text = "Records delivered or discarded by the sink."
     yield _counter("sink_records", help_text, [*labels, "outcome"], records)
+
     pending = ((label_values, sink.pending) for label_values, sink in sinks)
     yield _gauge("sink_pending", "Records waiting for delivery.", labels, pending)
     undurable = ((label_values, sink.undurable) for label_values, sink in sinks)
@@ -240,12 +279,14 @@ def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
         labels,
         undurable,
     )
+
     retries = ((label_values, sink.retries) for label_values, sink in sinks)
     yield _counter("sink_retries", "Delivery retries.", labels, retries)
+
     states = (
-        ((*label_values, s), sink.state == s)
+        ((*label_values, state), sink.state == state)
         for label_values, sink in sinks
-        for s in get_args(SinkState)
+        for state in get_args(SinkState)
     )
     yield _gauge(
         "sink_state",
@@ -255,49 +296,61 @@ def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
     )
 
 
-def _membership(now: MembershipView) -> Iterator[Metric]:
+def _membership(membership: MembershipView) -> Iterator[Metric]:
     help_text = "Unix time at which this node's certificate expires."
-    yield _gauge("certificate_expiry_timestamp_seconds", help_text, [], [((), now.expires)])
+    yield _gauge("certificate_expiry_timestamp_seconds", help_text, [], [((), membership.expires)])
     help_text = "0 while an invalid certificate or a wrong clock stops cluster traffic."
-    yield _gauge("certificate_valid", help_text, [], [((), now.valid)])
+    yield _gauge("certificate_valid", help_text, [], [((), membership.valid)])
     help_text = "1 while two machines use the identity of this node or of a peer."
-    yield _gauge("duplicate_identity", help_text, [], [((), now.duplicate)])
+    yield _gauge("duplicate_identity", help_text, [], [((), membership.duplicate)])
     help_text = "Rate of this node's link to its peers, measured or read from the interface."
-    yield _gauge("link_bits_per_second", help_text, [], [((), now.link_bps)])
-    sent = (((peer.node,), peer.sent) for peer in now.peers)
+    yield _gauge("link_bits_per_second", help_text, [], [((), membership.link_bps)])
+
+    sent = (((peer.node,), peer.sent) for peer in membership.peers)
     yield _counter("offloads_sent", "Frame groups sent to the peer.", ["peer"], sent)
     labels = ["peer", "reason"]
-    refused = (((p.node, reason), n) for p in now.peers for reason, n in p.refusals.items())
+    refused = (
+        ((peer.node, reason), count)
+        for peer in membership.peers
+        for reason, count in peer.refusals.items()
+    )
     yield _counter("offloads_refused", "Offers that the peer did not accept.", labels, refused)
-    failed = (((p.node, reason), n) for p in now.peers for reason, n in p.failures.items())
+    failed = (
+        ((peer.node, reason), count)
+        for peer in membership.peers
+        for reason, count in peer.failures.items()
+    )
     help_text = "Frame groups that the peer accepted, but that came back without results."
     yield _counter("offloads_failed", help_text, labels, failed)
-    connections = (((client.name,), client.connections) for client in now.clients)
+
+    connections = (((client.name,), client.connections) for client in membership.clients)
     help_text = "Open connections of a client of the C library."
     yield _gauge("client_connections", help_text, ["client"], connections)
+
     requests = (
         ((client.name, outcome), count)
-        for client in now.clients
+        for client in membership.clients
         for outcome, count in {"ok": client.answered, **client.nothing}.items()
     )
     help_text = "Requests of a client of the C library, by outcome."
     yield _counter("client_requests", help_text, ["client", "outcome"], requests)
 
 
-def _pool(now: PoolView) -> Iterator[Metric]:
+def _pool(pool: PoolView) -> Iterator[Metric]:
     help_text = "1 while the detector pool cannot serve detections."
-    yield _gauge("pool_blind", help_text, [], [((), bool(now.blind))])
+    yield _gauge("pool_blind", help_text, [], [((), bool(pool.blind))])
     yield _gauge(
         "pool_possible",
         "Estimated capacity of the pool, in detections per second.",
         [],
-        [((), now.possible)],
+        [((), pool.possible)],
     )
     help_text = (
         "Frigate clients, by model, that have not returned after an outage: restart Frigate."
     )
-    yield _gauge("pool_missing_clients", help_text, [], [((), len(now.missing))])
-    online = [box for box in now.boxes if not box.away]
+    yield _gauge("pool_missing_clients", help_text, [], [((), len(pool.missing))])
+
+    online = [box for box in pool.boxes if not box.away]
     used = (
         ((box.name, device.name), device.in_use) for box in online for device in box.device_status
     )
@@ -305,12 +358,15 @@ def _pool(now: PoolView) -> Iterator[Metric]:
     yield _gauge("pool_device_in_use", help_text, ["box", "device"], used)
     loads = (((box.name,), box.load) for box in online)
     yield _gauge("pool_box_load", "Load of each online node, from 0 to 1.", ["box"], loads)
-    answered = (((client.name,), client.answered) for client in now.clients)
+
+    answered = (((client.name,), client.answered) for client in pool.clients)
     yield _counter(
         "pool_answered", "Requests answered with a detection result.", ["client"], answered
     )
     empty_responses = (
-        ((client.name, r), n) for client in now.clients for r, n in client.nothing.items()
+        ((client.name, reason), count)
+        for client in pool.clients
+        for reason, count in client.nothing.items()
     )
     help_text = "Empty responses by reason."
     yield _counter("pool_nothing", help_text, ["client", "reason"], empty_responses)

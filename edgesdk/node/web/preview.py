@@ -28,12 +28,13 @@ _log = logging.getLogger("edgesdk.node.web")
 PERIOD_S = 1 / 15
 """The shortest time between two images of a camera."""
 
-_VIEWERS = 16
+_MAX_VIEWERS = 16
 _LINGER_S = 3.0
-_FIRST_S = 1.5  # wait this long for a streaming camera's first frame
+_FIRST_FRAME_S = 1.5  # wait this long for a streaming camera's first frame
 _SNAPSHOT_S = 2.0
 _STATE_PERIOD_S = 0.5
-_SMALL, _LARGE = 960, 1920  # pixels wide, at most
+_SMALL_WIDTH = 960
+_LARGE_WIDTH = 1920  # pixels wide, at most
 
 
 class TooManyViewers(Exception):
@@ -82,8 +83,10 @@ class PreviewHub:
 
     def join_stream(self, camera: str, style: PreviewStyle) -> CameraPreview:
         """Adds the viewer of a stream. Raises TooManyViewers and KeyError."""
-        if self._stream_count >= _VIEWERS:
-            raise TooManyViewers(f"{_VIEWERS} viewers are connected already, which is the limit")
+        if self._stream_count >= _MAX_VIEWERS:
+            raise TooManyViewers(
+                f"{_MAX_VIEWERS} viewers are connected already, which is the limit"
+            )
         preview = self._join(camera, style)
         self._stream_count += 1
         return preview
@@ -218,7 +221,7 @@ class CameraPreview:
                 await self._draw_state(now_s)
             elif self._drawn_frame is None or self._drawn_frame() is not frame:
                 self._drawn_frame = weakref.ref(frame)
-                width = _LARGE if self.style.large else _SMALL
+                width = _LARGE_WIDTH if self.style.large else _SMALL_WIDTH
                 if not self.style.shapes:
                     frame = replace(frame, shapes=())
                 render = partial(draw, frame, width, regions=self.style.regions)
@@ -242,7 +245,7 @@ class CameraPreview:
         camera = self._view.snapshot().cameras.get(self.camera)
         if camera is None:  # a reload has removed it
             return
-        expects_frame = camera.state == "streaming" and now_s < self._opened_s + _FIRST_S
+        expects_frame = camera.state == "streaming" and now_s < self._opened_s + _FIRST_FRAME_S
         if camera.state != self._drawn_state and not expects_frame:
             self._drawn_state = camera.state
             await self._show(partial(placeholder, camera.state), None)
