@@ -89,8 +89,10 @@ def issued_document(
 
 
 def operator_of(bundle: Path | None) -> Credentials:
-    """Loads the credentials in *bundle*. The default is ``operator.bundle`` in
-    $EDGESDK_CLUSTER, the current directory or this machine's pool.
+    """Loads the credentials in *bundle*.
+
+    The default is ``operator.bundle`` in $EDGESDK_CLUSTER, the current directory or this machine's
+    pool.
     """
     from edgesdk.cluster.pki.authority import default_folder
     from edgesdk.cluster.pki.credentials import Credentials
@@ -116,9 +118,7 @@ def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusColl
 
 
 def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
-    """Returns the addresses of *peers*, or by default those of discovered nodes and the local
-    agent.
-    """
+    """Returns the addresses of *peers*, or else those of discovered nodes and the local agent."""
     from edgesdk.cluster.discovery import browse, parse_address
 
     if peers:
@@ -151,14 +151,13 @@ def remove_member(authority: Authority, name: str) -> MemberEntry:
     from edgesdk.cluster.pki.credentials import Credentials
 
     folder = authority.folder
-    if is_pool(folder) and name in (
-        "operator",
-        Credentials.read(folder.parent / "node.bundle").node_id,
-    ):
-        raise UsageError(
-            f"{name} is this machine's own identity in the pool, which cannot work without it; to "
-            f"delete the pool, stop edgesdk and run: rm -r {folder.parent}"
-        )
+    if is_pool(folder):
+        own_name = Credentials.read(folder.parent / "node.bundle").node_id
+        if name in ("operator", own_name):
+            raise UsageError(
+                f"{name} is this machine's own identity in the pool, which cannot work without it; "
+                f"to delete the pool, stop edgesdk and run: rm -r {folder.parent}"
+            )
     return authority.remove(name)
 
 
@@ -175,7 +174,8 @@ def push_revocations(
     if offline:
         return []
     operator = Credentials.load(authority.operator_bundle)
-    discovered = [(node.addresses[0], node.port) for node in browse(operator, _BROWSE_S)[0]]
+    members, _ = browse(operator, _BROWSE_S)
+    discovered = [(node.addresses[0], node.port) for node in members]
     if not discovered and is_pool(authority.folder):
         discovered = [local_address(operator)]
     push = partial(_push_one, operator, der=authority.revoked_der)
@@ -208,7 +208,9 @@ def ask_own_node(bundle: str, listen: str, verb: str, body: Any, timeout_s: floa
 
     credentials = Credentials.load(bundle)
     host, port = parse_address(listen)
-    address = "127.0.0.1" if ip_address(host).is_unspecified else host, port
+    if ip_address(host).is_unspecified:
+        host = "127.0.0.1"
+    address = host, port
     return request(
         credentials, address, verb, body, timeout=timeout_s, expected=credentials.node_id
     )

@@ -17,8 +17,7 @@ _ROSTER = NodeRequest[dict[str, Any], list[tuple[int, str]]](
 
 
 class ClusterNodes:
-    """Finds the nodes of the cluster that the administrator's *bundle* belongs to, starting at
-    *peers*.
+    """Finds the nodes of the cluster of the administrator's *bundle*, starting at *peers*.
 
     ``absent`` maps each unreachable node to the reason. Offline nodes are known from the registry
     next to the bundle and from the other nodes' rosters. Raises EdgeError if no node is found.
@@ -30,6 +29,7 @@ class ClusterNodes:
         status = collector.collect()
         self._addresses = {member.node: collector.address_of(member) for member in status.members}
         self.absent: dict[str, str] = {}
+
         expected: dict[int, str] = {}
         # Nodes of release 0.2 have no roster, and refuse.
         for roster in self.ask_all(_ROSTER, {}).answers.values():
@@ -65,7 +65,8 @@ class ClusterNodes:
             return {}, set()
         if registry.fingerprint != self.credentials.fingerprint:
             return {}, set()
-        nodes, removed = {}, set()
+        nodes = {}
+        removed = set()
         for name, entries in registry.members.items():
             for entry in entries:
                 if entry.role == "node":

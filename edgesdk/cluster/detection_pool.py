@@ -22,15 +22,17 @@ if TYPE_CHECKING:
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime import Node
 
-_REFRESH_NS, _NO_POOL_NS = 2_000_000_000, 30_000_000_000
+_REFRESH_NS = 2_000_000_000
+_NO_POOL_NS = 30_000_000_000  # the refresh interval while no peer has a pool
 # Models that one node may ask its peers to have for its clients.
 _MAX_REQUESTED = 8
 _Digest = Annotated[str, Meta(pattern="^(sha256:)?[0-9a-f]{64}$")]
 _RequestedModels = Annotated[list[_Digest], Meta(max_length=_MAX_REQUESTED)]
 _CAPACITY = NodeRequest[Sequence[str], BoxView]("box", BoxView, timeout_s=1.0)
 _POOL = NodeRequest[None, PoolView | None]("pool", PoolView | None, timeout_s=1.0)
+_PRUNE_INTERVAL_S = 60.0
+
 log = logging.getLogger(__name__)
-_UNWANTED_S = 60.0
 
 
 class DetectionPool:
@@ -49,11 +51,15 @@ class DetectionPool:
         send: Callable[[Peer, str, Any, float], Any],
         supply: Callable[[Sequence[str], Peer], None],
     ) -> None:
-        self._node, self._peers, self._send, self._supply = node, peers, send, supply
+        self._node = node
+        self._peers = peers
+        self._send = send
+        self._supply = supply
         self._copies = UploadCopies(node.registry, lambda digest: node.model_manager.unload(digest))
         self._lock = threading.Lock()
         self._view: PoolView | None = None
-        self._view_of, self._next_ns = -1, 0
+        self._serving_peer = -1  # the number of the peer that the view came from
+        self._next_refresh_ns = 0
 
     def boxes(self, models: Sequence[str]) -> list[BoxView]:
         """Queries the detection capacity of all peers, and asks them to load *models*.
@@ -92,10 +98,10 @@ class DetectionPool:
         """
         now = time.monotonic_ns()
         with self._lock:
-            ask = now >= self._next_ns
-            if ask:
-                self._next_ns = now + _REFRESH_NS
-        if ask:
+            is_due = now >= self._next_refresh_ns
+            if is_due:
+                self._next_refresh_ns = now + _REFRESH_NS
+        if is_due:
             threading.Thread(target=self._refresh_view, name="pool", daemon=True).start()
         return self._view
 
@@ -105,26 +111,28 @@ class DetectionPool:
 
     def _refresh_view(self) -> None:
         peers = list(self._peers.values())
-        peers.sort(key=lambda peer: peer.number != self._view_of)
+        peers.sort(key=lambda peer: peer.number != self._serving_peer)
         for peer in peers:
             with suppress(EdgeError):
                 view = _POOL.ask(self._send, peer, None)
                 if view is not None:
-                    self._view, self._view_of = view, peer.number
+                    self._view = view
+                    self._serving_peer = peer.number
                     return
         self._view = None
         if peers:  # a cluster that detects for its own cameras only is not asked all the time
-            self._next_ns = time.monotonic_ns() + _NO_POOL_NS
+            self._next_refresh_ns = time.monotonic_ns() + _NO_POOL_NS
 
 
 class UploadCopies:
-    """Tracks which models the serving node asks for. Thread-safe.
+    """Deletes copies of Frigate's models that the serving node no longer asks for. Thread-safe.
 
     unload: takes a model out of service by digest, and returns False if it is still needed.
     """
 
     def __init__(self, registry: ModelRegistry, unload: Callable[[str], bool]) -> None:
-        self._registry, self._unload = registry, unload
+        self._registry = registry
+        self._unload = unload
         self._lock = threading.Lock()
         self._requested: set[str] = set()  # since the last pruning
         self._pruned_s = time.monotonic()
@@ -133,9 +141,10 @@ class UploadCopies:
         """Records a request for *digests*, and prunes in the background once a minute."""
         with self._lock:
             self._requested.update(digest.removeprefix("sha256:") for digest in digests)
-            if time.monotonic() - self._pruned_s < _UNWANTED_S:
+            if time.monotonic() - self._pruned_s < _PRUNE_INTERVAL_S:
                 return
-            in_use, self._requested, self._pruned_s = self._requested, set(), time.monotonic()
+            in_use, self._requested = self._requested, set()
+            self._pruned_s = time.monotonic()
         threading.Thread(target=self.prune, args=(in_use,), name="prune", daemon=True).start()
 
     def prune(self, in_use: set[str]) -> None:
@@ -148,8 +157,11 @@ class UploadCopies:
                     continue
                 # Only a transfer from a peer writes to these two folders.
                 transferred = registry.cache / "models" / "peers" / card.digest
-                places = (transferred.resolve(), registry.unnamed_folder(card.digest).resolve())
-                if card.directory in places and self._unload(card.digest):
+                copy_folders = (
+                    transferred.resolve(),
+                    registry.unnamed_folder(card.digest).resolve(),
+                )
+                if card.directory in copy_folders and self._unload(card.digest):
                     if card.path in registered_paths:
                         with suppress(ModelNotFound):
                             registry.remove(card.name)

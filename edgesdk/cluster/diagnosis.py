@@ -29,8 +29,8 @@ from edgesdk.errors import BundleError, Cause, ClusterError, EdgeError, PeerErro
 from edgesdk.support.records import Check
 
 _DISCOVERY_SECONDS = 2.0
-_CLOCK_SECONDS = 5.0
-_GROUP = "224.0.0.251"
+_MAX_CLOCK_OFFSET_S = 5.0
+_MDNS_GROUP = "224.0.0.251"
 _MESSAGE_BYTES = 40  # as an offer has
 _IMAGE_BYTES = 60_000
 
@@ -80,14 +80,17 @@ def diagnose(
     credentials: Credentials | None = None
     try:
         credentials = Credentials.load(bundle)
-        checks += [_bundle(credentials, datetime.now(timezone.utc)), _transport(credentials)]
+        checks += [
+            _check_bundle(credentials, datetime.now(timezone.utc)),
+            _check_transport(credentials),
+        ]
     except BundleError as error:
         step = "" if Path(bundle).exists() else "create a bundle with: edgesdk cluster add NAME"
         checks.append(Check("bundle", "broken", str(error), step))
-    checks += [*_multicast(), *_congestion(root)]
+    checks += [*_check_multicast(), *_check_congestion_control(root)]
     if credentials is not None:
-        reports, discovery_checks = _peers(credentials, peers, discovery_seconds)
-        checks.append(discovery_checks)
+        reports, discovery_check = _check_peers(credentials, peers, discovery_seconds)
+        checks.append(discovery_check)
     all_checks = checks + [check for report in reports for check in report.checks]
     return ClusterDoctorDocument(
         edgesdk=__version__,
@@ -102,7 +105,7 @@ def diagnose(
     )
 
 
-def _bundle(credentials: Credentials, now: datetime) -> Check:
+def _check_bundle(credentials: Credentials, now: datetime) -> Check:
     remaining = credentials.expires - now
     detail = (
         f"{credentials.role} {credentials.node_id}, number {credentials.number}, of cluster "
@@ -116,7 +119,7 @@ def _bundle(credentials: Credentials, now: datetime) -> Check:
     return Check("bundle", "limited", detail, step)
 
 
-def _transport(credentials: Credentials) -> Check:
+def _check_transport(credentials: Credentials) -> Check:
     """Tests whether a node with this bundle can connect to itself over the cluster transport."""
     try:
         transport = Transport(credentials, ("127.0.0.1", 0))
@@ -128,9 +131,9 @@ def _transport(credentials: Credentials) -> Check:
     return Check("transport", "ok", "a loopback connection on this machine works")
 
 
-def _multicast() -> Iterator[Check]:
+def _check_multicast() -> Iterator[Check]:
     """Checks whether a multicast datagram sent by each interface is received on it."""
-    networks = [n for n in local_networks() if not n.is_loopback]
+    networks = [network for network in local_networks() if not network.is_loopback]
     if not networks:
         detail = "this machine has only a loopback IPv4 address"
         yield Check(
@@ -138,7 +141,7 @@ def _multicast() -> Iterator[Check]:
         )
     for network in networks:
         name = f"multicast on {network.ip}"
-        if problem := _multicast_on(str(network.ip)):
+        if problem := _multicast_problem(str(network.ip)):
             detail = f"{problem}; discovery does not work on this interface, but seeds do"
             step = '[cluster] seeds = ["HOST:PORT"], or allow multicast on this interface'
             yield Check(name, "limited", detail, step)
@@ -146,7 +149,8 @@ def _multicast() -> Iterator[Check]:
             yield Check(name, "ok", "sent and received")
 
 
-def _multicast_on(address: str) -> str:
+def _multicast_problem(address: str) -> str:
+    """Returns why multicast fails on the interface with *address*, or "" if it works."""
     datagram = b"edgesdk doctor"
     local = socket.inet_aton(address)
     try:
@@ -156,12 +160,12 @@ def _multicast_on(address: str) -> str:
         ):
             receiver.bind(("", 0))
             receiver.setsockopt(
-                socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(_GROUP) + local
+                socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(_MDNS_GROUP) + local
             )
             receiver.settimeout(0.5)
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local)
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
-            sender.sendto(datagram, (_GROUP, receiver.getsockname()[1]))
+            sender.sendto(datagram, (_MDNS_GROUP, receiver.getsockname()[1]))
             return "" if receiver.recv(100) == datagram else "an unexpected datagram was received"
     except TimeoutError:
         return "the multicast test datagram was not received"
@@ -169,11 +173,12 @@ def _multicast_on(address: str) -> str:
         return f"multicast failed: {error.strerror}"
 
 
-def _congestion(root: Path) -> Iterator[Check]:
+def _check_congestion_control(root: Path) -> Iterator[Check]:
     with contextlib.suppress(OSError):
-        used = (root / "proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-        detail, step = used, ""
-        if used != "bbr":
+        algorithm = (root / "proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
+        detail = algorithm
+        step = ""
+        if algorithm != "bbr":
             detail += (
                 "; on Wi-Fi with 1 % packet loss, bbr transferred 500 KB in 54 ms and reno in "
                 "376 ms"
@@ -182,18 +187,23 @@ def _congestion(root: Path) -> Iterator[Check]:
         yield Check("TCP congestion control", "ok", detail, step)
 
 
-def _peers(
+def _check_peers(
     credentials: Credentials, addresses: Sequence[Address], discovery_seconds: float
 ) -> tuple[list[PeerReport], Check]:
     members, foreign_nodes = (
         browse(credentials, discovery_seconds) if discovery_seconds else ([], [])
     )
     discovered = [(node.addresses[0], node.port) for node in members]
-    reports = [_peer(credentials, address, "given") for address in addresses]
-    reports += [_peer(credentials, a, "discovered") for a in discovered if a not in addresses]
+    reports = [_check_peer(credentials, address, "given") for address in addresses]
+
+    for address in discovered:
+        if address not in addresses:
+            reports.append(_check_peer(credentials, address, "discovered"))
+
     if members:
         names = ", ".join(sorted(node.node_id for node in members))
         return reports, Check("discovery", "ok", f"found {names}")
+
     cause: Cause | None = None
     detail = f"no other node of this cluster was discovered within {discovery_seconds:g} s"
     step = (
@@ -203,32 +213,34 @@ def _peers(
     )
     if foreign_nodes:
         cause = "another cluster"
-        names = ", ".join(f"{s.node_id} ({s.cluster})" for s in foreign_nodes[:8])
+        names = ", ".join(f"{node.node_id} ({node.cluster})" for node in foreign_nodes[:8])
         detail = f"only nodes of another cluster were discovered: {names}; this cluster is "
         detail += credentials.fingerprint[:16]
         step = _STEPS[cause]
     return reports, Check("discovery", "limited", detail, step, cause=cause)
 
 
-def _peer(
+def _check_peer(
     credentials: Credentials, address: Address, origin: Literal["given", "discovered"]
 ) -> PeerReport:
     checks: list[Check] = []
     clock_offset: float | None = None
-    node = version = ""
+    node = ""
+    version = ""
     try:
         with NodeClient(credentials, address, timeout=4) as client:
-            node, version = client.subject.node_id, client.version
+            node = client.subject.node_id
+            version = client.version
             sent_at = time.time()
             identity = client.request("who")
-            middle = (sent_at + time.time()) / 2
+            midpoint_time = (sent_at + time.time()) / 2
             reasons: list[str] = []
             with contextlib.suppress(EdgeError):  # earlier releases lack this request
                 reasons = NOT_READY.read_reply(client.request(NOT_READY.verb))
         checks.append(Check("TLS", "ok", "both certificates are accepted"))
         if isinstance(identity, dict) and isinstance(identity.get("utc"), float):
-            clock_offset = round(identity["utc"] - middle, 3)
-            checks.append(_clock(clock_offset))
+            clock_offset = round(identity["utc"] - midpoint_time, 3)
+            checks.append(_check_clock(clock_offset))
         step = "start a node that has the model and can run it, or install a runtime on this one"
         checks += [Check("model", "broken", f"not ready: {reason}", step) for reason in reasons]
     except PeerError as error:
@@ -266,24 +278,27 @@ def check_two_nodes(seconds: float = 10.0) -> str:
                 return events.get(timeout=seconds)
             except queue.Empty:
                 causes = "; ".join(str(failure.error) for failure in first_node.failures())
-                message = (
-                    f"{step} failed: no response within {seconds:g} s{causes and f' ({causes})'}"
-                )
+                message = f"{step} failed: no response within {seconds:g} s"
+                if causes:
+                    message += f" ({causes})"
                 raise ClusterError(message) from None
 
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-"))
         authority = Authority.create(f"{folder}/cluster", "self-test")
         first_node = start("one", joined=events.put)
-        two = start(
+        second_node = start(
             "two",
             received=lambda peer, data: events.put(data),
             arrived=lambda group: group.reply(bytes(group.parts[0][:8])),
         )
-        first_node.reach(*two.address)
+
+        first_node.reach(*second_node.address)
         peer = result_of("meeting")
-        message, image = b"\x01" + os.urandom(_MESSAGE_BYTES), os.urandom(_IMAGE_BYTES)
+        message = b"\x01" + os.urandom(_MESSAGE_BYTES)
+        image = os.urandom(_IMAGE_BYTES)
         first_node.send(peer.number, message)
-        same = result_of("sending a message") == message
+        is_message_intact = result_of("sending a message") == message
+
         header = GroupHeader(1, 1, 0, "raw", (EncodedImage(100, 200, 3, len(image)),))
         first_node.deliver(
             peer,
@@ -296,7 +311,7 @@ def check_two_nodes(seconds: float = 10.0) -> str:
         outcome = result_of("sending a frame group")
         if not isinstance(outcome, Reply):
             raise ClusterError(f"sending a frame group failed: {outcome.reason}: {outcome.message}")
-        if not same or outcome.body != image[:8]:
+        if not is_message_intact or outcome.body != image[:8]:
             raise ClusterError(
                 "two nodes connected, but the received data differs from the data sent"
             )
@@ -316,11 +331,10 @@ _STEPS: dict[Cause, str] = {
 }
 
 
-def _clock(clock_offset: float) -> Check:
-    detail = (
-        f"{abs(clock_offset):.3f} s {'ahead of' if clock_offset > 0 else 'behind'} this machine's"
-    )
-    if abs(clock_offset) < _CLOCK_SECONDS:
+def _check_clock(clock_offset: float) -> Check:
+    direction = "ahead of" if clock_offset > 0 else "behind"
+    detail = f"{abs(clock_offset):.3f} s {direction} this machine's"
+    if abs(clock_offset) < _MAX_CLOCK_OFFSET_S:
         return Check("clock", "ok", detail)
     detail += (
         ": capture times of the two nodes are not comparable, and certificate validation may fail"

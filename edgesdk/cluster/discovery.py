@@ -41,10 +41,14 @@ if TYPE_CHECKING:
 
 SERVICE = "_edgesdk._tcp.local."
 _MAX_KNOWN = 2048
-_MAX_STRANGERS = 64
-_MAX_PENDING = 256
+_MAX_FOREIGN_NODES = 64
+_MAX_PENDING = 256  # lookups in progress
+_MAX_ADDRESSES_READ = 64  # per announcement
+_MAX_ADDRESSES_KEPT = 16
+_LOOKUP_ATTEMPTS = 3
+_LOOKUP_TIMEOUT_MS = 3000
 _POLL_SECONDS = 1.0
-_REMIND_POLLS = 15
+_REMIND_POLLS = 15  # known nodes are reported again after this many polls
 _LINK_AND_ADDRESS_EVENTS = 0x1 | 0x10  # rtnetlink(7): RTMGRP_LINK and RTMGRP_IPV4_IFADDR
 _OMITTED = (
     "discovery uses %d of this machine's %d addresses, and none of %s. Nodes and clients there "
@@ -55,7 +59,7 @@ _OMITTED = (
 Address = tuple[str, int]
 Network = ipaddress.IPv4Interface
 _IPV4 = struct.Struct("!4sH")
-_Used = tuple[tuple[str, int], ...]  # addresses, and the numbers of their interfaces
+_Bindings = tuple[tuple[str, int], ...]  # addresses, and the numbers of their interfaces
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +87,7 @@ class Discovery:
     *on_discovered* is called on any of these threads for each discovered node, and again every 15 s
     because a lost peer may be back. Callers should ignore nodes that are already connected. It is
     also called if another machine announces this node's id. Without *credentials*, all nodes are
-    strangers.
+    foreign nodes.
     """
 
     def __init__(
@@ -98,26 +102,26 @@ class Discovery:
     ) -> None:
         self.has_authority = False
         """Set before :meth:`start` on a node that renews certificates."""
-        self._credentials, self._listen, self._port = credentials, listen, port
-        self._on_discovered, self._version, self._poll_seconds = (
-            on_discovered,
-            version,
-            poll_seconds,
-        )
+        self._credentials = credentials
+        self._listen = listen
+        self._port = port
+        self._on_discovered = on_discovered
+        self._version = version
+        self._poll_seconds = poll_seconds
         self._nodes: dict[str, DiscoveredNode] = {}
         self._foreign_nodes: dict[tuple[str, str], DiscoveredNode] = {}
         self._lock = threading.Lock()
-        self._end = threading.Event()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="edgesdk-discovery", daemon=True)
         self._session: _Session | None = None
-        self._failed = ""
-        self._closer: socket.socket | None = None
+        self._last_failure = ""
+        self._closer: socket.socket | None = None  # closing it wakes the thread
 
     def start(self) -> None:
         self._thread.start()
 
     def close(self) -> None:
-        self._end.set()
+        self._closed.set()
         if self._closer is not None:
             self._closer.close()
         if self._thread.is_alive():
@@ -133,40 +137,42 @@ class Discovery:
             return list(self._foreign_nodes.values())
 
     def _run(self) -> None:
-        used: _Used = ()
+        bindings: _Bindings = ()
         remind_s = _REMIND_POLLS * self._poll_seconds
         remind_at = time.monotonic() + remind_s
-        self._closer, closed = socket.socketpair()
-        with self._closer, closed, _address_changes() or nullcontext() as changes:
-            while not self._end.is_set():
-                used = self._follow(used)
+        self._closer, close_signal = socket.socketpair()
+        with self._closer, close_signal, _address_changes() or nullcontext() as changes:
+            while not self._closed.is_set():
+                bindings = self._follow_addresses(bindings)
                 if time.monotonic() >= remind_at:
                     remind_at = time.monotonic() + remind_s
                     for node in self.members():
                         self._notify(node)
                 # The pause also lets a burst of changes cause one restart.
-                if not self._end.wait(self._poll_seconds) and changes is not None and used:
-                    _wait_and_drain(changes, closed, remind_at - time.monotonic())
+                if not self._closed.wait(self._poll_seconds) and changes is not None and bindings:
+                    _wait_and_drain(changes, close_signal, remind_at - time.monotonic())
         self._stop()
 
-    def _follow(self, used: _Used) -> _Used:
-        """Restarts if the machine's addresses are not those *used*; returns those used now."""
+    def _follow_addresses(self, bindings: _Bindings) -> _Bindings:
+        """Restarts the library if the addresses differ from *bindings*; returns those used now."""
         try:
             networks = local_networks()
             usable = local_interfaces(addresses_to_use(self._listen, networks))
         except OSError as error:
             log.warning("discovery cannot read this machine's addresses: %s", error)
-            return used
-        numbers = {str(network.ip): number for network, number in networks.items()}
+            return bindings
+
+        interface_numbers = {str(network.ip): number for network, number in networks.items()}
         chosen, omitted = choose_for_multicast(usable, membership_limit())
-        current = tuple((address, numbers.get(address, 0)) for address in sorted(chosen))
-        if current == used:
-            return used
+        current = tuple((address, interface_numbers.get(address, 0)) for address in sorted(chosen))
+        if current == bindings:
+            return bindings
 
         if omitted:
             level = logging.INFO if all(map(is_virtual, omitted)) else logging.WARNING
             names = ", ".join(sorted({interface.name for interface in omitted}))
             log.log(level, _OMITTED, len(chosen), len(usable), names)
+
         self._stop()
         addresses = tuple(address for address, _ in current)
         try:
@@ -175,9 +181,9 @@ class Discovery:
             return current
         except Exception as error:
             message = f"{', '.join(addresses)}: {error}"
-            if message != self._failed:  # retried at every poll
+            if message != self._last_failure:  # retried at every poll
                 log.warning("discovery is unavailable on %s; use [cluster] seeds instead", message)
-            self._failed = message
+            self._last_failure = message
             return ()
 
     def _stop(self) -> None:
@@ -191,7 +197,8 @@ class Discovery:
 
         if self._port is None or self._credentials is None:
             return None
-        node_id, cluster = self._credentials.node_id, self._credentials.fingerprint
+        node_id = self._credentials.node_id
+        cluster = self._credentials.fingerprint
         properties = {
             "v": self._version[:32],
             "id": node_id,
@@ -211,20 +218,24 @@ class Discovery:
         record = read_txt(properties)
         if record is None:
             return
+
         networks = local_networks()
-        node = replace(record, addresses=tuple(nearest_first(addresses[:64], networks)[:16]))
+        nearest = nearest_first(addresses[:_MAX_ADDRESSES_READ], networks)
+        node = replace(record, addresses=tuple(nearest[:_MAX_ADDRESSES_KEPT]))
         if self._credentials is None or record.cluster != self._credentials.fingerprint[:16]:
             with self._lock:
-                if len(self._foreign_nodes) < _MAX_STRANGERS:
+                if len(self._foreign_nodes) < _MAX_FOREIGN_NODES:
                     self._foreign_nodes[record.cluster, record.node_id] = node
             return
+
         if not node.addresses:
             return
         if record.node_id == self._credentials.node_id:
             is_here = {str(network.ip) for network in networks}.issuperset(node.addresses)
-            if not is_here or self._port not in (None, node.port):
+            if not is_here or self._port not in (None, node.port):  # another node has this id
                 self._notify(node)
             return
+
         with self._lock:
             if node.node_id not in self._nodes and len(self._nodes) >= _MAX_KNOWN:
                 return
@@ -267,8 +278,10 @@ class _Session:
     def _on_service_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any
     ) -> None:
-        """Handles a change that the library reports, on its event loop. Added and Updated come in
-        pairs: one lookup serves both."""
+        """Handles a change that the library reports, on its event loop.
+
+        Added and Updated come in pairs, and one lookup serves both.
+        """
         from zeroconf import ServiceStateChange
 
         if state_change is ServiceStateChange.Removed:
@@ -291,11 +304,10 @@ class _Session:
         fingerprint.
         """
         try:
-            await (
-                await self._zeroconf.async_register_service(
-                    announcement, cooperating_responders=True
-                )
+            broadcasts = await self._zeroconf.async_register_service(
+                announcement, cooperating_responders=True
             )
+            await broadcasts
         except Exception as error:
             log.warning(
                 "other nodes cannot discover this node: %s; use [cluster] seeds instead", error
@@ -306,10 +318,10 @@ class _Session:
         from zeroconf.asyncio import AsyncServiceInfo
 
         try:
-            for _ in range(3):
+            for _ in range(_LOOKUP_ATTEMPTS):
                 self._pending[name] = False
                 info = AsyncServiceInfo(SERVICE, name)
-                if await info.async_request(self._zeroconf, 3000):
+                if await info.async_request(self._zeroconf, _LOOKUP_TIMEOUT_MS):
                     self._owner.add_service(
                         info.properties, info.parsed_addresses(IPVersion.V4Only)
                     )
@@ -341,11 +353,11 @@ def browse(
     credentials: Credentials | None, seconds: float
 ) -> tuple[list[DiscoveredNode], list[DiscoveredNode]]:
     """Browses for *seconds*. Returns the nodes of this cluster, and those of other clusters."""
-    looking = Discovery(credentials, "0.0.0.0", None, on_discovered=lambda node: None)  # noqa: S104
-    looking.start()
+    discovery = Discovery(credentials, "0.0.0.0", None, on_discovered=lambda node: None)  # noqa: S104
+    discovery.start()
     threading.Event().wait(seconds)
-    looking.close()
-    return looking.members(), looking.foreign_nodes()
+    discovery.close()
+    return discovery.members(), discovery.foreign_nodes()
 
 
 def local_networks() -> dict[Network, int]:
@@ -375,8 +387,8 @@ def addresses_to_use(listen: str, networks: Iterable[Network]) -> tuple[str, ...
     by_address = {str(network.ip): network for network in networks}
     if listen != "0.0.0.0":  # noqa: S104
         return (listen,) if listen in by_address else ()
-    outside = sorted(a for a, n in by_address.items() if not n.is_loopback)
-    return tuple(outside) or tuple(sorted(by_address))
+    external = sorted(address for address, network in by_address.items() if not network.is_loopback)
+    return tuple(external) or tuple(sorted(by_address))
 
 
 def address_for_others(listen: str = "0.0.0.0") -> str:  # noqa: S104
@@ -399,15 +411,18 @@ def nearest_first(addresses: Sequence[str], networks: Iterable[Network]) -> list
     Docker gives every host the same addresses, so those that this machine has too are left out,
     unless the node runs here.
     """
-    local = list(networks)
-    own = {str(network.ip) for network in local}
-    others = [a for a in addresses if a not in own] or addresses
-    near = [a for a in others if any(ipaddress.IPv4Address(a) in net.network for net in local)]
-    return near or list(others)
+    own_networks = list(networks)
+    own_addresses = {str(network.ip) for network in own_networks}
+    candidates = [address for address in addresses if address not in own_addresses] or addresses
+
+    def is_near(address: str) -> bool:
+        return any(ipaddress.IPv4Address(address) in local.network for local in own_networks)
+
+    return list(filter(is_near, candidates)) or list(candidates)
 
 
 def site_number(site: str) -> int:
-    """Returns a u16 of a site's name; two sites that share one are taken for near."""
+    """Returns a 16-bit hash of a site's name. Sites whose hashes collide count as one site."""
     return zlib.crc32(site.encode()) & 0xFFFF if site else 0
 
 

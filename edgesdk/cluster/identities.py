@@ -25,8 +25,10 @@ from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
 
-_PERIOD_S, _ASK_S, _WAIT_S = 1.0, 2.0, 1.0
-_PEOPLE_PER_MESSAGE = 20  # people in a message
+_PERIOD_S = 1.0
+_PEER_TIMEOUT_S = 2.0
+_DISPATCHER_TIMEOUT_S = 1.0
+_PEOPLE_PER_MESSAGE = 20
 _Camera = Annotated[str, Meta(min_length=1, max_length=128, pattern="^[^/]+$")]
 _Seconds = Annotated[float, Meta(ge=0, le=86400)]
 
@@ -45,7 +47,8 @@ class _Departures(msgspec.Struct, frozen=True, array_like=True):
     departed: Annotated[list[_Departed], Meta(max_length=_PEOPLE_PER_MESSAGE)]
 
 
-_Arrived = Annotated[list[tuple[_Camera, _Camera, _Seconds]], Meta(max_length=100)]
+# The camera that a person left, the camera that saw them next, and the time in between.
+_Arrivals = Annotated[list[tuple[_Camera, _Camera, _Seconds]], Meta(max_length=100)]
 
 
 class IdentityExchange:
@@ -62,7 +65,10 @@ class IdentityExchange:
         peers: Callable[[], Sequence[Peer]],
         ask: Callable[[Peer, str, Any, float], Any],
     ) -> None:
-        self._identities, self._call, self._peers, self._ask = identities, call, peers, ask
+        self._identities = identities
+        self._call = call
+        self._peers = peers
+        self._ask = ask
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="identities", daemon=True)
 
@@ -89,10 +95,11 @@ class IdentityExchange:
             ]
         except (msgspec.ValidationError, ValueError) as error:
             raise WireError(f"malformed identities: {error}") from None
-        arrived: list[tuple[str, str, float]] | None = None
-        origin = f"{caller.node_id}/"
 
-        def meet() -> None:
+        arrived: list[tuple[str, str, float]] | None = None
+        origin_prefix = f"{caller.node_id}/"
+
+        def record_departures() -> None:
             nonlocal arrived
             directory = self._identities().directories.get(message.application)
             if directory is None:
@@ -101,44 +108,53 @@ class IdentityExchange:
             now = time.time_ns()
             for person, embeddings in people:
                 seen_ns = now - int(person.seconds * SECOND)
-                directory.meet(person.name, embeddings, origin + person.camera, seen_ns)
-            arrivals = [arrival for arrival in directory.arrived if arrival[0].startswith(origin)]
+                directory.meet(person.name, embeddings, origin_prefix + person.camera, seen_ns)
+            arrivals = [
+                arrival for arrival in directory.arrived if arrival[0].startswith(origin_prefix)
+            ]
             for arrival in arrivals:
                 directory.arrived.remove(arrival)
-                arrived.append((arrival[0].removeprefix(origin), *arrival[1:]))
+                arrived.append((arrival[0].removeprefix(origin_prefix), *arrival[1:]))
 
-        self._call(meet, _WAIT_S)
+        self._call(record_departures, _DISPATCHER_TIMEOUT_S)
         return arrived
 
     def send_departures(self) -> None:
         """Sends new departures to the peers with a known transition from that camera."""
         for key in list(self._identities().directories):
-            departures: list[tuple[_Departed, set[str] | None]] = []
+            departures = self._collect_departures(key)
+            if departures:
+                for peer in self._peers():
+                    self._send_in_batches(peer, key, departures)
 
-            def collect(key: str = key, departures: list[Any] = departures) -> None:
-                identities, now = self._identities(), time.time_ns()
-                travel = identities.directories[key].travel
-                for person in identities.departed(key, now):
-                    departed = _pack_person(person, now)
-                    places = None
-                    if not person.is_explored:
-                        places = travel.next_places(departed.camera)
-                    nodes = (
-                        None
-                        if places is None
-                        else {p.partition("/")[0] for p in places if "/" in p}
-                    )
-                    departures.append((departed, nodes))
+    def _collect_departures(self, key: str) -> list[tuple[_Departed, set[str] | None]]:
+        """Returns each new departure with the nodes to send it to; None means all nodes."""
+        departures: list[tuple[_Departed, set[str] | None]] = []
 
-            self._call(collect, _WAIT_S)
-            for peer in self._peers() if departures else ():
-                for_peer = [
-                    person for person, nodes in departures if nodes is None or peer.node_id in nodes
-                ]
-                # Send embeddings only to peers that run re-identification.
-                identifies = bool(for_peer) and self._send(peer, key, [])
-                for first in range(0, len(for_peer) if identifies else 0, _PEOPLE_PER_MESSAGE):
-                    self._send(peer, key, for_peer[first : first + _PEOPLE_PER_MESSAGE])
+        def collect() -> None:
+            identities = self._identities()
+            now = time.time_ns()
+            travel = identities.directories[key].travel
+            for person in identities.departed(key, now):
+                departed = _pack_person(person, now)
+                cameras = None if person.is_explored else travel.next_places(departed.camera)
+                nodes = None
+                if cameras is not None:  # another node's camera is named NODE/CAMERA
+                    nodes = {camera.partition("/")[0] for camera in cameras if "/" in camera}
+                departures.append((departed, nodes))
+
+        self._call(collect, _DISPATCHER_TIMEOUT_S)
+        return departures
+
+    def _send_in_batches(
+        self, peer: Peer, key: str, departures: list[tuple[_Departed, set[str] | None]]
+    ) -> None:
+        people = [person for person, nodes in departures if nodes is None or peer.node_id in nodes]
+        # An empty message comes first, so that only peers with re-identification get embeddings.
+        if not people or not self._send(peer, key, []):
+            return
+        for start in range(0, len(people), _PEOPLE_PER_MESSAGE):
+            self._send(peer, key, people[start : start + _PEOPLE_PER_MESSAGE])
 
     def _send(self, peer: Peer, key: str, people: list[_Departed]) -> bool:
         """Sends *people* to *peer*, and returns whether it runs re-identification."""
@@ -147,9 +163,9 @@ class IdentityExchange:
                 peer,
                 "identity.left",
                 msgspec.to_builtins(_Departures(key, people), builtin_types=(bytes,)),
-                _ASK_S,
+                _PEER_TIMEOUT_S,
             )
-            arrived = msgspec.convert(answer, _Arrived | None)
+            arrived = msgspec.convert(answer, _Arrivals | None)
         except (EdgeError, msgspec.ValidationError) as error:
             log.debug("could not send identities to %s: %s", peer.node_id, error)
             return False
@@ -160,7 +176,7 @@ class IdentityExchange:
                 travel.observe(camera, f"{peer.node_id}/{target}", seconds)
 
         if arrived:
-            self._call(learn, _WAIT_S)
+            self._call(learn, _DISPATCHER_TIMEOUT_S)
         return arrived is not None
 
     def _run(self) -> None:

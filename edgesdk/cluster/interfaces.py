@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 _SIOCGIFFLAGS = 0x8913  # netdevice(7)
-_POINT_TO_POINT, _RUNNING = 0x10, 0x40
-_SIOCETHTOOL, _ETHTOOL_GSET = 0x8946, 1  # linux/ethtool.h
+_POINT_TO_POINT = 0x10
+_RUNNING = 0x40
+_SIOCETHTOOL = 0x8946  # linux/ethtool.h
+_ETHTOOL_GSET = 1
 _ETHTOOL_COMMAND = struct.Struct("=I 8x H 14x H 14x")  # the command, and the halves of the Mbit/s
 _UNKNOWN_SPEEDS = (0, 0xFFFF, 0xFFFFFFFF)
 _LOOPBACK_BPS = 1e10  # it reports none, and is limited only by the CPU
-_REQUEST = struct.Struct("16sH22x")
+_REQUEST = struct.Struct("16sH22x")  # struct ifreq: the interface's name and flags
 # Bridges of containers and virtual machines, and VPNs. The flag reveals tunnels of any other name.
 _VIRTUAL = re.compile(
     r"docker|br-[0-9a-f]{12}$|podman|cni|flannel|cali|kube|virbr|lxc|lxd|incus|vmnet|vboxnet|veth"
@@ -31,7 +33,7 @@ _MAX_WITH_VIRTUAL = 16  # the most addresses per node that peers and 0.4 clients
 # Fields of Linux's struct tcp_info: the flags, the bytes acknowledged and the delivery rate.
 _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
-_MEMORY_NS = 10_000_000_000
+_MEMORY_NS = 10_000_000_000  # how long samples and interface speeds are kept
 _MIN_SAMPLE_BYTES = 64 << 10  # less says more about the round-trip time than about the rate
 _OUTLIER_SAMPLES = 4  # from this many samples on, the fastest is ignored
 _MIN_BPS = 1e5
@@ -88,10 +90,10 @@ def choose_for_multicast(
     for interface in sorted(
         interfaces, key=lambda candidate: (lan_rank(candidate), candidate.address)
     ):
-        room = min(limit, _MAX_WITH_VIRTUAL) if is_virtual(interface) else limit
+        max_addresses = min(limit, _MAX_WITH_VIRTUAL) if is_virtual(interface) else limit
         if interface.address in chosen:
             continue
-        if len(chosen) < room:
+        if len(chosen) < max_addresses:
             chosen.append(interface.address)
         else:
             omitted.append(interface)
@@ -125,7 +127,8 @@ def interface_bps(address: str) -> float | None:
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             fcntl.ioctl(probe, _SIOCETHTOOL, request)
             _, low, high = _ETHTOOL_COMMAND.unpack(command)
-            if (megabits := high << 16 | low) not in _UNKNOWN_SPEEDS:
+            megabits = high << 16 | low
+            if megabits not in _UNKNOWN_SPEEDS:
                 return float(megabits * 1e6)
     return None
 
@@ -178,7 +181,8 @@ class LinkRate:
     """
 
     def __init__(self, assumed: float) -> None:
-        self.bps = self._assumed = assumed
+        self.bps = assumed
+        self._assumed = assumed
         self._samples: deque[RateSample] = deque()
         self._acknowledged: dict[socket.socket, int] = {}
         self._interfaces: dict[str, float | None] = {}  # by local address
@@ -187,11 +191,12 @@ class LinkRate:
     def update(self, sockets: Iterable[socket.socket], now_ns: int) -> float:
         """Samples *sockets*, and returns the new estimate. Call it about twice per second."""
         if now_ns >= self._forget_ns:  # an interface may renegotiate its speed
-            self._interfaces, self._forget_ns = {}, now_ns + _MEMORY_NS
-        before, self._acknowledged = self._acknowledged, {}
+            self._interfaces = {}
+            self._forget_ns = now_ns + _MEMORY_NS
+        previously_acknowledged, self._acknowledged = self._acknowledged, {}
         for sock in sockets:
             with suppress(OSError):  # closed meanwhile
-                self._sample(sock, before.get(sock, 0), now_ns)
+                self._sample(sock, previously_acknowledged.get(sock, 0), now_ns)
         while self._samples and self._samples[0].at_ns < now_ns - _MEMORY_NS:
             self._samples.popleft()
         if self._acknowledged:
@@ -204,8 +209,9 @@ class LinkRate:
         if address not in self._interfaces:
             self._interfaces[address] = interface_bps(address)
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        flags, acknowledged, rate = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
-        if rate and acknowledged - sampled_bytes >= _MIN_SAMPLE_BYTES:
-            self._samples.append(RateSample(now_ns, 8.0 * rate, not flags & _APP_LIMITED))
+        flags, acknowledged, bytes_per_s = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+        if bytes_per_s and acknowledged - sampled_bytes >= _MIN_SAMPLE_BYTES:
+            was_full = not flags & _APP_LIMITED
+            self._samples.append(RateSample(now_ns, 8.0 * bytes_per_s, was_full))
             sampled_bytes = acknowledged
         self._acknowledged[sock] = sampled_bytes

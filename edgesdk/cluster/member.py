@@ -95,10 +95,11 @@ _REFRESH_NS = 500_000_000
 _TICK_NS = 20_000_000
 # Above this utilisation, offloading is likely soon. Connections are opened in advance because a
 # handshake takes longer than a reservation waits for its data.
-_BUSY = 0.5
+_BUSY_UTILISATION = 0.5
 # Connections to this many peers are opened even when idle, for the first group of a load spike.
-_AT_HAND = 4
-_REFUSED = ("malformed", "limited")
+_IDLE_CONNECTIONS = 4
+# The transport's counters of messages that it refused.
+_REFUSAL_COUNTERS = ("malformed", "limited")
 
 
 class Member:
@@ -138,7 +139,8 @@ class Member:
         self.refused_messages = 0
         self.certificates = CertificateKeeper(credentials, config.seeds, authority)
         self._settings = settings or Settings()
-        self._slots, self._service_class = slots, service_class
+        self._slots = slots
+        self._service_class = service_class
         self._verbs = verbs
         self._roster = roster
         self._on_joined = on_joined
@@ -149,13 +151,18 @@ class Member:
         self.clients: Callable[[], tuple[ClientView, ...]] = tuple
         """Returns the clients of the C library that this node serves."""
         self.message_handlers: dict[int, Callable[[Peer, bytes], None]] = {}
-        """Take the messages that are not for the balancer, by kind. They may raise MessageError."""
+        """Handlers of the messages that are not for the balancer, by kind (the first byte).
+
+        They may raise MessageError.
+        """
         self.peer_requests = PeerRequests(self.peers, self._request, self._known_nodes)
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
-        self._refresh_ns = self._routed_ns = 0
+        self._refresh_ns = 0
+        self._routed_ns = 0
         self._link_rate = LinkRate(self._settings.nic_bps)
-        self._has_joined = self._closed = False
+        self._has_joined = False
+        self._closed = False
         self.node: Node | None = None
 
     def is_removed(self, name: str) -> bool:
@@ -182,11 +189,32 @@ class Member:
             self.model_placer.expect()
             return
         self.node = node
+        self._create_services(node)
+        listen = parse_address(self.config.listen)
+        self._create_transport(node, listen)
+        self._has_joined = True
+
+        self.discovery = None
+        if self.config.discovery:
+            self.discovery = Discovery(
+                self.credentials,
+                listen[0],
+                self.transport.address[1],
+                on_discovered=lambda discovered: self.transport.meet(
+                    discovered.node_id, discovered.addresses[:4], discovered.port
+                ),
+                version=__version__,
+            )
+        self._start()
+
+    def _create_services(self, node: Node) -> None:
+        """Creates the balancer, and the services that the transport's callbacks use."""
         self.scheduler = NodeScheduler(
             lambda: node.executor_pool.executors.values(),
             lambda: node.inference.operator_registry.executors.values(),
             slots=self._slots,
         )
+
         self.model_placer: ModelPlacer = ModelPlacer(node, self.scheduler, self._refresh_models)
         self.model_sync = ModelSync(
             node.registry,
@@ -200,6 +228,7 @@ class Member:
         )
         self._loaded_models = LoadedModels(node, self.model_sync, self._request, self.peers)
         self._remote_models = RemoteModels(node, is_held=self._is_held, demand=self._demand)
+
         self.detection_pool = DetectionPool(
             node,
             peers=self._peers,
@@ -208,6 +237,7 @@ class Member:
                 models, peer, self.model_placer.hold
             ),
         )
+
         self.balancer = Balancer(
             self._settings,
             node=self.credentials.number,
@@ -220,6 +250,7 @@ class Member:
             lambda request, items: self.scheduler.cost_ns(model_key(request.model.digest), items),
             lambda request: self.balancer.offload_cost_ns(model_key(request.model.digest)),
         )
+
         self.identity_exchange = IdentityExchange(
             lambda: node.pipeline_manager.identities,
             lambda function, seconds: node.dispatcher.call(function, seconds),
@@ -229,7 +260,9 @@ class Member:
         self.offload_server = OffloadServer(
             self.scheduler, node.name, claimed=self._claim, peer_name=self._name
         )
-        listen = parse_address(self.config.listen)
+
+    def _create_transport(self, node: Node, listen: tuple[str, int]) -> None:
+        """Creates the transport, and the routes for this node's frame groups."""
         self.transport = Transport(
             self.credentials,
             listen,
@@ -244,6 +277,7 @@ class Member:
             handlers=self._handlers(),
         )
         self.scheduler.received_bytes = self.transport.held_bytes
+
         self.offload_client = OffloadClient(
             self.scheduler,
             self.transport,
@@ -259,18 +293,9 @@ class Member:
             node.executor_pool,
             self.offload_client.counts,
         )
-        self._has_joined = True
-        self.discovery = None
-        if self.config.discovery:
-            self.discovery = Discovery(
-                self.credentials,
-                listen[0],
-                self.transport.address[1],
-                on_discovered=lambda node: self.transport.meet(
-                    node.node_id, node.addresses[:4], node.port
-                ),
-                version=__version__,
-            )
+
+    def _start(self) -> None:
+        """Starts the transport, and looks for peers."""
         try:
             self.model_placer.expect()
             self.certificates.start(self.transport, self.discovery)
@@ -305,12 +330,14 @@ class Member:
         self._step(lambda balancer, now: balancer.ended_alone(key, items, False, now))
 
     def place(self, request: Request) -> None:
+        """Routes *request* now, or batches it with later requests of its stream."""
         if self._closed:
             self._report_shutdown(request)
             return
         if (failure := self._remote_models.failure(request)) is not None:
             self._remote_models.report([failure])
             return
+
         now = time.monotonic_ns()
         if self._local_route.take(request, now):
             return
@@ -319,29 +346,31 @@ class Member:
         if terms.interactive:  # the client sends no further request until this one is answered
             self._place([request])
             return
-        key, stream = model_key(request.model.digest), (terms.camera, terms.operator)
+
+        key = model_key(request.model.digest)
+        stream = (terms.camera, terms.operator)
         ring_frames = RING_FRAMES - 1 + terms.queued_frames
         self.offload_client.hold(request)
         with self._lock:
             is_quiet = self.scheduler.idle(request.model) and not self.balancer.offload_cost_ns(key)
+            immediately = is_quiet or request.holds_frame or self.balancer.is_overloaded(key, now)
             groups = self.batcher.add(
                 stream,
                 request,
                 now,
                 deadline_ns=request.deadline_ns,
-                immediately=is_quiet
-                or request.holds_frame
-                or self.balancer.is_overloaded(key, now),
+                immediately=immediately,
                 items=len(request.images),
                 ring_frames=ring_frames,
                 options=request.options,
             )
             is_batched = not any(request in group for group in groups)
-            wake = is_batched and self._is_earlier(self.batcher.next_ns)
+            must_wake = is_batched and self._bring_timer_forward(self.batcher.next_ns)
+
         for requests in groups:
             self._place(requests)
         self.offload_client.free_ring(stream, ring_frames)
-        if wake:
+        if must_wake:
             self.transport.wake()
 
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
@@ -350,12 +379,17 @@ class Member:
             return self.balancer.pressures(time.monotonic_ns())
 
     def _place(self, requests: list[Request]) -> None:
-        first, hold_ns = requests[0], 0
+        """Routes *requests* as one frame group."""
+        first = requests[0]
+        hold_ns = 0
         if first.holds_frame and (terms := first.terms) is not None:
             period_ns = self.batcher.period_ns((terms.camera, terms.operator))
             hold_ns = period_ns * (RING_FRAMES - 2 + terms.queued_frames)
         group = self.offload_client.register(requests, hold_ns)
-        if not self._step(lambda balancer, now: balancer.route(group, now), unless=group.id):
+        is_settled = self._step(
+            lambda balancer, now: balancer.route(group, now), watched_group=group.id
+        )
+        if not is_settled:
             self._routed_ns = time.monotonic_ns()
             self.offload_client.prepare(group)
 
@@ -364,11 +398,13 @@ class Member:
         node = self.node
         assert node is not None
         counters = self.transport.counters()
+        transport_refusals = sum(counters.get(name, 0) for name in _REFUSAL_COUNTERS)
         streams = stream_statuses(node.snapshot())
         now = time.monotonic_ns()
         emulated = node.config.emulated
         workers = [] if node.supervisor is None else list(map(node.supervisor.status, node.feeds))
-        own, served = self.offload_client.counts, self.offload_server.counts
+        own_counts = self.offload_client.counts
+        served_counts = self.offload_server.counts
         return MemberStatus(
             node=self.credentials.node_id,
             number=self.credentials.number,
@@ -399,14 +435,14 @@ class Member:
             ],
             loading=self.model_placer.loading(),
             groups=GroupCounts(
-                kept=own.local,
-                offloaded=own.offloaded,
-                dropped=own.dropped,
+                kept=own_counts.local,
+                offloaded=own_counts.offloaded,
+                dropped=own_counts.dropped,
                 open=self.offload_client.open(),
-                retried=own.retried,
+                retried=own_counts.retried,
                 duplicates=node.inference.duplicates,
-                **served,
-                pending=max(0, served["received"] - served["returned"] - served["refused"]),
+                **served_counts,
+                pending=_pending_groups(served_counts),
             ),
             streams=streams,
             goodput=goodput(streams),
@@ -414,7 +450,7 @@ class Member:
             view=sorted(self.peer_records()[1]),
             link_mbps=round(self._link_rate.bps / 1e6, 1),
             control_bytes=counters["bytes_sent"] + counters["bytes_received"],
-            refused_messages=self.refused_messages + sum(counters.get(n, 0) for n in _REFUSED),
+            refused_messages=self.refused_messages + transport_refusals,
             clients=list(self.clients()),
         )
 
@@ -431,13 +467,15 @@ class Member:
 
     def links(self) -> list[LinkStatus]:
         """Returns the state of the link to each peer. Thread-safe after :meth:`join`."""
-        records, view = self.peer_records()
+        records, watched_peers = self.peer_records()
         with self._lock:
             refusals = self.balancer.refusals()
-        counts, now_ns = self.offload_client.counts, time.monotonic_ns()
+        counts = self.offload_client.counts
+        now_ns = time.monotonic_ns()
         links = []
         for peer in self.peers():
-            record, wire_ns = records.get(peer.number), counts.wire_ns.get(peer.number)
+            record = records.get(peer.number)
+            wire_ns = counts.wire_ns.get(peer.number)
             round_trip_ns = 0 if record is None else record.srtt_ns
             failures = dict(counts.failures.get(peer.number, {}))
             link = LinkStatus(
@@ -447,7 +485,7 @@ class Member:
                 site=peer.site,
                 version=peer.version,
                 certificate_expires=peer.expires.isoformat(),
-                watched=peer.number in view,
+                watched=peer.number in watched_peers,
                 suspect=record is not None and record.avoid_until_ns > now_ns,
                 round_trip_ms=round(round_trip_ns / 1e6, 2) if round_trip_ns else None,
                 wire_ms=None if wire_ns is None else round(wire_ns / 1e6, 2),
@@ -499,9 +537,10 @@ class Member:
 
     def groups_sent(self) -> dict[str, int]:
         """Returns the number of frame groups sent to each peer that ever got one, by name."""
-        sent = self.offload_client.counts.sent.copy()
+        counts = self.offload_client.counts.sent.copy()
         self._names |= {peer.number: peer.node_id for peer in self.peers()}
-        return {self._names[n]: count for n, count in sent.items() if n in self._names}
+        names = self._names
+        return {names[number]: count for number, count in counts.items() if number in names}
 
     def _request(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
         return self.transport.request(peer, verb, body, timeout=seconds)
@@ -522,7 +561,7 @@ class Member:
             self.discovery.close()
 
     def _handlers(self) -> dict[str, Handler]:
-        for_all: dict[str, Callable[[Any], Any]] = {
+        calls: dict[str, Callable[[Any], Any]] = {
             "pool": lambda body: to_builtins(self.detection_pool.own_view()),
             LOADED.verb: self._loaded_models.answer,
             NOT_READY.verb: lambda body: self.not_ready(),
@@ -532,7 +571,7 @@ class Member:
             "status": Handler(lambda caller, body: to_builtins(self.status())),
             "box": Handler(self.detection_pool.answer, BOTH_ROLES),
             "identity.left": Handler(self.identity_exchange.answer, frozenset({"node"})),
-            **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in for_all.items()},
+            **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in calls.items()},
             **self._verbs(),
         }
 
@@ -541,32 +580,42 @@ class Member:
         self.node.report([Outcome(request, dropped="shutdown")])
 
     def _step(
-        self, change: Callable[[Balancer, int], object], *, unless: int | None = None
+        self, change: Callable[[Balancer, int], object], *, watched_group: int | None = None
     ) -> bool:
         """Passes an event to the balancer under the lock, then executes its decisions.
 
-        Returns True if the group *unless* was run locally or dropped as a result.
+        Returns True if *watched_group* was run locally or dropped as a result.
         """
         with self._lock:
             change(self.balancer, time.monotonic_ns())
             actions = self.balancer.take_actions()
-            later = [self._note(action) for action in actions]
-            earlier = self._is_earlier(self.balancer.next_timer_ns)
-        for act in later:
-            if act is not None:
-                act()
-        if earlier:
+            follow_ups = [self._apply(action) for action in actions]
+            must_wake = self._bring_timer_forward(self.balancer.next_timer_ns)
+
+        for follow_up in follow_ups:
+            if follow_up is not None:
+                follow_up()
+        if must_wake:
             self.transport.wake()
-        return any(isinstance(a, RunLocally | DropGroup) and a.group.id == unless for a in actions)
+        return any(
+            isinstance(action, RunLocally | DropGroup) and action.group.id == watched_group
+            for action in actions
+        )
 
-    def _is_earlier(self, due_ns: int | None) -> bool:
-        """Returns whether the timer must be advanced to *due_ns*. Requires the lock."""
-        earlier = due_ns is not None and (self._timer_due_ns is None or due_ns < self._timer_due_ns)
-        if earlier:
-            self._timer_due_ns = due_ns
-        return earlier
+    def _bring_timer_forward(self, due_ns: int | None) -> bool:
+        """Moves the timer to *due_ns* if that is earlier, and returns whether it did.
 
-    def _note(self, action: Action) -> Callable[[], object] | None:
+        Requires the lock.
+        """
+        if due_ns is None:
+            return False
+        if self._timer_due_ns is not None and due_ns >= self._timer_due_ns:
+            return False
+        self._timer_due_ns = due_ns
+        return True
+
+    def _apply(self, action: Action) -> Callable[[], object] | None:
+        """Records *action* under the lock, and returns what to call once that is released."""
         if isinstance(action, SendMessage):
             return partial(self.transport.send, action.peer, action.data)
         if isinstance(action, ConnectPeer):
@@ -616,8 +665,10 @@ class Member:
         self._introduce(peer)
 
     def _introduce(self, peer: Peer) -> None:
+        """Adds *peer* to the balancer, unless it is banned."""
         if not self.bans.is_banned(peer.number):
-            site, address = site_number(peer.site), pack_address(peer.address)
+            site = site_number(peer.site)
+            address = pack_address(peer.address)
             max_calls = call_limit(peer.calls)
             self._step(
                 lambda balancer, now: balancer.add_peer(
@@ -628,10 +679,12 @@ class Member:
 
     def _prepare(self, numbers: Iterable[int]) -> None:
         """Opens call connections to the peers in *numbers* that may be needed soon."""
-        busy = self.scheduler.utilisation() > _BUSY
+        is_busy = self.scheduler.utilisation() > _BUSY_UTILISATION
         for number in numbers:
             peer = self._peers.get(number)
-            if peer is not None and (busy or len(self.transport.connected()) < _AT_HAND):
+            if peer is not None and (
+                is_busy or len(self.transport.connected()) < _IDLE_CONNECTIONS
+            ):
                 self.transport.prepare(peer)
 
     def _peer_left(self, peer: Peer, reason: str) -> None:
@@ -641,21 +694,13 @@ class Member:
         self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
 
     def _timer(self, now_ns: int, late_ns: int) -> int | None:
+        """Does the work that is due, and returns when to be called again.
+
+        *late_ns* is nonzero if the transport's thread has stalled.
+        """
         if now_ns >= self._refresh_ns:
             self._refresh_ns = now_ns + _REFRESH_NS
-            self._refresh_models()
-            members, view = self.peer_records()
-            local_keys = (*self.scheduler.catalogue, *self.scheduler.residents())
-            self.model_sync.poll(members, local_keys, now_ns)
-            self.model_placer.poll(now_ns)
-            self._remote_models.poll(now_ns)
-            self._prepare(view)
-            bps = self._link_rate.update([c.sock for c in self.transport.connections()], now_ns)
-            with self._lock:
-                self.balancer.set_link_rate(bps)
-            for peer in map(self._peers.get, self.bans.lift_expired(now_ns)):
-                if peer is not None:
-                    self._introduce(peer)
+            self._refresh(now_ns)
 
         def advance(balancer: Balancer, now: int) -> None:
             if late_ns:
@@ -666,10 +711,12 @@ class Member:
         with self._lock:
             self._timer_due_ns = 0  # suppress wake-ups: the next timer is computed below
         self._step(advance)
+
         with self._lock:
             groups = self.batcher.due(now_ns)
         for requests in groups:
             self._place(requests)
+
         with self._lock:
             is_active = self.offload_client.open() or now_ns - self._routed_ns < _TICK_NS
             tick_ns = now_ns + _TICK_NS if is_active else None
@@ -677,10 +724,34 @@ class Member:
             self._timer_due_ns = min(time_ns for time_ns in times if time_ns is not None)
             return self._timer_due_ns
 
+    def _refresh(self, now_ns: int) -> None:
+        """Updates the models, the call connections, the link rate and the bans."""
+        self._refresh_models()
+        records, watched_peers = self.peer_records()
+        local_keys = (*self.scheduler.catalogue, *self.scheduler.residents())
+        self.model_sync.poll(records, local_keys, now_ns)
+        self.model_placer.poll(now_ns)
+        self._remote_models.poll(now_ns)
+
+        self._prepare(watched_peers)
+        sockets = [connection.sock for connection in self.transport.connections()]
+        bps = self._link_rate.update(sockets, now_ns)
+        with self._lock:
+            self.balancer.set_link_rate(bps)
+
+        for peer in map(self._peers.get, self.bans.lift_expired(now_ns)):
+            if peer is not None:
+                self._introduce(peer)
+
     def _connect_peer(self, action: ConnectPeer) -> None:
         address = unpack_address(action.address)
         if action.number not in self._peers and address is not None:
             self.transport.reach(*address)
+
+
+def _pending_groups(counts: Mapping[str, int]) -> int:
+    """Returns how many of the peers' groups have not ended, given the offload server's *counts*."""
+    return max(0, counts["received"] - counts["returned"] - counts["refused"])
 
 
 def _answer(call: Callable[[Any], Any], caller: Caller, body: Any) -> Any:

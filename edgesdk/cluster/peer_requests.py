@@ -27,7 +27,9 @@ class PeerRequests:
         send: Callable[[Peer, str, Any, float], Any],
         members: Callable[[], Iterable[str]],
     ) -> None:
-        self._peers, self._send, self._members = peers, send, members
+        self._peers = peers
+        self._send = send
+        self._members = members
 
     def ask(self, node: str, request: NodeRequest[Body, Reply], body: Body) -> Reply:
         """Returns the reply of *node*. Raises EdgeError."""
@@ -36,8 +38,10 @@ class PeerRequests:
     def ask_all(
         self, request: NodeRequest[Body, Reply], body: Body
     ) -> tuple[dict[str, Reply], dict[str, str]]:
-        """Asks all peers concurrently. Returns the replies, and the reason for every node that gave
-        none, by name."""
+        """Asks all peers concurrently.
+
+        Returns the replies, and the reason for each node that gave none, both by name.
+        """
         connected = sorted(peer.node_id for peer in self._peers())
         replies = request.ask_all(self._send_by_name, connected, body)
         absent = dict.fromkeys(set(self._members()) - set(connected), _OFFLINE)

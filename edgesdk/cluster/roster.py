@@ -46,7 +46,9 @@ class Roster:
         if saved is not None:
             with suppress(ValueError):  # a damaged serial number
                 self._members = {
-                    n: entry for n, entry in saved.members.items() if int(entry.serial, 16)
+                    number: entry
+                    for number, entry in saved.members.items()
+                    if int(entry.serial, 16)
                 }
 
     def note(self, peer: Peer) -> None:
@@ -60,8 +62,8 @@ class Roster:
         """Returns number and name of the nodes that were met, and have not been removed."""
         entries = self._members.copy().items()
         return [
-            (n, entry.node)
-            for n, entry in entries
+            (number, entry.node)
+            for number, entry in entries
             if not self._revocations.revoked(int(entry.serial, 16))
         ]
 

@@ -63,7 +63,7 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *refusals* counts the offers that it did not accept, and *failures* the *failed* groups, both by
     reason. *passed_over* is the reason why the last group was not offered to it, if any.
-    docs/operation/cluster.md explains the reasons.
+    docs/operation/cluster-status.md explains the reasons.
     """
 
     node: str
@@ -213,11 +213,12 @@ def machine_status(pids: Iterable[int]) -> MachineStatus:
     )
 
 
-def stream_statuses(now: NodeSnapshot) -> list[StreamStatus]:
+def stream_statuses(snapshot: NodeSnapshot) -> list[StreamStatus]:
     statuses = []
-    for app, summary in now.applications.items():
+    for app, summary in snapshot.applications.items():
         for name, camera_frames in summary.cameras.items():
-            camera, frames = now.cameras.get(name), camera_frames.frames
+            camera = snapshot.cameras.get(name)
+            frames = camera_frames.frames
             counts = {state: getattr(frames, state) for state in _FRAME_COUNTS}
             ended = frames.ok + frames.late + frames.dropped + frames.failed
             statuses.append(
@@ -260,7 +261,9 @@ class StatusCollector:
     def __init__(
         self, send: Send[Address], cluster: str, start: Sequence[Address], *, retry: bool = True
     ) -> None:
-        self._send, self._cluster, self._start = send, cluster, list(start)
+        self._send = send
+        self._cluster = cluster
+        self._start = list(start)
         self._retry = retry
         self._nodes: dict[int, tuple[str, Address]] = {}  # by number
         self._failed: set[Address] = set()  # in the previous collection
@@ -273,6 +276,41 @@ class StatusCollector:
         """Queries every node that is reachable from the starting nodes or was reached before.
 
         Raises the first EdgeError if no node responds.
+        """
+        members, errors, names = self._query_all()
+        self._failed = set(errors)
+        if not members and errors:
+            raise next(iter(errors.values()))
+
+        silent: dict[int, SilentMember] = {}
+        for address, error in errors.items():
+            node, number = names.get(address, ("", 0))
+            if node and number not in members:
+                silent[number] = SilentMember(
+                    node=node, number=number, address=format_address(address), reason=str(error)
+                )
+
+        now = now or datetime.now(timezone.utc)
+        statuses = [members[number] for number in sorted(members)]
+        expiring = [
+            member.node
+            for member in statuses
+            if _parse_expiry(member.certificate_expires) - now < WARN_BEFORE
+        ]
+        return ClusterStatus(
+            cluster=self._cluster,
+            members=statuses,
+            silent=[silent[number] for number in sorted(silent)],
+            expiring=expiring,
+            goodput=goodput(stream for member in statuses for stream in member.streams),
+        )
+
+    def _query_all(
+        self,
+    ) -> tuple[dict[int, MemberStatus], dict[Address, EdgeError], dict[Address, tuple[str, int]]]:
+        """Queries the known nodes, then their peers, and so on.
+
+        Returns the statuses by number, the errors, and the node id and number at each address.
         """
         members: dict[int, MemberStatus] = {}
         errors: dict[Address, EdgeError] = {}
@@ -287,31 +325,13 @@ class StatusCollector:
             for address, status in replies.answers.items():
                 members[status.number] = status
                 self._nodes[status.number] = status.node, address
+
             pending = []
             for address, link in _linked_peers(replies.answers.values()):
                 if address not in queried and link.number not in members:
                     names[address] = link.node, link.number
                     pending.append(address)
-        self._failed = set(errors)
-        if not members and errors:
-            raise next(iter(errors.values()))
-
-        silent: dict[int, SilentMember] = {}
-        for address, error in errors.items():
-            node, number = names.get(address, ("", 0))
-            if node and number not in members:
-                silent[number] = SilentMember(
-                    node=node, number=number, address=format_address(address), reason=str(error)
-                )
-        now = now or datetime.now(timezone.utc)
-        statuses = [members[number] for number in sorted(members)]
-        return ClusterStatus(
-            cluster=self._cluster,
-            members=statuses,
-            silent=[silent[number] for number in sorted(silent)],
-            expiring=[m.node for m in statuses if _ends(m.certificate_expires) - now < WARN_BEFORE],
-            goodput=goodput(stream for member in statuses for stream in member.streams),
-        )
+        return members, errors, names
 
     def _status(self, address: Address) -> MemberStatus:
         retry = self._retry and address not in self._failed
@@ -328,7 +348,7 @@ def _linked_peers(statuses: Iterable[MemberStatus]) -> Iterator[tuple[Address, L
                 yield parse_address(link.address), link
 
 
-def _ends(text: str) -> datetime:
+def _parse_expiry(text: str) -> datetime:
     try:
         expiry = datetime.fromisoformat(text)
     except ValueError:

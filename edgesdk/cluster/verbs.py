@@ -29,9 +29,10 @@ def handler_of(verb: Verb) -> Handler:
         options["max_bytes"] = verb.max_bytes
 
     def answer(caller: Caller, body: Any) -> Any:
-        request = (
-            (caller.node_id if caller.role == "node" else "", body) if verb.with_caller else body
-        )
+        request = body
+        if verb.with_caller:
+            calling_node = caller.node_id if caller.role == "node" else ""
+            request = calling_node, body
         return to_builtins(verb.answer(request), builtin_types=(bytes,))
 
     return Handler(answer, **options)
@@ -48,8 +49,10 @@ def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dic
 
 
 def invitation_verbs(authority: str, credentials: Credentials, listen: str) -> dict[str, Verb]:
-    """Returns the verb that issues join tokens, for a node that holds the folder *authority* and
-    listens on *listen*."""
+    """Returns the verb that issues join tokens.
+
+    It is for a node that holds the CA's folder, *authority*, and listens on *listen*.
+    """
     from edgesdk.cluster.enrolment.join import JoinServer
     from edgesdk.cluster.pki.authority import Authority
 
@@ -59,16 +62,15 @@ def invitation_verbs(authority: str, credentials: Credentials, listen: str) -> d
 
     def invite(body: Any) -> str:
         with lock:
-            if (
-                not servers
-            ):  # opened on demand: a damaged folder must not keep the node from starting
+            # Opened on demand: a damaged folder must not keep the node from starting.
+            if not servers:
                 server = JoinServer(
                     Authority(authority),
                     credentials,
                     # Resolved late: a booting host may have no address yet.
                     host=lambda: address_for_others(host),
                     bind=host,
-                    port=port % 65535 + 1,  # A fixed port can be opened in a firewall.
+                    port=port % 65535 + 1,  # the next port: a fixed one can be opened in a firewall
                     seeds=lambda: [f"{address_for_others(host)}:{port}"],
                 )
                 servers.append(server)

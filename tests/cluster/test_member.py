@@ -45,9 +45,9 @@ class Watched(Member):
         super().__init__(*words, **options)
         self.decided: list[tuple[int, Any]] = []
 
-    def _note(self, action: Any) -> Any:
+    def _apply(self, action: Any) -> Any:
         self.decided.append((time.monotonic_ns(), action))
-        return super()._note(action)
+        return super()._apply(action)
 
     def of(self, kind: type) -> list[tuple[int, Any]]:
         return [(at, action) for at, action in list(self.decided) if isinstance(action, kind)]

@@ -32,21 +32,24 @@ from edgesdk.support.backoff import Backoff
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
-    from edgesdk.cluster.discovery import Discovery
+    from edgesdk.cluster.discovery import DiscoveredNode, Discovery
     from edgesdk.cluster.transport.connection import Address
-    from edgesdk.cluster.transport.endpoint import DialFailure, Transport
+    from edgesdk.cluster.transport.endpoint import DialFailure, Peer, Transport
 
 log = logging.getLogger(__name__)
 
 _PERIOD_S = 1.0
-_FIRST_RETRY_S, _URGENT_RETRY_S, _RETRY_S = 1.0, 15.0, 3600.0
-_UPKEEP_S, _GRACE_S = 60.0, 10.0
+_FIRST_RETRY_S = 1.0
+_URGENT_RETRY_S = 15.0
+_RETRY_S = 3600.0
+_UPKEEP_S = 60.0  # the interval of the CA's maintenance
+_GRACE_S = 10.0  # for a peer to renew its certificate, before a warning
 _RECENT_NS = 45_000_000_000  # longer than the pause between attempts to dial a seed
-_SKEW = timedelta(hours=12)
+_MAX_CLOCK_SKEW = timedelta(hours=12)
 # A clock before the start of the CA is usually about to be corrected by NTP. If it persists and is
 # plausible, the CA was created while the clock was ahead.
 _SETTLE_S = 600.0
-_PLAUSIBLE = datetime(2025, 1, 1, tzinfo=timezone.utc)
+_EARLIEST_PLAUSIBLE_TIME = datetime(2025, 1, 1, tzinfo=timezone.utc)
 _MAX_ASKED = 8
 _REJECTIONS = ("expired", "clock", "removed")
 
@@ -64,7 +67,8 @@ class CertificateKeeper:
         self, credentials: Credentials, seeds: Sequence[str] = (), authority: Path | None = None
     ) -> None:
         assert credentials.path is not None
-        self._credentials, self._file = credentials, credentials.path
+        self._credentials = credentials
+        self._file = credentials.path
         self._seeds = [parse_address(seed) for seed in seeds]
         self._authority = authority
         self._transport: Transport | None = None
@@ -72,15 +76,16 @@ class CertificateKeeper:
         self._file_stamp = _stamp(self._file)
         self._mounted: Path | None = None
         self._mounted_stamp: tuple[int, ...] | None = None
-        self._upkeep_key: object = None
-        self._early_since: float | None = None
-        self._last_request_s, self._pause_s = float("-inf"), 0.0
+        self._upkeep_key: object = None  # the inputs of the last maintenance
+        self._early_since: float | None = None  # since when the clock is before the CA's start
+        self._last_request_s = float("-inf")
+        self._pause_s = 0.0
         self._backoff = Backoff(first=_FIRST_RETRY_S, cap=_RETRY_S)
         self._tried_addresses: set[Address] = set()
-        self._announced = credentials.keys, True
+        self._announced = credentials.keys, True  # the keys and their validity at the last poll
         self._failure = ""  # why the last renewal or reload failed
         self._expiring_s: dict[int, float] = {}  # since when a peer's certificate is due, by serial
-        self._skew = ""
+        self._skew_warning = ""
         self._logged: set[str] = set()
         self._closed = threading.Event()
         self._view = self._inspect(_now())
@@ -93,8 +98,10 @@ class CertificateKeeper:
         """
         if not is_mounted(self._file):
             return
-        self._mounted, self._file = self._file, state / "mounted.bundle"
-        self._credentials.path, self._file_stamp = self._file, None
+        self._mounted = self._file
+        self._file = state / "mounted.bundle"
+        self._credentials.path = self._file
+        self._file_stamp = None
         self._credentials.revocations.keep_in(state / "mounted.bundle.revoked")
         self._reload()
 
@@ -105,25 +112,23 @@ class CertificateKeeper:
             return
         self._mounted_stamp = stamp
         data = read_bounded(mounted, MAX_BUNDLE_BYTES, private=True)
-        mounted_credentials = Credentials.parse(data, mounted)
+        original = Credentials.parse(data, mounted)
+
         with suppress(BundleError):
-            working_copy = Credentials.read(self._file)
-            is_same = (working_copy.fingerprint, working_copy.number) == (
-                mounted_credentials.fingerprint,
-                mounted_credentials.number,
-            )
-            is_revoked = mounted_credentials.revocations.revoked(
-                working_copy.certificate.serial_number
-            )
-            if is_same and working_copy.expires > mounted_credentials.expires and not is_revoked:
+            copy = Credentials.read(self._file)
+            is_same = (copy.fingerprint, copy.number) == (original.fingerprint, original.number)
+            is_revoked = original.revocations.revoked(copy.certificate.serial_number)
+            if is_same and copy.expires > original.expires and not is_revoked:
                 return
+
         with suppress(OSError):  # the write reports it
             self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_whole(self._file, data, replace=True)
 
     def start(self, transport: Transport, discovery: Discovery | None) -> None:
         """Starts looking after the certificate on a thread. Call it before the others start."""
-        self._transport, self._discovery = transport, discovery
+        self._transport = transport
+        self._discovery = discovery
         if self._authority is not None:
             transport.serve_renewals(partial(answer_renewal, self._authority, self._credentials))
             if discovery is not None:
@@ -164,12 +169,14 @@ class CertificateKeeper:
 
     def _maintain(self, folder: Path, now: datetime) -> None:
         """Renews the bundles on this machine, and exchanges revocation lists with the CA."""
-        own, peers = self._credentials, self._transport.peers() if self._transport else []
+        own = self._credentials
+        peers = self._peers()
         self._expiring_s = {
             peer.serial: self._expiring_s.get(peer.serial, time.monotonic())
             for peer in peers
             if peer.expires - now < WARN_BEFORE
         }
+
         key = (
             now.timestamp() // _UPKEEP_S,  # also changes when the clock is set
             _stamp(folder / "revoked.pem"),
@@ -179,9 +186,10 @@ class CertificateKeeper:
         if key == self._upkeep_key:
             return
         self._upkeep_key = key
+
         try:
             authority = OnlineAuthority(folder)
-            if not _PLAUSIBLE < now < authority.certificate.not_valid_before_utc:
+            if not _EARLIEST_PLAUSIBLE_TIME < now < authority.certificate.not_valid_before_utc:
                 self._early_since = None
             elif self._early_since is None:
                 self._early_since = time.monotonic()
@@ -189,8 +197,8 @@ class CertificateKeeper:
                 authority.backdate(now)
             authority.renew_bundle(self._file, now)
             peer_certificates = [
-                (CertificateSubject(p.node_id, p.number, "node"), p.serial, p.expires)
-                for p in peers
+                (CertificateSubject(peer.node_id, peer.number, "node"), peer.serial, peer.expires)
+                for peer in peers
             ]
             authority.reconcile(own.revocations, peer_certificates, now)
             if authority.operator_bundle.exists():
@@ -215,18 +223,25 @@ class CertificateKeeper:
     def _ask(self, now: datetime) -> None:
         """Asks for a renewal if the certificate is due here, or a peer has rejected it."""
         own = self._credentials
-        rejected = bool(self._refusals(*_REJECTIONS))
-        urgent = rejected or bool(own.problem(now))
-        if own.is_revoked or not (urgent or is_due(own.certificate, now)):
-            self._pause_s, self._skew = 0.0, ""
+        is_rejected = bool(self._refusals(*_REJECTIONS))
+        is_urgent = is_rejected or bool(own.problem(now))
+        if own.is_revoked or not (is_urgent or is_due(own.certificate, now)):
+            self._pause_s = 0.0
+            self._skew_warning = ""
             self._backoff.reset()
             return
+
         candidates = self._candidates()
-        longest = _URGENT_RETRY_S if urgent else _RETRY_S
-        is_new = not self._tried_addresses.issuperset(candidates)
-        if time.monotonic() - self._last_request_s < min(self._pause_s, longest) and not is_new:
+        max_pause_s = _URGENT_RETRY_S if is_urgent else _RETRY_S
+        has_new_candidate = not self._tried_addresses.issuperset(candidates)
+        if (
+            time.monotonic() - self._last_request_s < min(self._pause_s, max_pause_s)
+            and not has_new_candidate
+        ):
             return
-        self._last_request_s, self._tried_addresses = time.monotonic(), set(candidates)
+
+        self._last_request_s = time.monotonic()
+        self._tried_addresses = set(candidates)
         self._pause_s = self._backoff.next()
         for address in candidates:
             if self._closed.is_set() or self._ask_one(address):
@@ -235,32 +250,44 @@ class CertificateKeeper:
     def _ask_one(self, address: Address) -> bool:
         """Returns whether the node at *address* holds the CA."""
         try:
-            reply = request_renewal(self._credentials, address)
+            server_time = request_renewal(self._credentials, address)
         except PeerError as error:
             if error.cause == "identity":
                 self._failure = (
                     f"the certificate cannot be renewed ({error}): this machine is a clone or was "
-                    f"restored from a backup. Install the newest bundle, or {self._rejoin()}"
+                    f"restored from a backup. Install the newest bundle, or {self._rejoin_advice()}"
                 )
             elif error.cause == "removed":
-                self._failure = f"the certificate cannot be renewed ({error}); {self._rejoin()}"
+                self._failure = (
+                    f"the certificate cannot be renewed ({error}); {self._rejoin_advice()}"
+                )
             return error.cause in ("identity", "removed")
         except BundleError as error:
             self._failure = f"the certificate cannot be renewed: {error}"
             return True
-        self._failure = self._skew = ""
-        if abs(reply - _now()) > _SKEW:
-            self._skew = (
-                f"the clock of {address[0]} is at {reply:%Y-%m-%d %H:%M} UTC and this machine's "
-                f"at {_now():%Y-%m-%d %H:%M} UTC: correct the wrong one (see timedatectl)"
+
+        self._failure = ""
+        self._skew_warning = ""
+        if abs(server_time - _now()) > _MAX_CLOCK_SKEW:
+            self._skew_warning = (
+                f"the clock of {address[0]} is at {server_time:%Y-%m-%d %H:%M} UTC and this "
+                f"machine's at {_now():%Y-%m-%d %H:%M} UTC: correct the wrong one (see timedatectl)"
             )
         return True
 
+    def _peers(self) -> list[Peer]:
+        return self._transport.peers() if self._transport else []
+
+    def _discovered_nodes(self) -> list[DiscoveredNode]:
+        return self._discovery.members() if self._discovery else []
+
     def _candidates(self) -> list[Address]:
         """Returns where the CA may be. A pool's serving node has the lowest number."""
-        discovered = self._discovery.members() if self._discovery else []
-        announced = [(a, n.port) for n in discovered if n.has_authority for a in n.addresses[:2]]
-        peers = sorted(self._transport.peers() if self._transport else [], key=lambda p: p.number)
+        announced: list[Address] = []
+        for node in self._discovered_nodes():
+            if node.has_authority:
+                announced += [(host, node.port) for host in node.addresses[:2]]
+        peers = sorted(self._peers(), key=lambda peer: peer.number)
         rejecting = [failure.address for failure in self._refusals(*_REJECTIONS) if failure.dialled]
         candidates = [
             *(peer.address for peer in peers[:1]),
@@ -272,15 +299,16 @@ class CertificateKeeper:
 
     def _announce(self) -> None:
         """Reconnects after a renewal, and once the certificate is valid again."""
-        own, before = self._credentials, self._announced
+        own = self._credentials
+        previous = self._announced
         self._announced = own.keys, self._view.valid
-        if self._announced == before or not self._view.valid or self._transport is None:
+        if self._announced == previous or not self._view.valid or self._transport is None:
             return
         log.info("the certificate of %s is valid until %s", own.node_id, f"{own.expires:%Y-%m-%d}")
         self._transport.redial()
         for address in self._seeds:
             self._transport.reach(*address)
-        for node in self._discovery.members() if self._discovery else ():
+        for node in self._discovered_nodes():
             self._transport.meet(node.node_id, node.addresses[:4], node.port)
 
     def _refusals(self, *causes: str) -> list[DialFailure]:
@@ -288,21 +316,22 @@ class CertificateKeeper:
         if self._transport is None:
             return []
         connected = {peer.address for peer in self._transport.peers()}
-        hosts, since = {host for host, _ in connected}, time.monotonic_ns() - _RECENT_NS
-        return [
-            failure
-            for failure in self._transport.failures()
-            if failure.error.cause in causes and failure.at_ns > since
-            # An incoming connection does not show the port at which its node listens.
-            if (
-                failure.address not in connected
-                if failure.dialled
-                else failure.address[0] not in hosts
-            )
-        ]
+        connected_hosts = {host for host, _ in connected}
+        since_ns = time.monotonic_ns() - _RECENT_NS
+
+        refusals = []
+        for failure in self._transport.failures():
+            if failure.dialled:
+                is_connected = failure.address in connected
+            else:  # an incoming connection does not show the port at which its node listens
+                is_connected = failure.address[0] in connected_hosts
+            if failure.error.cause in causes and failure.at_ns > since_ns and not is_connected:
+                refusals.append(failure)
+        return refusals
 
     def _inspect(self, now: datetime) -> MembershipView:
-        own, transport = self._credentials, self._transport
+        own = self._credentials
+        transport = self._transport
         return MembershipView(
             expires=own.expires.timestamp(),
             valid=not own.problem(now),
@@ -315,10 +344,14 @@ class CertificateKeeper:
         own = self._credentials
         stopped = "cluster traffic is stopped, local processing continues"
         if own.is_revoked:
-            yield "removed", f"{stopped}: {own.node_id} was removed; to return, {self._rejoin()}"
+            yield (
+                "removed",
+                f"{stopped}: {own.node_id} was removed; to return, {self._rejoin_advice()}",
+            )
         elif problem := certificate_problem(own.certificate, now):
-            advice = f". If the clock is right: {self._advice()}" if problem[0] == "expired" else ""
-            yield problem[0], f"{stopped}: the certificate of {own.node_id} {problem[1]}{advice}"
+            kind, description = problem
+            advice = f". If the clock is right: {self._advice()}" if kind == "expired" else ""
+            yield kind, f"{stopped}: the certificate of {own.node_id} {description}{advice}"
         elif own.expires - now < WARN_BEFORE:
             # The key changes weekly, so that the log repeats the warning.
             yield (
@@ -328,8 +361,8 @@ class CertificateKeeper:
             )
         if self._failure:
             yield self._failure, self._failure
-        if self._skew:
-            yield "skew", self._skew
+        if self._skew_warning:
+            yield "skew", self._skew_warning
         if self._transport is not None:
             yield from self._peer_warnings(self._transport, now)
 
@@ -338,12 +371,13 @@ class CertificateKeeper:
         peers = {peer.number: peer for peer in transport.peers()}
         for duplicate in transport.duplicates(time.monotonic_ns()):
             peer = peers.get(duplicate.number)
-            other = "this machine" if peer is None else format_address(peer.address)
+            other_machine = "this machine" if peer is None else format_address(peer.address)
             yield (
                 f"duplicate {duplicate.number}",
-                f"duplicate identity: {format_address(duplicate.address)} and {other} both run as "
-                f"{duplicate.node_id} (a cloned disk?), so only one of them is used. On the copy, "
-                f"{self._rejoin(has_own_files=duplicate.number == own.number)}",
+                f"duplicate identity: {format_address(duplicate.address)} and {other_machine} "
+                f"both run as {duplicate.node_id} (a cloned disk?), so only one of them is used. "
+                "On the copy, "
+                f"{self._rejoin_advice(has_own_files=duplicate.number == own.number)}",
             )
         for peer in peers.values():
             # A node that has just returned renews within moments.
@@ -370,12 +404,15 @@ class CertificateKeeper:
             f"{renewal_advice(self._credentials.node_id)}"
         )
 
-    def _rejoin(self, *, has_own_files: bool = True) -> str:
-        """Returns how a machine gets an identity of its own; *has_own_files*: it has this node's
-        files."""
+    def _rejoin_advice(self, *, has_own_files: bool = True) -> str:
+        """Returns the instructions for giving a machine an identity of its own.
+
+        *has_own_files* is whether that machine has the same files as this node.
+        """
         if not self._is_in_pool():
             return "install a bundle from: edgesdk cluster add NAME"
-        command = f"rm {self._file if has_own_files else '~/.local/state/edgesdk/pool/node.bundle'}"
+        bundle = self._file if has_own_files else "~/.local/state/edgesdk/pool/node.bundle"
+        command = f"rm {bundle}"
         if has_own_files and self._authority is not None:
             # Not deleted: run on the wrong machine, that would destroy the pool's CA.
             command = f"mv {self._file.parent} {self._file.parent}.old"
@@ -391,6 +428,6 @@ def _now() -> datetime:
 def _stamp(file: Path) -> tuple[int, ...] | None:
     """Returns a value that changes when *file* does; None if it is missing."""
     with suppress(OSError):
-        facts = file.stat()
-        return facts.st_ino, facts.st_size, facts.st_ctime_ns
+        status = file.stat()
+        return status.st_ino, status.st_size, status.st_ctime_ns
     return None

@@ -47,17 +47,20 @@ from edgesdk.errors import BundleError, EdgeError, JoinError, UsageError
 log = logging.getLogger(__name__)
 
 VALID_S = 600.0
-_FINGERPRINT_BYTES, _SECRET_BYTES = 10, 10
+_FINGERPRINT_BYTES = 10
+_SECRET_BYTES = 10
 _TOKEN = struct.Struct(f"!4sH{_FINGERPRINT_BYTES}s{_SECRET_BYTES}s")
 _PREFIX = "EDGE"
 _MAX_OPEN = 16
-_BROWSE_S, _MAX_HOSTS = 2.0, 4
+_BROWSE_S = 2.0
+_MAX_HOSTS = 4
 _OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
 _HANDSHAKE_S = 5.0
 _MAX_CONCURRENT = 8
-_NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
+_UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
 # Guessing 68 bits of entropy is infeasible anyway. This limit protects the log and the CPU.
-_TRIES, _TRIES_S = 10, 60.0
+_MAX_FAILURES = 10
+_FAILURE_WINDOW_S = 60.0
 
 
 class JoinToken(NamedTuple):
@@ -113,7 +116,7 @@ class Invitations:
     """
 
     def __init__(self) -> None:
-        self._open: dict[bytes, float] = {}
+        self._open: dict[bytes, float] = {}  # expiry times by the secret's SHA-256
 
     def create(self, now: float) -> bytes:
         """Returns a new secret; of more than 16 that are open, the oldest ends."""
@@ -130,15 +133,17 @@ class Invitations:
         """Returns whether *secret* is open, and closes it."""
         self._expire(now)
         secret_hash = hashlib.sha256(secret).digest()
-        match = next((d for d in self._open if hmac.compare_digest(d, secret_hash)), None)
-        if match is None:
-            return False
-        del self._open[match]
-        return True
+        for digest in self._open:
+            if hmac.compare_digest(digest, secret_hash):
+                del self._open[digest]
+                return True
+        return False
 
     def proofs(self, certificate: bytes, now: float) -> bytes:
-        """Returns a line for each open secret, which proves to its holder that the owner of
-        *certificate* (DER) issued it."""
+        """Returns a line of proof for each open secret.
+
+        It shows the secret's holder that the owner of *certificate* (DER) issued the secret.
+        """
         self._expire(now)
         return b"".join(_proof(digest, certificate) for digest in self._open)
 
@@ -147,7 +152,8 @@ class Invitations:
         return bool(self._open)
 
     def _expire(self, now: float) -> None:
-        for digest in [d for d, ends in self._open.items() if ends <= now]:
+        expired = [digest for digest, expiry in self._open.items() if expiry <= now]
+        for digest in expired:
             del self._open[digest]
 
 
@@ -210,14 +216,18 @@ class JoinServer:
         seeds: Callable[[], list[str]],
         joined: Callable[[str], object] = lambda name: None,
     ) -> None:
-        self._authority, self._credentials = authority, credentials
-        self._host, self._bind, self._port = host, bind, port
-        self._seeds, self._joined = seeds, joined
+        self._authority = authority
+        self._credentials = credentials
+        self._host = host
+        self._bind = bind
+        self._port = port
+        self._seeds = seeds
+        self._joined = joined
         self._invitations = Invitations()
         self._lock = threading.Lock()
         self._listener: socket.socket | None = None
         self._busy = threading.BoundedSemaphore(_MAX_CONCURRENT)
-        self._tries: deque[float] = deque(maxlen=_TRIES)
+        self._failure_times: deque[float] = deque(maxlen=_MAX_FAILURES)
 
     def invite(self) -> JoinToken:
         """Makes a token that works once, for ten minutes, on another port if ours is taken."""
@@ -239,13 +249,13 @@ class JoinServer:
             listener.close()
 
     def _listen(self) -> None:
-        """Holds the lock."""
+        """Opens the port, and accepts connections on a new thread. Requires the lock."""
         try:
             listener = socket.create_server((self._bind, self._port), backlog=_MAX_CONCURRENT)
         except OSError:
             listener = socket.create_server((self._bind, 0), backlog=_MAX_CONCURRENT)
-            free = listener.getsockname()[1]  # the token names it
-            log.warning("port %d is in use: nodes join on port %d instead", self._port, free)
+            free_port = listener.getsockname()[1]  # the token names it
+            log.warning("port %d is in use: nodes join on port %d instead", self._port, free_port)
         self._port = listener.getsockname()[1]
         listener.settimeout(1.0)
         self._listener = listener
@@ -276,9 +286,11 @@ class JoinServer:
         try:
             connection.settimeout(_HANDSHAKE_S)
             with context.wrap_socket(connection, server_side=True) as secure:
-                own = self._credentials.certificate.public_bytes(serialization.Encoding.DER)
+                own_certificate = self._credentials.certificate.public_bytes(
+                    serialization.Encoding.DER
+                )
                 with self._lock:
-                    proofs = self._invitations.proofs(own, time.monotonic())
+                    proofs = self._invitations.proofs(own_certificate, time.monotonic())
                 write_message(secure, pem(self._credentials.authority) + proofs)
                 application = msgspec.msgpack.decode(read_message(secure), type=_Application)
                 write_message(secure, msgspec.msgpack.encode(self._admit(application, host)))
@@ -291,10 +303,13 @@ class JoinServer:
     def _admit(self, application: _Application, host: str) -> _Admission:
         now = time.monotonic()
         with self._lock:
-            if len(self._tries) == _TRIES and now - self._tries[0] < _TRIES_S:
+            if (
+                len(self._failure_times) == _MAX_FAILURES
+                and now - self._failure_times[0] < _FAILURE_WINDOW_S
+            ):
                 return _Admission("too many attempts with a wrong token: wait a minute")
             if not self._invitations.redeem(application.secret, now):
-                self._tries.append(now)
+                self._failure_times.append(now)
                 log.warning("%s tried to join with an invalid token", host)
                 return _Admission(
                     "this token was already used, is older than ten minutes or is mistyped: run "
@@ -323,16 +338,25 @@ def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
     """
     try:
         return _join(token, name, bundle)
-    except _Unreached as first:
+    except _Unreached as error:
         # The token has room for one address, which may be on a network that this machine is not in.
-        cluster = token.fingerprint.hex()[:16]
-        announced = (node for node in browse(None, _BROWSE_S)[1] if node.cluster == cluster)
-        nodes = sorted(announced, key=lambda node: not node.has_authority)
-        hosts = dict.fromkeys(a for node in nodes for a in node.addresses if a != token.host)
-        for host in list(hosts)[:_MAX_HOSTS]:
+        for host in _alternative_hosts(token):
             with contextlib.suppress(_Unreached):
                 return _join(token._replace(host=host), name, bundle)
-        raise JoinError(str(first)) from None
+        raise JoinError(str(error)) from None
+
+
+def _alternative_hosts(token: JoinToken) -> list[str]:
+    """Discovers other addresses in the token's cluster, those of the CA's node first."""
+    cluster = token.fingerprint.hex()[:16]
+    _, foreign_nodes = browse(None, _BROWSE_S)
+    nodes = [node for node in foreign_nodes if node.cluster == cluster]
+    nodes.sort(key=lambda node: not node.has_authority)
+
+    hosts: list[str] = []
+    for node in nodes:
+        hosts += [address for address in node.addresses if address != token.host]
+    return list(dict.fromkeys(hosts))[:_MAX_HOSTS]
 
 
 class _Unreached(JoinError):
@@ -346,6 +370,7 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
     public_key = key.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
+
     try:
         with (
             socket.create_connection((token.host, token.port), _HANDSHAKE_S) as tcp_socket,
@@ -367,7 +392,7 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
             f"no firewall blocks the TCP port; {_OTHER_ADDRESS}"
         ) from None
     except OSError as error:
-        if error.errno in _NO_WAY:
+        if error.errno in _UNREACHABLE_ERRNOS:
             raise _Unreached(
                 f"cannot reach {where}: {error.strerror}; check the token for typos and that both "
                 f"machines are in the same network; {_OTHER_ADDRESS}"
@@ -375,6 +400,7 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
         raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
     except msgspec.DecodeError as error:
         raise JoinError(f"{where} did not respond with the edgesdk protocol: {error}") from None
+
     if admission.refused:
         raise JoinError(f"{where} refused the request: {admission.refused}")
     parts = (admission.certificate, key_pem(key), admission.authority, admission.revoked)
@@ -389,14 +415,16 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
         raise JoinError(
             f"{where} issued a certificate for a different cluster than the one in the token"
         )
+
     # The address that has just worked, in case the inviter names one that this node cannot reach.
     reached = [f"{token.host}:{seed.rpartition(':')[2]}" for seed in admission.seeds[:1]]
     return list(dict.fromkeys([*reached, *admission.seeds]))
 
 
 def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None:
-    """Raises JoinError unless *certificate*, which the other side proved to own, was signed by the
-    authority that the token names, and belongs to the inviter.
+    """Raises JoinError unless *certificate* is the inviter's, signed by the token's authority.
+
+    The other side has proved that it owns *certificate*.
 
     greeting: the authority's certificate in PEM, followed by the inviter's proofs.
     """
@@ -404,10 +432,10 @@ def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None
         issuer = x509.load_pem_x509_certificate(greeting)
         issuer_hash = hashlib.sha256(issuer.public_bytes(serialization.Encoding.DER)).digest()
         x509.load_der_x509_certificate(certificate).verify_directly_issued_by(issuer)
-        trusted = hmac.compare_digest(issuer_hash[:_FINGERPRINT_BYTES], token.fingerprint)
+        is_trusted = hmac.compare_digest(issuer_hash[:_FINGERPRINT_BYTES], token.fingerprint)
     except (ValueError, TypeError, InvalidSignature):
-        trusted = False
-    if not trusted:
+        is_trusted = False
+    if not is_trusted:
         raise _Unreached(
             f"{token.host}:{token.port} is not the machine that printed this token; the token was "
             "not sent. If that machine's address has changed, run edgesdk invite to create a new "

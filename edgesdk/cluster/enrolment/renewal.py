@@ -16,7 +16,7 @@ import ssl
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Annotated, get_args
+from typing import Annotated, cast, get_args
 
 import msgspec
 from cryptography import x509
@@ -43,7 +43,8 @@ log = logging.getLogger(__name__)
 
 _DER = serialization.Encoding.DER
 _ECDSA = ec.ECDSA(hashes.SHA256())
-_MAX_MESSAGE, _MAX_LIST = 0xFFFF, 48 << 10
+_MAX_MESSAGE = 0xFFFF
+_MAX_LIST = 48 << 10
 _REPLY_S = 15.0  # the authority syncs several files, possibly to an SD card
 _UNREADABLE = (
     ValueError,
@@ -82,7 +83,8 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True):
 
 def answer_renewal(folder: Path, credentials: Credentials, connection: ssl.SSLSocket) -> None:
     """Serves one renewal with the CA in *folder*, after the handshake. Raises OSError."""
-    challenge, revoked = secrets.token_bytes(32), credentials.revocations.der
+    challenge = secrets.token_bytes(32)
+    revoked = credentials.revocations.der
     now = datetime.now(timezone.utc).replace(microsecond=0)
     greeting = _Greeting(challenge, now, revoked if len(revoked) <= _MAX_LIST else b"")
     write_message(connection, msgspec.msgpack.encode(greeting))
@@ -101,29 +103,30 @@ def answer_renewal(folder: Path, credentials: Credentials, connection: ssl.SSLSo
 
 
 def _verify_request(
-    data: bytes, challenge: bytes, own: Credentials
+    data: bytes, challenge: bytes, credentials: Credentials
 ) -> tuple[x509.Certificate, ec.EllipticCurvePublicKey]:
     """Returns the certificate and new key of a request that proves both keys. Raises PeerError."""
     try:
         request = msgspec.msgpack.decode(data, type=_Request)
         presented = x509.load_der_x509_certificate(request.certificate)
-        if not is_issued_by(presented, own.authority):
+        if not is_issued_by(presented, credentials.authority):
             raise PeerError("the certificate belongs to another cluster", cause="another cluster")
-        old, new = presented.public_key(), serialization.load_der_public_key(request.public_key)
+        old_key = presented.public_key()
+        new_key = serialization.load_der_public_key(request.public_key)
         if not (
-            isinstance(old, ec.EllipticCurvePublicKey)
-            and isinstance(new, ec.EllipticCurvePublicKey)
-            and isinstance(new.curve, ec.SECP256R1)
+            isinstance(old_key, ec.EllipticCurvePublicKey)
+            and isinstance(new_key, ec.EllipticCurvePublicKey)
+            and isinstance(new_key.curve, ec.SECP256R1)
         ):
             raise PeerError("expected P-256 keys", cause="protocol")
-        signed = _signed_message(challenge, own.certificate, request.public_key)
-        old.verify(request.old_signature, signed, _ECDSA)
-        new.verify(request.new_signature, signed, _ECDSA)
+        signed = _signed_message(challenge, credentials.certificate, request.public_key)
+        old_key.verify(request.old_signature, signed, _ECDSA)
+        new_key.verify(request.new_signature, signed, _ECDSA)
     except InvalidSignature:
         raise PeerError("the request does not prove its keys", cause="protocol") from None
     except _UNREADABLE:
         raise PeerError("malformed renewal request", cause="protocol") from None
-    return presented, new
+    return presented, new_key
 
 
 def _signed_message(challenge: bytes, server: x509.Certificate, public_key: bytes) -> bytes:
@@ -148,6 +151,42 @@ def request_renewal(credentials: Credentials, address: Address) -> datetime:
 
 
 def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
+    """Runs the node's side of the protocol, and returns the server's time."""
+    server = _verify_server(credentials, connection)
+    greeting = msgspec.msgpack.decode(read_message(connection, _MAX_MESSAGE), type=_Greeting)
+    if greeting.revoked:
+        credentials.revocations.offer(greeting.revoked)
+    if credentials.is_revoked or not is_due(credentials.certificate, greeting.now):
+        return greeting.now
+
+    assert credentials.path is not None
+    key_file = credentials.path.with_name(f"{credentials.path.name}.next-key")
+    key = _pending_key(key_file, credentials)
+    public_key = key.public_key().public_bytes(
+        _DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    signed = _signed_message(greeting.challenge, server, public_key)
+    signatures = (signer.sign(signed, _ECDSA) for signer in (credentials.key, key))
+    request = _Request(credentials.certificate.public_bytes(_DER), public_key, *signatures)
+
+    connection.settimeout(_REPLY_S)
+    write_message(connection, msgspec.msgpack.encode(request))
+    reply = msgspec.msgpack.decode(read_message(connection), type=_Reply)
+
+    if reply.cause == "clock":
+        return greeting.now
+    if reply.cause:
+        cause = cast(Cause, reply.cause if reply.cause in get_args(Cause) else "refused")
+        raise PeerError("".join(filter(str.isprintable, reply.message)), cause=cause)
+
+    _install_certificate(credentials, reply, key)
+    with suppress(OSError):
+        key_file.unlink()
+    return greeting.now
+
+
+def _verify_server(credentials: Credentials, connection: ssl.SSLSocket) -> x509.Certificate:
+    """Returns the server's certificate if it is a member's. Raises PeerError."""
     # Not checked against the time: this node's clock may be the wrong one.
     server = x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
     if not is_issued_by(server, credentials.authority):
@@ -156,49 +195,33 @@ def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
         raise PeerError("its certificate was revoked", cause="protocol")
     if subject_of(server).role == "client":
         raise PeerError("its certificate is a client's", cause="role")
-    greeting = msgspec.msgpack.decode(read_message(connection, _MAX_MESSAGE), type=_Greeting)
-    if greeting.revoked:
-        credentials.revocations.offer(greeting.revoked)
-    if credentials.is_revoked or not is_due(credentials.certificate, greeting.now):
-        return greeting.now
+    return server
+
+
+def _install_certificate(
+    credentials: Credentials, reply: _Reply, key: ec.EllipticCurvePrivateKey
+) -> None:
+    """Checks the certificate in *reply*, saves it with its *key*, and switches to it."""
     assert credentials.path is not None
-    pending = credentials.path.with_name(f"{credentials.path.name}.next-key")
-    key = _pending_key(pending, credentials)
-    public_key = key.public_key().public_bytes(
-        _DER, serialization.PublicFormat.SubjectPublicKeyInfo
-    )
-    signed = _signed_message(greeting.challenge, server, public_key)
-    signatures = (signer.sign(signed, _ECDSA) for signer in (credentials.key, key))
-    request = _Request(credentials.certificate.public_bytes(_DER), public_key, *signatures)
-    connection.settimeout(_REPLY_S)
-    write_message(connection, msgspec.msgpack.encode(request))
-    reply = msgspec.msgpack.decode(read_message(connection), type=_Reply)
-    if reply.cause == "clock":
-        return greeting.now
-    if reply.cause:
-        cause: Cause = next(
-            (valid_cause for valid_cause in get_args(Cause) if valid_cause == reply.cause),
-            "refused",
-        )
-        raise PeerError("".join(filter(str.isprintable, reply.message)), cause=cause)
     issued, authority = map(x509.load_pem_x509_certificate, (reply.certificate, reply.authority))
     if not is_issued_by(issued, credentials.authority) or (
         subject_of(issued) != subject_of(credentials.certificate)
     ):
         raise PeerError("it sent the certificate of another node", cause="protocol")
+
     # The reissued CA may come with a newer list; the next greeting or peer brings that.
     bundle = make_bundle(issued, key, authority, credentials.revocations.current)
     renewed = Credentials.parse(bundle, credentials.path)
     write_whole(credentials.path.resolve(), bundle, replace=True)
     credentials.adopt(renewed)
-    with suppress(OSError):
-        pending.unlink()
-    return greeting.now
 
 
 def _pending_key(file: Path, credentials: Credentials) -> ec.EllipticCurvePrivateKey:
-    """Returns the next certificate's key. It is on disk before the authority sees it, so that the
-    same request can be repeated after a crash."""
+    """Returns the next certificate's key.
+
+    It is on disk before the authority sees it, so that the same request can be repeated after a
+    crash.
+    """
     with suppress(BundleError, *_UNREADABLE):
         key = serialization.load_pem_private_key(read_bounded(file, 4096, private=True), None)
         is_used = key.public_key() == credentials.key.public_key()

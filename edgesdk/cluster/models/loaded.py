@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # How long after joining a node waits for peers. Multicast discovery takes up to 2 s.
-_MEET_S = 4.0
+_DISCOVERY_S = 4.0
 _ROUND_S = 0.25
 _MAX_CARDS = 8
 _Streams = Annotated[list[tuple[str, bytes]], Meta(max_length=_MAX_CARDS)]
@@ -42,12 +42,17 @@ class LoadedModels:
     def __init__(
         self, node: Node, sync: ModelSync, ask: Ask, peers: Callable[[], Sequence[Addressee]]
     ) -> None:
-        self._node, self._sync, self._ask, self._peers = node, sync, ask, peers
-        self._met_s = time.monotonic() + _MEET_S
+        self._node = node
+        self._sync = sync
+        self._ask = ask
+        self._peers = peers
+        self._discovery_end_s = time.monotonic() + _DISCOVERY_S
 
     def answer(self, body: Any) -> list[tuple[str, bytes]]:
-        """Returns the digest, and the stream without model files, of each loaded model that has
-        the name or meets the requirement *body*. Raises EdgeError."""
+        """Returns the loaded models that have the name or meet the requirement *body*.
+
+        Each is given as its digest and its stream without the model files. Raises EdgeError.
+        """
         if not isinstance(body, str):
             raise WireError('expected a model name or a requirement such as "detect"')
         requirements = parse_requirements(body)
@@ -64,20 +69,22 @@ class LoadedModels:
         return streams[:_MAX_CARDS]
 
     def adopt(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
-        """Registers the best model for *requirement*, or the one of that name, that a peer has
-        loaded, and returns its name; empty if there is none. Its files are fetched only if this
-        node can run it.
+        """Registers the best model for *requirement* that a peer has loaded, and returns its name.
+
+        *requirement* may also be a model's name. The result is empty if there is no such model.
+        Its files are fetched only if this node can run it.
 
         Waits for peers if the node has only just joined. Raises Cancelled and ModelError.
         """
-        asked: set[str] = set()
-        while not cancel.wait(_ROUND_S if time.monotonic() < self._met_s else 0):
-            is_last = time.monotonic() >= self._met_s
-            peers = [peer for peer in self._peers() if peer.node_id not in asked]
+        answered_nodes: set[str] = set()
+        while not cancel.wait(_ROUND_S if time.monotonic() < self._discovery_end_s else 0):
+            is_last_round = time.monotonic() >= self._discovery_end_s
+            peers = [peer for peer in self._peers() if peer.node_id not in answered_nodes]
             answers = LOADED.ask_all(self._ask, peers, requirement).answers
             # A peer without such a model may be loading one, so it is asked again.
             answers = {peer: streams for peer, streams in answers.items() if streams}
-            asked |= {peer.node_id for peer in answers}
+            answered_nodes |= {peer.node_id for peer in answers}
+
             card = self._register_best(requirement, answers, must_run_here) if answers else None
             if card is not None:
                 if self._node.model_manager.has_runtime(card):
@@ -85,39 +92,45 @@ class LoadedModels:
                         self._sync.fetch(card.digest, list(answers), cancel=cancel)
                 log.warning("%r uses %s, which a peer has loaded", requirement, card.name)
                 return card.name
-            if is_last:
+            if is_last_round:
                 return ""
         raise Cancelled("stopped before the first frame")
 
     def _register_best(
-        self, requirement: str, answers: dict[Addressee, list[tuple[str, bytes]]], runs_here: bool
+        self,
+        requirement: str,
+        answers: dict[Addressee, list[tuple[str, bytes]]],
+        must_run_here: bool,
     ) -> ModelCard | None:
-        registry, has_runtime = self._node.registry, self._node.model_manager.has_runtime
-        place = registry.cache / "models" / "peers"
-        named = {entry.name: entry.card for entry in registry.list()}
+        registry = self._node.registry
+        has_runtime = self._node.model_manager.has_runtime
+        peers_folder = registry.cache / "models" / "peers"
+        cards_by_name = {entry.name: entry.card for entry in registry.list()}
         try:
-            place.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=place) as folder:
+            peers_folder.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=peers_folder) as folder:
                 cards = []
                 for card in _unpack_cards(answers, Path(folder)):
-                    own = named.get(card.name, card)
+                    local_card = cards_by_name.get(card.name, card)
                     # A choice is recorded by name, which must not mean another model here.
                     with suppress(EdgeError):
-                        if own is not None and own.digest == card.digest:
-                            cards.append(own)
+                        if local_card is not None and local_card.digest == card.digest:
+                            cards.append(local_card)
+
                 requirements = parse_requirements(requirement) or Requirements()
                 ranked = [model.card for model in rank_models(requirements, cards, [], {})]
                 best = next(filter(has_runtime, ranked), None)
-                if best is None and ranked and not runs_here:
+                if best is None and ranked and not must_run_here:
                     best = ranked[0]
-                if best is None or best.name in named:
+                if best is None or best.name in cards_by_name:
                     return best
-                target = place / best.digest
+
+                target = peers_folder / best.digest
                 shutil.rmtree(target, ignore_errors=True)
                 best.directory.replace(target)
                 return registry.add(target / best.path.name, with_files=False)
         except OSError as error:
-            raise storage_error(error, place) from None
+            raise storage_error(error, peers_folder) from None
 
 
 def _unpack_cards(

@@ -56,7 +56,9 @@ def upload_model(
     progress: Callable[[int, int], object],
 ) -> None:
     """Sends what a node lacks of *stream* to *put*, which calls its :meth:`PinnedModels.put`.
-    *progress* receives the bytes so far and in all. Raises EdgeError."""
+
+    *progress* receives the bytes sent so far and the total. Raises EdgeError.
+    """
     offset = put(encoded(_Upload(pin, ModelChunk(stream.id, stream.size))))
     while offset < stream.size:
         try:
@@ -79,17 +81,22 @@ class PinnedModels:
     def __init__(
         self, registry: ModelRegistry, download: Download, has_runtime: Callable[[ModelCard], bool]
     ) -> None:
-        self._registry, self._download = registry, download
+        self._registry = registry
+        self._download = download
         self._root = registry.pinned_folder("")
         self._has_runtime = has_runtime
 
     def put(self, body: Any) -> int:
-        """Accepts a chunk from :func:`upload_model`, and returns the offset to resume at: the
-        stream's size once the model is here. Raises EdgeError."""
+        """Accepts a chunk from :func:`upload_model`, and returns the offset to resume at.
+
+        Once the model is here, that is the stream's size. Raises EdgeError.
+        """
         upload = decoded(body, _Upload)
-        pin, chunk = upload.pin, upload.chunk
-        if not chunk.data and self._secure(pin):
+        pin = upload.pin
+        chunk = upload.chunk
+        if not chunk.data and self._ensure_copy(pin):
             return chunk.size
+
         part = self._root / f".{pin}.{chunk.stream.encode().hex()}.part"
         with self._writing():
             with part.open("ab") as file:
@@ -112,11 +119,12 @@ class PinnedModels:
         A model of the catalogue may also come from its publisher, and is not fetched if it cannot
         run here. Raises ModelError, NetworkUnavailable and Cancelled.
         """
-        if self._secure(pin):
+        if self._ensure_copy(pin):
             return
         published = list(filter(in_catalogue, self._registry.pinned(pin)))[:1]
         if published and not self._has_runtime(published[0]):
             return
+
         for peer in peers:
             try:
                 with self._writing():
@@ -127,26 +135,35 @@ class PinnedModels:
                 log.warning("%s sent a damaged copy of the model %s: %s", peer.node_id, name, error)
             except (ClusterError, ModelNotFound) as error:
                 log.debug("no model from %s: %s", peer.node_id, error)
+
         self._registry.pull(published)
-        if not self._secure(pin):
+        if not self._ensure_copy(pin):
             raise ModelNotFound(
                 f"neither this node nor a reachable peer has the pinned version of the model "
                 f"{name}; deploy the application again from its source"
             )
 
     def prune(self, needed: Collection[str]) -> None:
-        """Marks the *needed* pins as used, and deletes the copies and the unfinished transfers that
-        no node has used for a week."""
+        """Marks the *needed* pins as used, and deletes what no node has used for a week.
+
+        That includes unfinished transfers.
+        """
         for path in self._root.glob("*"):
             with suppress(OSError):
                 if path.name in needed:
                     os.utime(path)
                 elif time.time() - path.stat().st_mtime > _UNUSED_S:
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                    if path.is_dir():
+                        shutil.rmtree(path)
+                    else:
+                        path.unlink()
 
-    def _secure(self, pin: str) -> bool:
-        """Returns whether the model is here and intact. One of the registry is copied: a user or an
-        upgrade may change it, and a restart or a rollback needs this version."""
+    def _ensure_copy(self, pin: str) -> bool:
+        """Returns whether the model is here and intact, and copies it if it is the registry's.
+
+        A user or an upgrade may change the registry's model, but a restart or a rollback needs this
+        version.
+        """
         folder = self._registry.pinned_folder(pin)
         for card in self._registry.pinned(pin):
             is_copy = card.path.parent == folder
@@ -163,7 +180,8 @@ class PinnedModels:
 
     def _install(self, pin: str, write_stream: Callable[[Path], object]) -> None:
         with tempfile.TemporaryDirectory(dir=self._root) as temporary:
-            stream, files = Path(temporary, "stream"), Path(temporary, "model")
+            stream = Path(temporary, "stream")
+            files = Path(temporary, "model")
             write_stream(stream)
             unpacked(stream, files, pin)
             target = self._registry.pinned_folder(pin)
@@ -184,7 +202,13 @@ def in_catalogue(card: ModelCard) -> bool:
 
 
 def _is_intact(card: ModelCard) -> bool:
+    """Returns whether at least one file of *card* is present, and all that are pass their check."""
+    has_file = False
     try:
-        return bool([card.check_file(v) for v in card.variants if card.is_present(v)])
+        for variant in card.variants:
+            if card.is_present(variant):
+                card.check_file(variant)
+                has_file = True
     except EdgeError:
         return False
+    return has_file

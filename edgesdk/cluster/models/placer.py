@@ -38,7 +38,9 @@ class ModelPlacer:
     """
 
     def __init__(self, node: Node, scheduler: NodeScheduler, changed: Callable[[], object]) -> None:
-        self._node, self._scheduler, self._changed = node, scheduler, changed
+        self._node = node
+        self._scheduler = scheduler
+        self._changed = changed
         self._cards: dict[int, ModelCard] = {}
         # Learnt at the first attempt to load, because checking every card would import runtimes.
         self._without_runtime: set[int] = set()
@@ -52,8 +54,8 @@ class ModelPlacer:
             self._expect(card)
 
     def _expect(self, card: ModelCard) -> None:
-        ready = time.monotonic_ns() + self._node.model_manager.expected_ns(card)
-        self._scheduler.loading[model_key(card.digest)] = ready
+        ready_ns = time.monotonic_ns() + self._node.model_manager.expected_ns(card)
+        self._scheduler.loading[model_key(card.digest)] = ready_ns
 
     def start(self) -> None:
         self._scheduler.loading.clear()
@@ -98,24 +100,31 @@ class ModelPlacer:
         return partial(self._worker.submit, 0, partial(self._load, action.model))
 
     def _refresh_catalogue(self) -> None:
-        cards, costs = {}, {}
+        cards = {}
+        costs = {}
         for card in (*self._node.registry.cards(), *self._node.model_cards()):
             if not any(map(card.is_present, card.variants)):
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
-                key, expected = model_key(card.digest), self._node.model_manager.costs_ns(card)
-                guess = tuple(_GUESS_NS * n for n in range(1, _LARGEST_BATCH + 1))
-                cards[key], costs[key] = card, expected or guess
+                key = model_key(card.digest)
+                known_costs = self._node.model_manager.costs_ns(card)
+                guess = tuple(_GUESS_NS * items for items in range(1, _LARGEST_BATCH + 1))
+                cards[key] = card
+                costs[key] = known_costs or guess
         self._cards = cards
-        manager, doubtful = self._node.model_manager, self._without_runtime & cards.keys()
-        self._without_runtime = {key for key in doubtful if not manager.has_runtime(cards[key])}
-        left_out = self._without_runtime | set(map(model_key, manager.remote))
-        self._scheduler.catalogue = {key: costs[key] for key in costs.keys() - left_out}
+
+        manager = self._node.model_manager
+        keys_to_recheck = self._without_runtime & cards.keys()
+        self._without_runtime = {
+            key for key in keys_to_recheck if not manager.has_runtime(cards[key])
+        }
+        excluded_keys = self._without_runtime | set(map(model_key, manager.remote))
+        self._scheduler.catalogue = {key: costs[key] for key in costs.keys() - excluded_keys}
 
     def _local_cards(self) -> list[ModelCard]:
         plan = self._node.plan
         operators = () if plan is None else plan.operators
-        return [p.model for p in operators if isinstance(p.model, ModelCard)]
+        return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
 
     def _load(self, key: int) -> None:
         card = self._cards.get(key)

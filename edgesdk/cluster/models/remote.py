@@ -28,6 +28,7 @@ _DEMAND_ITEMS = 4  # per poll
 
 class RemoteModels:
     """Reports the models of *node* that neither it nor a peer runs, and asks peers to load them.
+
     Thread-safe.
 
     is_held: returns whether this node, or a peer within that reach, has loaded the model of a key.
@@ -41,13 +42,17 @@ class RemoteModels:
         is_held: Callable[[int, Reach], bool],
         demand: Callable[[int, int], object],
     ) -> None:
-        self._node, self._is_held, self._demand = node, is_held, demand
+        self._node = node
+        self._is_held = is_held
+        self._demand = demand
         self._logged: set[str] = set()
 
     def unserved(self) -> dict[str, int]:
         """Returns the reason for each model that a camera needs and no node runs, with its key."""
+        if not self._node.model_manager.remote:
+            return {}
         unserved = {}
-        for feed in self._node.feeds.values() if self._node.model_manager.remote else ():
+        for feed in self._node.feeds.values():
             for port in feed.pipeline.ports.values():
                 if reason := self._reason(port.model, port.terms):
                     unserved[reason] = model_key(port.model.digest)
@@ -59,12 +64,17 @@ class RemoteModels:
         return Outcome(request, error=BackendError(reason)) if reason else None
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
-        """Passes *outcomes* to the node. Requests whose last peer has left fail with that reason,
-        because a missed deadline would suggest overload."""
+        """Passes *outcomes* to the node.
+
+        Requests whose last peer has left fail with that reason, because a missed deadline would
+        suggest overload.
+        """
         explained = []
         for outcome in outcomes:
-            request = outcome.request if outcome.dropped in ("deadline", "queue") else None
-            explained.append((request and self.failure(request)) or outcome)
+            failure = None
+            if outcome.request is not None and outcome.dropped in ("deadline", "queue"):
+                failure = self.failure(outcome.request)
+            explained.append(failure or outcome)
         self._node.report(explained)
 
     def poll(self, now_ns: int) -> None:
@@ -76,7 +86,8 @@ class RemoteModels:
             log.info("ready: every model runs on this node or on a peer")
         self._logged = set(unserved)
         if keys := sorted(set(unserved.values())):
-            self._demand(keys[now_ns // _TURN_NS % len(keys)], _DEMAND_ITEMS)
+            turn = now_ns // _TURN_NS
+            self._demand(keys[turn % len(keys)], _DEMAND_ITEMS)
 
     def _reason(self, model: ModelRef, terms: Terms | None) -> str:
         if not isinstance(model, RemoteModel) or terms is None:

@@ -40,7 +40,8 @@ _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES + _MAX_HEADER_BYTES
 _StreamId = Annotated[str, msgspec.Meta(max_length=32)]
 _Message = TypeVar("_Message")
 _Form = Literal["toml", "json"]
-_EDITED = (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError)
+# What reading a card may raise if its file was edited after it was loaded.
+_EDITED_CARD_ERRORS = (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError)
 
 encoded = msgspec.msgpack.Encoder().encode
 
@@ -66,8 +67,10 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the model whose card's digest begins with *reference*, or whose pin that is, from
-    *offset* of *stream*."""
+    """Asks for a chunk at *offset* of a model's *stream*.
+
+    *reference* is the model's pin, or the beginning of its card's digest.
+    """
 
     reference: _Reference
     offset: _Size = 0
@@ -88,7 +91,10 @@ class ModelChunk(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True)
 class ModelStream:
-    """Reads a model of the registry, card and files, as one stream of bytes."""
+    """Reads a model of the registry, card and files, as one stream of bytes.
+
+    *start* is the header with its length. *files* holds the path and size of each file.
+    """
 
     id: str
     name: str
@@ -103,22 +109,25 @@ class ModelStream:
 
     @staticmethod
     def without_weights(card: ModelCard) -> ModelStream:
-        """Returns the stream of *card* without its model files. Each variant gets its ``sha256``,
-        so that the card has the same digest without them. Raises EdgeError and OSError."""
+        """Returns the stream of *card* without its model files. Raises EdgeError and OSError.
+
+        Each variant gets its ``sha256``, so that the card has the same digest without the files.
+        """
         form, text = _portable_card(card)
         try:
-            written = _parse_card(form, text)
-            for table, variant in zip(written["variants"], card.variants, strict=True):
+            document = _parse_card(form, text)
+            for table, variant in zip(document["variants"], card.variants, strict=True):
                 table["sha256"] = card.sha256_of(variant)
                 table.pop("source", None)  # a peer must not decide what a node downloads
-        except _EDITED:
+        except _EDITED_CARD_ERRORS:
             raise ModelError(f"{card.path} has changed since it was loaded") from None
-        return ModelStream._of(card, _text_files(card), "json", msgspec.json.encode(written))
+        return ModelStream._of(card, _text_files(card), "json", msgspec.json.encode(document))
 
     @staticmethod
     def _of(card: ModelCard, paths: list[str], form: _Form, text: bytes) -> ModelStream:
-        files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
-        entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
+        files = [(file, file.stat().st_size) for file in map(card.directory.joinpath, paths)]
+        sizes = [size for _, size in files]
+        entries = tuple(_FileEntry(path, size) for path, size in zip(paths, sizes, strict=True))
         header = encoded(_Header(form, text, entries))
         if (
             len(text) > _MAX_CARD_BYTES
@@ -126,22 +135,23 @@ class ModelStream:
             or len(header) > _MAX_HEADER_BYTES
         ):
             raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
+
         start = _LENGTH.pack(len(header)) + header
-        total_bytes = len(start) + sum(size for _, size in files)
+        total_bytes = len(start) + sum(sizes)
         return ModelStream(
             hashlib.sha256(start).hexdigest()[:32], card.name, total_bytes, start, files
         )
 
     def read(self, offset: int, length: int) -> bytes:
         data = self.start[offset : offset + length]
-        begins = len(self.start)
+        file_start = len(self.start)
         for path, size in self.files:
-            file_offset = offset + len(data) - begins
+            file_offset = offset + len(data) - file_start
             if len(data) < length and 0 <= file_offset < size:
                 with path.open("rb") as file:
                     file.seek(file_offset)
                     data += file.read(min(length - len(data), size - file_offset))
-            begins += size
+            file_start += size
         return data
 
     def save(self, path: Path) -> None:
@@ -167,22 +177,24 @@ def _parse_card(form: _Form, text: bytes) -> Any:
 
 
 def _portable_card(card: ModelCard) -> tuple[_Form, bytes]:
-    """Returns the form and text of *card* without the keys that release 0.2 refuses. None of
-    them enters the digest, and a peer needs none: it receives the files themselves."""
+    """Returns the form and text of *card* without the keys that release 0.2 refuses.
+
+    None of them enters the digest, and a peer needs none: it receives the files themselves.
+    """
     text = card.path.read_bytes()
     form: _Form = "json" if card.path.suffix == ".json" else "toml"
     try:
-        written = _parse_card(form, text)
+        document = _parse_card(form, text)
         keys = ["class_quality", "quality_source"]
         if card.custom_thresholds is None:
             keys.append("thresholds")
-        removed = [written.pop(key) for key in keys if key in written]
-        removed += [
-            v.pop("source") for v in written["variants"] if isinstance(v.get("source"), str)
-        ]
-    except _EDITED:
+        removed = [document.pop(key) for key in keys if key in document]
+        for variant in document["variants"]:
+            if isinstance(variant.get("source"), str):
+                removed.append(variant.pop("source"))
+    except _EDITED_CARD_ERRORS:
         return form, text  # edited since it was loaded: the receiver's check reports that
-    return ("json", msgspec.json.encode(written)) if removed else (form, text)
+    return ("json", msgspec.json.encode(document)) if removed else (form, text)
 
 
 def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:
@@ -211,6 +223,7 @@ def _unpack(file: IO[bytes], folder: Path) -> Path:
     folder.mkdir(parents=True)
     card_path = folder / f"card.{header.form}"
     card_path.write_bytes(header.card)
+
     weights: set[Path] = set()
     for entry in header.files:
         path = folder / entry.path
@@ -227,19 +240,21 @@ def _unpack(file: IO[bytes], folder: Path) -> Path:
 
 
 def files_of(card: ModelCard) -> list[str]:
-    """Returns the paths beside *card* of its present variants, labels and anchors, and then of the
-    variants' weights. Raises WireError if a file's type cannot be transferred."""
+    """Returns the paths of the files of *card*, relative to its folder.
+
+    The present variants, labels and anchors come first, and then the variants' weights. Raises
+    WireError if a file's type cannot be transferred.
+    """
     present = [variant for variant in card.variants if card.is_present(variant)]
     for variant in present:
         _check_path(variant.file)
     paths = sorted({*(str(Path(variant.file)) for variant in present), *_text_files(card)})
 
     # Weights may have any name, so a receiver accepts them only after the model that names them.
-    weights = {
-        str(path.relative_to(card.directory))
-        for variant in present
-        for path in model_files(card.file_of(variant))
-    }
+    weights: set[str] = set()
+    for variant in present:
+        files = model_files(card.file_of(variant))
+        weights.update(str(path.relative_to(card.directory)) for path in files)
     return paths + sorted(weights - set(paths))
 
 

@@ -54,21 +54,23 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _MAX_MODELS = 1024
-_PIECES_A_SECOND = 8.0
+_CHUNKS_PER_SECOND = 8.0
 
-_ASK_S = 5.0
+_PEER_TIMEOUT_S = 5.0
 _PAUSE_S = 0.2
-_BUSY_HOLDER_WAIT_S = 60.0  # with a holder that has better to do
+_BUSY_HOLDER_WAIT_S = 60.0  # how long a holder may defer one chunk
+# The maximum age of the list of shared models: normally, and when a requested model is not in it.
 _REFRESH_NS = 5_000_000_000
-_NEWS_NS = 500_000_000
+_RESCAN_NS = 500_000_000
 # Sending a chunk uses CPU and network, so it is deferred while this process runs late. An
 # occasional chunk is still sent, or a busy node would never share its model.
-_CALM_NS = 300_000_000
+_STALL_PAUSE_NS = 300_000_000
 _MIN_INTERVAL_NS = 400_000_000
 _SCAN_INTERVAL_NS = 2_000_000_000
-_AGAIN_S, _SOON_S = 60.0, 5.0
+_RETRY_S = 60.0
+_EARLY_RETRY_S = 5.0
 # Only some of the nodes that see the demand fetch at once, because a few may be enough.
-_CHANCE = 0.4
+_MIN_FETCH_CHANCE = 0.4
 _FEW_PEERS = 3
 
 Ask = Callable[[Addressee, str, Any, float], Any]
@@ -87,10 +89,11 @@ class ModelServer:
         registry: ModelRegistry,
         *,
         busy: Callable[[], bool] = lambda: False,
-        pieces_a_second: float = _PIECES_A_SECOND,
+        pieces_a_second: float = _CHUNKS_PER_SECOND,
         cards: Callable[[], Sequence[ModelCard]] | None = None,
     ) -> None:
-        self._cards, self._busy = cards or registry.cards, busy
+        self._cards = cards or registry.cards
+        self._busy = busy
         self._lock = threading.Lock()
         self._rate = TokenBucket(pieces_a_second, pieces_a_second, time.monotonic_ns())
         self._streams: dict[tuple[str, str], ModelStream] = {}
@@ -101,34 +104,38 @@ class ModelServer:
         return {"models": lambda body: self._list(), "model": self._read}
 
     def _list(self) -> bytes:
-        names = {digest: s.name for (digest, _), s in self._current(_REFRESH_NS).items()}
-        offered = [OfferedModel(bytes.fromhex(d[:16]), name[:128]) for d, name in names.items()]
+        streams = self._current(_REFRESH_NS)
+        names = {digest: stream.name for (digest, _), stream in streams.items()}
+        offered = [
+            OfferedModel(bytes.fromhex(digest[:16]), name[:128]) for digest, name in names.items()
+        ]
         return encoded(offered[:_MAX_MODELS])
 
     def _read(self, body: Any) -> bytes:
         request = decoded(body, ChunkRequest)
-        # Rescan in case the model was just added.
-        stream = next(
-            (
-                stream
-                for age_ns in (_REFRESH_NS, _NEWS_NS)
-                for (digest, pin), stream in self._current(age_ns).items()
-                if digest.startswith(request.reference) or pin == request.reference
-            ),
-            None,
-        )
+        stream = self._find(request.reference)
         if stream is None:
             raise ModelNotFound("this node does not have the model")
+
         with self._lock:
-            wait = self._busy() or not self._rate.take(time.monotonic_ns())
-        if wait:
+            must_wait = self._busy() or not self._rate.take(time.monotonic_ns())
+        if must_wait:
             return encoded(ModelChunk(stream.id, stream.size))
+
         offset = request.offset if request.stream == stream.id else 0
         try:
             data = stream.read(offset, CHUNK_BYTES)
         except OSError as error:
             raise ModelNotFound(f"this node cannot read the model: {error.strerror}") from None
         return encoded(ModelChunk(stream.id, stream.size, offset, data))
+
+    def _find(self, reference: str) -> ModelStream | None:
+        """Returns the stream whose pin is *reference*, or whose digest begins with it."""
+        for age_ns in (_REFRESH_NS, _RESCAN_NS):  # the model may have just been added
+            for (digest, pin), stream in self._current(age_ns).items():
+                if digest.startswith(reference) or pin == reference:
+                    return stream
+        return None
 
     def _current(self, age_ns: int) -> Mapping[tuple[str, str], ModelStream]:
         """Returns the streams by digest and pin, as they were *age_ns* ago at most."""
@@ -171,14 +178,19 @@ class ModelSync:
         arrived: Callable[[], object] = lambda: None,
     ) -> None:
         self.server = ModelServer(registry, busy=self._is_busy, cards=self._cards)
-        self._has_runtime, self._own_cards = has_runtime, own_cards
-        self._registry, self._ask = registry, ask
-        self._peers, self._runs, self._arrived = peers, runs, arrived
+        self._has_runtime = has_runtime
+        self._own_cards = own_cards
+        self._registry = registry
+        self._ask = ask
+        self._peers = peers
+        self._can_run = runs
+        self._on_arrived = arrived
         self._cancel = threading.Event()
         self._fetching = threading.Lock()  # one transfer at a time
         self._tried: dict[int | str, float] = {}  # when a model was sought last, by key or digest
         self._next_scan_ns = 0
-        self._late_ns = self._granted_ns = -_MIN_INTERVAL_NS
+        self._stalled_ns = -_MIN_INTERVAL_NS
+        self._granted_ns = -_MIN_INTERVAL_NS
 
     def poll(
         self, peer_records: Mapping[int, PeerRecord], local_keys: Sequence[int], now_ns: int
@@ -192,8 +204,8 @@ class ModelSync:
             return
         self._next_scan_ns = now_ns + _SCAN_INTERVAL_NS
         digests = [peer.digest for peer in peer_records.values() if peer.digest is not None]
-        missed = {digest.missed for digest in digests if digest.missed and digest.missed_rate}
-        for key in missed - {key_of(model) for model in local_keys}:
+        missed_keys = {digest.missed for digest in digests if digest.missed and digest.missed_rate}
+        for key in missed_keys - {key_of(model) for model in local_keys}:
             if random.random() <= chance_to_fetch(peer_records, key) and self._is_due(key):  # noqa: S311
                 work = partial(self._fetch_missed, key)
                 threading.Thread(target=work, name="model-sync", daemon=True).start()
@@ -223,7 +235,7 @@ class ModelSync:
 
     def report_stall(self, now_ns: int) -> None:
         """Notes that this process was late for a timer: transfers wait a little."""
-        self._late_ns = now_ns
+        self._stalled_ns = now_ns
 
     def close(self) -> None:
         """Ends a transfer after its current piece. Does not wait."""
@@ -261,49 +273,54 @@ class ModelSync:
         raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {reason}")
 
     def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
-        place = self._registry.cache / "models" / "peers"
+        peers_folder = self._registry.cache / "models" / "peers"
         try:
-            place.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=place) as folder:
+            peers_folder.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=peers_folder) as folder:
                 file = Path(folder, "stream")
                 self.download(holder, reference, file, cancel)
                 return _install(self._registry, reference, file)
         except OSError as error:
-            raise storage_error(error, place) from None
+            raise storage_error(error, peers_folder) from None
 
     def download(
         self, holder: Addressee, reference: str, path: Path, cancel: threading.Event
     ) -> None:
         """Writes the stream of *holder* for a digest or a pin to *path*, without verifying it.
-        Raises EdgeError and OSError."""
-        stream, size = "", 0
+
+        Raises EdgeError and OSError.
+        """
+        stream_id = ""
+        size = 0
         deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
         with path.open("wb") as file:
             while True:
                 while self._is_busy():
                     _pause(cancel, _PAUSE_S)
                 _pause(cancel, 0)
-                request = encoded(ChunkRequest(reference, size, stream))
-                piece = decoded(self._ask(holder, "model", request, _ASK_S), ModelChunk)
-                if not piece.data:
+
+                request = encoded(ChunkRequest(reference, size, stream_id))
+                chunk = decoded(self._ask(holder, "model", request, _PEER_TIMEOUT_S), ModelChunk)
+                if not chunk.data:
                     if time.monotonic() > deadline:
                         raise ModelNotFound("the peer is too busy to send the model")
                     _pause(cancel, _PAUSE_S)
                     continue
-                if piece.offset != size or stream not in ("", piece.stream):
+
+                if chunk.offset != size or stream_id not in ("", chunk.stream):
                     raise WireError("the peer sent a different part of the model than requested")
-                if not stream:
-                    stream = piece.stream
-                    require_room(path.parent, piece.size)
-                file.write(piece.data)
-                size += len(piece.data)
-                if size >= piece.size:
+                if not stream_id:
+                    stream_id = chunk.stream
+                    require_room(path.parent, chunk.size)
+                file.write(chunk.data)
+                size += len(chunk.data)
+                if size >= chunk.size:
                     return
                 deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
 
     def _is_busy(self) -> bool:
         now = time.monotonic_ns()
-        if now - self._late_ns < _CALM_NS and now - self._granted_ns < _MIN_INTERVAL_NS:
+        if now - self._stalled_ns < _STALL_PAUSE_NS and now - self._granted_ns < _MIN_INTERVAL_NS:
             return True
         self._granted_ns = now
         return False
@@ -311,7 +328,7 @@ class ModelSync:
     def _is_due(self, model: int | str) -> bool:
         """Returns whether *model* was not requested in the last minute; records this attempt."""
         now = time.monotonic()
-        if now - self._tried.get(model, -_AGAIN_S) < _AGAIN_S:
+        if now - self._tried.get(model, -_RETRY_S) < _RETRY_S:
             return False
         if len(self._tried) >= _MAX_MODELS:
             self._tried.clear()
@@ -320,14 +337,14 @@ class ModelSync:
 
     def _fetch_missed(self, key: int) -> None:
         try:
-            offered = next(
-                (candidate for candidate in self._models() if key_of(candidate[0]) == key), None
-            )
-            if offered is None:
-                self._tried[key] -= _AGAIN_S - _SOON_S  # a peer that has it may connect shortly
-            elif self._runs(offered[1]) and self._obtain(f"{offered[0]:016x}"):
-                log.info("fetched model %s for a peer", offered[1])
-                self._arrived()
+            for full_key, name in self._models():
+                if key_of(full_key) != key:
+                    continue
+                if self._can_run(name) and self._obtain(f"{full_key:016x}"):
+                    log.info("fetched model %s for a peer", name)
+                    self._on_arrived()
+                return
+            self._tried[key] -= _RETRY_S - _EARLY_RETRY_S  # a peer that has it may connect shortly
         except Cancelled:
             pass
         except EdgeError as error:
@@ -335,7 +352,9 @@ class ModelSync:
 
     def _obtain(self, reference: str) -> bool:
         """Fetches a model from a peer, or else from the source that this node's own card names.
-        Returns False if it could not run here."""
+
+        Returns False if it could not run here.
+        """
         card = _known_card(self._cards(), reference)
         if not self._has_runtime(card):
             return False
@@ -350,17 +369,24 @@ class ModelSync:
 
     def _cards(self) -> list[ModelCard]:
         # A resized model has no card file, and a head's names its backbone by a local path.
-        own = (c for c in self._own_cards() if "@" not in c.name and c.backbone is None)
-        return [*self._registry.cards(), *{card.path: card for card in own}.values()]
+        own_cards = {
+            card.path: card
+            for card in self._own_cards()
+            if "@" not in card.name and card.backbone is None
+        }
+        return [*self._registry.cards(), *own_cards.values()]
 
     def _models(self) -> Iterator[tuple[int, str]]:
+        """Yields the key and name of each model of this node, and then of each peer."""
         for card in self._cards():
             with suppress(EdgeError):  # a digest may need files that are not here
                 yield model_key(card.digest), card.name
         for peer in self._peers():
             _pause(self._cancel, 0)
             try:
-                offered = decoded(self._ask(peer, "models", None, _ASK_S), list[OfferedModel])
+                offered = decoded(
+                    self._ask(peer, "models", None, _PEER_TIMEOUT_S), list[OfferedModel]
+                )
             except EdgeError as error:
                 log.debug("cannot list the models of %s: %s", peer.node_id, error)
                 continue
@@ -370,10 +396,10 @@ class ModelSync:
 
 def chance_to_fetch(peer_records: Mapping[int, PeerRecord], missed: int) -> float:
     """Returns the chance to fetch the model with the key *missed* now: 1 if few peers could."""
-    lack = sum(
+    peers_without_model = sum(
         peer.digest is not None and missed not in peer.keys for peer in peer_records.values()
     )
-    return max(_CHANCE, min(1.0, _FEW_PEERS / (1 + lack)))
+    return max(_MIN_FETCH_CHANCE, min(1.0, _FEW_PEERS / (1 + peers_without_model)))
 
 
 def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard:
@@ -390,14 +416,18 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
             (local_card.directory / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(folder / path, local_card.directory / path)
         return local_card
-    is_taken = any(entry.name == card.name for entry in registry.list())
-    target = (
-        registry.unnamed_folder(card.digest) if is_taken else stream.parent.with_name(card.digest)
-    )
+
+    is_name_taken = any(entry.name == card.name for entry in registry.list())
+    if is_name_taken:
+        target = registry.unnamed_folder(card.digest)
+    else:
+        target = stream.parent.with_name(card.digest)
     shutil.rmtree(target, ignore_errors=True)
     target.parent.mkdir(exist_ok=True)
     folder.replace(target)
-    return (load_card if is_taken else registry.add)(target / card.path.name)
+
+    card_path = target / card.path.name
+    return load_card(card_path) if is_name_taken else registry.add(card_path)
 
 
 def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
@@ -410,5 +440,7 @@ def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
 
 
 def _pause(cancel: threading.Event, seconds: float) -> None:
-    if cancel.wait(seconds) if seconds else cancel.is_set():
+    """Waits *seconds*, which may be 0. Raises Cancelled once *cancel* is set."""
+    is_cancelled = cancel.wait(seconds) if seconds else cancel.is_set()
+    if is_cancelled:
         raise Cancelled("the model transfer was cancelled")

@@ -36,9 +36,11 @@ log = logging.getLogger(__name__)
 # A group that waits longer than this for local execution releases its ring slots.
 _SOON_NS = 10_000_000
 # A client's image is encoded while its offer is pending if this share of such offers is accepted.
-_LIKELY = 0.9
+_LIKELY_ACCEPT_RATE = 0.9
+_ACCEPT_RATE_WINDOW = 16  # offers that the moving average covers
 # Left between a group's end and its deadline, for the dispatcher to complete its frames.
-_HANDING_ON_NS = 5_000_000
+_COMPLETION_MARGIN_NS = 5_000_000
+_COMPLETION_MARGIN_DIVISOR = 50  # the margin is at most a fiftieth of the time left
 _OWN_FAULTS = ("delayed", "overflow")
 
 
@@ -57,14 +59,16 @@ class OffloadEvents(Protocol):
 
 @dataclass(eq=False, slots=True)
 class _OutgoingGroup:
+    """A group of this node that has not yet run, been dropped or been answered."""
+
     group: FrameGroup
     requests: Sequence[Request]
-    items: Sequence[int]
+    items: Sequence[int]  # the number of images of each request
     exact: bool
-    left_ns: int  # time to its deadline on arrival
-    detached: list[Any] | None = None
+    time_left_ns: int  # to its deadline, on arrival
+    detached: list[Any] | None = None  # the images, once they are copied out of the ring
     encoded: bool = False
-    sought: bool = False  # a client's group that was offered to peers
+    was_offered: bool = False  # set only for a client's group
     current_send: SendGroup | None = None
     call: GroupCall | None = None
     error: PeerFailed | None = None  # from the last peer on which it failed
@@ -106,8 +110,11 @@ class OffloadClient:
         peer: Callable[[int], Peer | None],
     ) -> None:
         self.counts = OffloadCounts()
-        self._scheduler, self._transport, self._events = scheduler, transport, events
-        self._report, self._peer = report, peer
+        self._scheduler = scheduler
+        self._transport = transport
+        self._events = events
+        self._report = report
+        self._peer = peer
         self._open_groups: dict[int, _OutgoingGroup] = {}
         self._numbers = count(1)
         self._worker = PriorityWorker("encode")
@@ -129,42 +136,49 @@ class OffloadClient:
         first = requests[0]
         terms = first.terms
         assert terms is not None
+
         key = model_key(first.model.digest)
-        counts = [len(request.images) for request in requests]
+        image_counts = [len(request.images) for request in requests]
         variant = self._scheduler.variant_of(first.model) if terms.exact else 0
         size = self._sizes.get((key, terms.exact))
         if size is None:
             size = group_codec(first.model).expected_bytes(first.images[0], exact=terms.exact)
-        size *= sum(counts)
-        stays = (
+        size *= sum(image_counts)
+        must_stay = (
             # Exact results require a known local variant to request from peers.
             (terms.exact and not variant)
             or not first.model.travels
             or key in self._untransportable
             or size > MAX_GROUP_BYTES
         )
+
         now = time.monotonic_ns()
-        deadline_ns = min(r.deadline_ns for r in requests)
-        if not terms.interactive:  # whose deadline has such a margin already
-            deadline_ns -= max(0, min(_HANDING_ON_NS, (deadline_ns - now) // 50))
+        deadline_ns = min(request.deadline_ns for request in requests)
+        if not terms.interactive:  # a client's deadline has such a margin already
+            margin_ns = min(
+                _COMPLETION_MARGIN_NS, (deadline_ns - now) // _COMPLETION_MARGIN_DIVISOR
+            )
+            deadline_ns -= max(0, margin_ns)
+        stream_id = 0 if terms.interactive else (hash(_stream_of(first)) or 1)
+
         group = FrameGroup(
             id=next(self._numbers),
             model=key,
             variant=variant,
-            items=sum(counts),
-            captured_ns=min(r.captured_ns for r in requests) or now,
+            items=sum(image_counts),
+            captured_ns=min(request.captured_ns for request in requests) or now,
             deadline_ns=deadline_ns,
-            payload_bytes=0 if stays else int(size),
+            payload_bytes=0 if must_stay else int(size),
             app=zlib.crc32(terms.app.encode()),
             weight=terms.weight,
-            reach="node" if stays else terms.reach,
+            reach="node" if must_stay else terms.reach,
             interactive=terms.interactive,
-            stream=0 if terms.interactive else hash(_stream_of(first)) or 1,
+            stream=stream_id,
             hold_ns=hold_ns,
         )
         remaining_ns = group.deadline_ns - now
         self._open_groups[group.id] = _OutgoingGroup(
-            group, requests, counts, terms.exact, remaining_ns
+            group, requests, image_counts, terms.exact, remaining_ns
         )
         return group
 
@@ -174,8 +188,7 @@ class OffloadClient:
             self._in_ring.setdefault(_stream_of(request), {})[request] = None
 
     def free_ring(self, stream: tuple[str, str], max_frames: int) -> None:
-        """Copies the oldest frames of a camera and operator out of the ring, beyond
-        *max_frames*."""
+        """Copies all but the newest *max_frames* frames of *stream* out of the ring."""
         with self._ring_lock:
             waiting = list(self._in_ring.get(stream, ()))
         if len(waiting) > max_frames:
@@ -186,8 +199,8 @@ class OffloadClient:
         """Encodes a client's group while its offer is pending, if it is likely to be accepted."""
         outgoing = self._open_groups.get(group.id)
         if outgoing is not None and group.interactive and group.reach != "node":
-            outgoing.sought = True
-            if self._accept_rate > _LIKELY:
+            outgoing.was_offered = True
+            if self._accept_rate > _LIKELY_ACCEPT_RATE:
                 self._worker.submit(Priority.SPECULATIVE, lambda: self._encode_ahead(outgoing))
 
     def apply(
@@ -197,17 +210,21 @@ class OffloadClient:
         outgoing = self._open_groups.get(action.group.id)
         if outgoing is None:
             return None
+
         if isinstance(action, CancelGroup):
             call = outgoing.call
             self._count_failure(outgoing, action.peer, action.reason)
             return None if call is None else call.cancel
-        if outgoing.sought:
-            self._accept_rate += (isinstance(action, SendGroup) - self._accept_rate) / 16
+
+        if outgoing.was_offered:
+            accepted = 1 if isinstance(action, SendGroup) else 0
+            self._accept_rate += (accepted - self._accept_rate) / _ACCEPT_RATE_WINDOW
         if isinstance(action, SendGroup):
             outgoing.current_send = action
             if outgoing.encoded:
                 return lambda: self._send(outgoing, action)
             return lambda: self._worker.submit(Priority.SEND, lambda: self._send(outgoing, action))
+
         self._forget(outgoing)
         if isinstance(action, RunLocally):
             self.counts.local += 1
@@ -218,10 +235,12 @@ class OffloadClient:
     def close(self) -> None:
         """Reports open groups as dropped and stops encoding. Calls in flight end on their own."""
         self._worker.close()
-        open_groups, self._open_groups, self._in_ring = list(self._open_groups.values()), {}, {}
-        outcomes = [
-            Outcome(r, dropped="shutdown") for outgoing in open_groups for r in outgoing.requests
-        ]
+        open_groups, self._open_groups = list(self._open_groups.values()), {}
+        self._in_ring = {}
+
+        outcomes: list[Outcome] = []
+        for outgoing in open_groups:
+            outcomes += [Outcome(request, dropped="shutdown") for request in outgoing.requests]
         if outcomes:
             self._report(outcomes)
 
@@ -229,16 +248,24 @@ class OffloadClient:
         outgoing.current_send = None
         self._open_groups.pop(outgoing.group.id, None)
         if outgoing.detached is None:
-            self._left_ring(outgoing.requests)
+            self._remove_from_ring(outgoing.requests)
 
     def _drop(self, outgoing: _OutgoingGroup, action: DropGroup) -> None:
-        self._scheduler.reconsider(outgoing.group.model, outgoing.group.items, outgoing.left_ns)
+        self._scheduler.reconsider(
+            outgoing.group.model, outgoing.group.items, outgoing.time_left_ns
+        )
         # A model error on a peer is reported as a failure, not as a missed deadline.
         dropped = action.reason if outgoing.error is None else None
-        self._report([Outcome(r, dropped=dropped, error=outgoing.error) for r in outgoing.requests])
+        self._report(
+            [
+                Outcome(request, dropped=dropped, error=outgoing.error)
+                for request in outgoing.requests
+            ]
+        )
 
     def _count_failure(self, outgoing: _OutgoingGroup, peer: int, reason: str) -> None:
-        outgoing.current_send = outgoing.call = None
+        outgoing.current_send = None
+        outgoing.call = None
         self.counts.retried += 1
         self.counts.failures[peer][reason] += 1
 
@@ -252,23 +279,23 @@ class OffloadClient:
         claim = self._scheduler.take(action.reservation)
         if claim is not None:
             executor, reserved = claim
-            waits_ns = action.reservation.ends_ns - time.monotonic_ns()
+            wait_ns = action.reservation.ends_ns - time.monotonic_ns()
             group = outgoing.group
             in_ring = not group.interactive
-            if in_ring and waits_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
+            if in_ring and wait_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
                 self._detach_soon(outgoing.requests)
             if executor.claim(outgoing.requests, reserved):
                 return
         # The reservation was lost after the decision, so submit the requests as on a standalone
         # node.
-        executor_now = self._scheduler.executor_of(outgoing.requests[0].model)
-        if executor_now is None:
+        current_executor = self._scheduler.executor_of(outgoing.requests[0].model)
+        if current_executor is None:
             self._report([Outcome(request, dropped="deadline") for request in outgoing.requests])
             return
         for request in outgoing.requests:
-            executor_now.submit(request)
+            current_executor.submit(request)
 
-    def _left_ring(self, requests: Sequence[Request]) -> None:
+    def _remove_from_ring(self, requests: Sequence[Request]) -> None:
         with self._ring_lock:
             for request in requests:
                 stream = _stream_of(request)
@@ -278,18 +305,19 @@ class OffloadClient:
                     self._in_ring.pop(stream, None)
 
     def _detach_soon(self, requests: Sequence[Request]) -> None:
-        self._left_ring(requests)
+        self._remove_from_ring(requests)
         for request in requests:
             self._worker.submit(Priority.DETACH, partial(_detach, request))
 
     def _detach(self, outgoing: _OutgoingGroup) -> list[Any]:
         """Returns the images to encode, which also replace those of the requests."""
         if outgoing.detached is None:
-            self._left_ring(outgoing.requests)
+            self._remove_from_ring(outgoing.requests)
             lossy = not outgoing.exact
-            outgoing.detached = [
-                image for request in outgoing.requests for image in _detach(request, for_jpeg=lossy)
-            ]
+            images: list[Any] = []
+            for request in outgoing.requests:
+                images += _detach(request, for_jpeg=lossy)
+            outgoing.detached = images
         return outgoing.detached
 
     def _encode_ahead(self, outgoing: _OutgoingGroup) -> None:
@@ -300,7 +328,8 @@ class OffloadClient:
             outgoing.encoded = True
 
     def _send(self, outgoing: _OutgoingGroup, action: SendGroup) -> None:
-        group, first = outgoing.group, outgoing.requests[0]
+        group = outgoing.group
+        first = outgoing.requests[0]
         if outgoing.current_send is not action:
             return
         peer = self._peer(action.peer)
@@ -310,21 +339,23 @@ class OffloadClient:
         if not all(_may_leave(request, peer.site) for request in outgoing.requests):
             self._fail(outgoing, action, "private", own_fault=True)  # a reload came in between
             return
+
         try:
             header, parts = group_codec(first.model).encode(
                 group, self._detach(outgoing), first.options, exact=outgoing.exact
             )
         except WireError as error:
-            self._keep_home(outgoing, str(error))
+            self._stop_offloading(outgoing, str(error))
             self._fail(outgoing, action, "unsendable", own_fault=True)
             return
+
         size = sum(map(len, parts))
-        bytes_per_item, kind = size / group.items, (group.model, outgoing.exact)
-        self._sizes[kind] = 0.8 * self._sizes.get(kind, bytes_per_item) + 0.2 * bytes_per_item
+        self._update_size_estimate(outgoing, size)
         if outgoing.current_send is not action or not self._events.ready(group.id):
             return
-        left_ns = group.deadline_ns - time.monotonic_ns()
-        if left_ns <= 0:
+
+        time_left_ns = group.deadline_ns - time.monotonic_ns()
+        if time_left_ns <= 0:
             self._fail(outgoing, action, "delayed", own_fault=True)
             return
         call = self._transport.deliver(
@@ -332,7 +363,7 @@ class OffloadClient:
             action.token,
             header,
             parts,
-            time_left_ns=left_ns,
+            time_left_ns=time_left_ns,
             done=lambda outcome: self._on_call_done(outgoing, action, outcome),
         )
         self.counts.bytes += size
@@ -341,10 +372,16 @@ class OffloadClient:
         if outgoing.current_send is not action:
             call.cancel()
 
+    def _update_size_estimate(self, outgoing: _OutgoingGroup, size: int) -> None:
+        """Adds a group of *size* encoded bytes to the moving average of the bytes per image."""
+        bytes_per_item = size / outgoing.group.items
+        key = outgoing.group.model, outgoing.exact
+        self._sizes[key] = 0.8 * self._sizes.get(key, bytes_per_item) + 0.2 * bytes_per_item
+
     def _on_call_done(
         self, outgoing: _OutgoingGroup, action: SendGroup, outcome: Reply | CallFailure
     ) -> None:
-        current = outgoing.current_send is action
+        is_current = outgoing.current_send is action
         if isinstance(outcome, Reply):
             try:
                 outcomes = _unpack(outgoing, outcome)
@@ -353,15 +390,16 @@ class OffloadClient:
             else:
                 # Report even if the call was abandoned in the meantime: the first result wins.
                 self._report(outcomes)
-                if current:
+                if is_current:
                     self._forget(outgoing)
                     self.counts.offloaded += 1
                     self.counts.wire_ns[action.peer] = outcome.wire_ns
                     self._events.finished(outgoing.group.id, outcome.wire_ns)
                 return
-        if current:
+
+        if is_current:
             if outcome.reason == "unsendable":
-                self._keep_home(outgoing, outcome.message)
+                self._stop_offloading(outgoing, outcome.message)
             if outcome.reason in ("failed", "unsendable"):
                 peer = self._peer(action.peer)
                 name = str(action.peer) if peer is None else peer.node_id
@@ -370,7 +408,7 @@ class OffloadClient:
         if outcome.reason == "malformed":
             self._events.misbehaved(action.peer, f"malformed response: {outcome.message}")
 
-    def _keep_home(self, outgoing: _OutgoingGroup, reason: str) -> None:
+    def _stop_offloading(self, outgoing: _OutgoingGroup, reason: str) -> None:
         """Stops offloading a model or operator whose data cannot be sent."""
         log.warning("%s runs on this node only: %s", outgoing.requests[0].model.name, reason)
         self._untransportable.add(outgoing.group.model)

@@ -48,7 +48,7 @@ _MAX_CALL_FRAME_BYTES = 64 << 20  # total for all frames of a call
 _ARGUMENTS_GUESS = 1024  # initial estimate of the bytes of non-frame arguments
 _JPEG_SHARE = 0.21  # JPEG size relative to raw, on a street scene with dense foliage
 
-_EIGHT_BYTES = 16  # hex digits
+_KEY_HEX_DIGITS = 16  # eight bytes
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -58,12 +58,12 @@ def model_key(digest: str) -> int:
 
     It is the first 8 bytes of the card's digest or the operator's id.
     """
-    return int(digest.removeprefix("sha256:")[:_EIGHT_BYTES], 16)
+    return int(digest.removeprefix("sha256:")[:_KEY_HEX_DIGITS], 16)
 
 
 def execution_key(execution: Execution) -> int:
     """Returns a nonzero u64 that is equal for executions with bit-identical results."""
-    return int(execution.key[:_EIGHT_BYTES], 16) or 1
+    return int(execution.key[:_KEY_HEX_DIGITS], 16) or 1
 
 
 class GroupCodec(ABC):
@@ -116,7 +116,8 @@ class LazyImages(Sequence[Any]):
     """
 
     def __init__(self, indices: range, decode: Callable[[range], Sequence[Any]]) -> None:
-        self._indices, self._decode = indices, decode
+        self._indices = indices
+        self._decode = decode
         self._images: Sequence[Any] | None = None
 
     def __len__(self) -> int:
@@ -167,7 +168,7 @@ class ModelGroupCodec(GroupCodec):
         # A backbone's outputs stay on this node and occupy no ring slot.
         if self._codec.features:
             return list(images)
-        as_planes = for_jpeg and encodes_planes() and self._name(exact=False) != RAW
+        as_planes = for_jpeg and encodes_planes() and self._image_codec(exact=False) != RAW
         return [self._detach(image, as_planes) for image in images]
 
     def _detach(self, image: Any, as_planes: bool) -> OutgoingImage | OutgoingPlanes:
@@ -183,8 +184,11 @@ class ModelGroupCodec(GroupCodec):
     def encode_ahead(self, detached: Sequence[OutgoingImage], *, exact: bool) -> None:
         missing = [image for image in detached if image.encoded is None]
         if missing:
-            images, subsampled = [p.image for p in missing], any(p.subsampled for p in missing)
-            headers, parts = encode_images(images, self._name(exact=exact), subsampled=subsampled)
+            images = [outgoing.image for outgoing in missing]
+            subsampled = any(outgoing.subsampled for outgoing in missing)
+            headers, parts = encode_images(
+                images, self._image_codec(exact=exact), subsampled=subsampled
+            )
             for image, header, part in zip(missing, headers, parts, strict=True):
                 image.encoded = header, part
 
@@ -197,11 +201,10 @@ class ModelGroupCodec(GroupCodec):
         exact: bool,
     ) -> tuple[GroupHeader, list[bytes]]:
         self.encode_ahead(detached, exact=exact)
-        image_headers, parts = zip(
-            *(p.encoded for p in detached if p.encoded is not None), strict=True
-        )
-        reading = pack_reading([p.geometry for p in detached], options, self._codec.form)
-        name = self._name(exact=exact)
+        encoded = [image.encoded for image in detached if image.encoded is not None]
+        image_headers, parts = zip(*encoded, strict=True)
+        reading = pack_reading([image.geometry for image in detached], options, self._codec.form)
+        name = self._image_codec(exact=exact)
         header = GroupHeader(group.id, group.model, group.variant, name, image_headers, reading)
         return header, list(parts)
 
@@ -227,12 +230,12 @@ class ModelGroupCodec(GroupCodec):
 
         return LazyImages(range(len(parts)), decode), options
 
-    def _name(self, *, exact: bool) -> str:
+    def _image_codec(self, *, exact: bool) -> str:
         return choose_codec(self._codec.image_bytes, exact=exact, colour=self._codec.input.colour)
 
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 14)]
-_Place = Annotated[int, msgspec.Meta(ge=0, le=1 << 14)]
+_Coordinate = Annotated[int, msgspec.Meta(ge=0, le=1 << 14)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Instant = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 
@@ -260,7 +263,7 @@ class _Frame(msgspec.Struct, frozen=True, array_like=True):
     position: Annotated[int, msgspec.Meta(ge=0, lt=MAX_IMAGES)]
     colour: Literal["BGR", "RGB", "GRAY"]
     size: tuple[_Side, _Side] | None = None
-    box: tuple[_Place, _Place, _Place, _Place] | None = None
+    box: tuple[_Coordinate, _Coordinate, _Coordinate, _Coordinate] | None = None
 
 
 class _Arguments(msgspec.Struct, frozen=True, array_like=True):
@@ -334,23 +337,27 @@ class OperatorCallCodec(GroupCodec):
             arguments = _arguments_decoder.decode(packed)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise WireError(f"malformed arguments: {error}") from None
+
         decoded_images = decode_images(images, header.image_headers, header.codec)
         frames = arguments.frames
         if len(frames) != len(decoded_images):
             raise WireError(f"{len(decoded_images)} images for {len(frames)} arguments")
-        if sum(math.prod(f.size) for f in frames if f.size) * 3 > _MAX_CALL_FRAME_BYTES:
+        frame_pixels = sum(math.prod(frame.size) for frame in frames if frame.size)
+        if frame_pixels * 3 > _MAX_CALL_FRAME_BYTES:
             raise WireError(f"frames of more than {_MAX_CALL_FRAME_BYTES >> 20} MB in one call")
-        views = {
-            f.position: _view(f, image) for f, image in zip(frames, decoded_images, strict=True)
-        }
+        views = {}
+        for frame, image in zip(frames, decoded_images, strict=True):
+            views[frame.position] = _to_frame_view(frame, image)
+
         count = self._operator.arguments
         if len(views) != len(decoded_images) or any(position >= count for position in views):
             raise WireError(f"the frame positions do not match the operator's {count} arguments")
-        others = iter(unpack_values(arguments.values, expected=count - len(views)))
+        other_values = iter(unpack_values(arguments.values, expected=count - len(views)))
         if not math.isfinite(arguments.info.frame_rate):
             raise WireError("the frame rate is not a number")
+
         info = FrameInfo(*msgspec.structs.astuple(arguments.info))
-        values = tuple(views[i] if i in views else next(others) for i in range(count))
+        values = tuple(views[i] if i in views else next(other_values) for i in range(count))
         return OperatorCall(values, info)
 
 
@@ -358,37 +365,44 @@ def _encode_call(
     call: OutgoingCall, *, exact: bool
 ) -> tuple[str, tuple[EncodedImage, ...], list[bytes]]:
     """Returns the image codec, the image headers and the parts. Raises WireError."""
-    if call.encoded is None:
-        frames = [(i, v) for i, v in enumerate(call.values) if isinstance(v, FrameView)]
-        others = [value for value in call.values if not isinstance(value, FrameView)]
-        images = [view.pixels() for _, view in frames]
-        largest = max((image.nbytes for image in images), default=0)
-        colour = frames[0][1].colour if frames else "BGR"
-        name = choose_codec(largest, exact=exact, colour=colour)
-        info = _Info(*(getattr(call.info, field) for field in _Info.__struct_fields__))
-        arguments = _encoder.encode(
-            _Arguments(info, tuple(_frame(i, view) for i, view in frames), pack_values(others))
+    if call.encoded is not None:
+        return call.encoded
+
+    views = {
+        position: value
+        for position, value in enumerate(call.values)
+        if isinstance(value, FrameView)
+    }
+    other_values = [value for value in call.values if not isinstance(value, FrameView)]
+    images = [view.pixels() for view in views.values()]
+    largest_bytes = max((image.nbytes for image in images), default=0)
+    colour = next(iter(views.values())).colour if views else "BGR"
+    codec = choose_codec(largest_bytes, exact=exact, colour=colour)
+
+    info = _Info(*(getattr(call.info, field) for field in _Info.__struct_fields__))
+    frames = tuple(_describe_frame(position, view) for position, view in views.items())
+    arguments = _encoder.encode(_Arguments(info, frames, pack_values(other_values)))
+    if len(arguments) > MAX_ARGUMENTS_BYTES:
+        raise WireError(
+            f"arguments of {len(arguments)} bytes: at most {MAX_ARGUMENTS_BYTES} can be sent"
         )
-        if len(arguments) > MAX_ARGUMENTS_BYTES:
-            raise WireError(
-                f"arguments of {len(arguments)} bytes: at most {MAX_ARGUMENTS_BYTES} can be sent"
-            )
-        try:
-            image_headers, parts = encode_images(images, name) if images else ((), [])
-        except ValueError as error:
-            raise WireError(str(error)) from None
-        call.encoded = name, image_headers, [*parts, arguments]
+
+    try:
+        image_headers, parts = encode_images(images, codec) if images else ((), [])
+    except ValueError as error:
+        raise WireError(str(error)) from None
+    call.encoded = codec, image_headers, [*parts, arguments]
     return call.encoded
 
 
-def _frame(position: int, view: FrameView) -> _Frame:
+def _describe_frame(position: int, view: FrameView) -> _Frame:
     if view.box is None:
         return _Frame(position, view.colour)
     height, width = view.image.shape[:2]
     return _Frame(position, view.colour, (height, width), view.box)
 
 
-def _view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
+def _to_frame_view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
     if (pixels.ndim == 2) != (frame.colour == "GRAY") or pixels.shape[2:] not in ((), (3,)):
         raise WireError(f"an image of shape {pixels.shape} cannot be {frame.colour}")
     image = pixels.view()  # the decoder may reuse the array itself
@@ -431,8 +445,8 @@ def pack_outcome(outcome: Outcome, execution: Execution, codec: str) -> tuple[by
     assert outcome.values is not None
     codec_description = None if codec == RAW else f"{codec}, decoded by {jpeg_library()}"
     execution = msgspec.structs.replace(execution, codec=codec_description)
-    t = outcome.times
-    details = _Provenance(execution, t.queue, t.prepare, t.infer, t.decode)
+    times = outcome.times
+    details = _Provenance(execution, times.queue, times.prepare, times.infer, times.decode)
     return pack_values(outcome.values), _encoder.encode(details)
 
 
@@ -457,9 +471,8 @@ def unpack_outcomes(
         raise WireError(f"malformed provenance in a response: {error}") from None
     execution = details.execution
     if execution.codec is not None:
-        codec_description = (
-            f"{execution.codec}, coded by {jpeg_library()}{' as 4:2:0' * subsampled}"[:256]
-        )
+        sampling = " as 4:2:0" if subsampled else ""
+        codec_description = f"{execution.codec}, coded by {jpeg_library()}{sampling}"[:256]
         execution = msgspec.structs.replace(execution, codec=codec_description)
     times = Times(details.queue, details.prepare, details.infer, details.decode, wire_ns)
     return [

@@ -29,7 +29,7 @@ _CLIENT_DEPTH = 64  # several clients may find the device idle at the same momen
 
 
 class LocalRoute:
-    """Submits requests past *balancer*, which *lock* guards. Thread-safe.
+    """Submits requests directly, bypassing *balancer*, which *lock* guards. Thread-safe.
 
     *step* passes an event to the balancer and executes its decisions. *counts* are the member's.
     """
@@ -43,31 +43,42 @@ class LocalRoute:
         pool: ExecutorPool,
         counts: OffloadCounts,
     ) -> None:
-        self._balancer, self._lock, self._step = balancer, lock, step
-        self._scheduler, self._pool, self._counts = scheduler, pool, counts
+        self._balancer = balancer
+        self._lock = lock
+        self._step = step
+        self._scheduler = scheduler
+        self._pool = pool
+        self._counts = counts
         self._served: dict[int, int] = {}  # images that the balancer does not know of, by model
         self._report_ns = 0
         self._client_queues: dict[int, LocalQueue] = {}  # by model
 
     def take(self, request: Request, now_ns: int) -> bool:
         """Submits *request* and returns True, or returns False if it must be routed."""
-        terms, key = request.terms, model_key(request.model.digest)
+        terms = request.terms
+        key = model_key(request.model.digest)
         model = self._scheduler.loaded(key)
         if terms is None or model is None:
             return False
-        variant, queue = self._scheduler.variant(key) if terms.exact else 0, terms.queue
+
+        variant = self._scheduler.variant(key) if terms.exact else 0
+        queue = terms.queue
         with self._lock:
             if queue is not None:
                 runs_locally = self._balancer.is_alone(key, variant, terms.reach, now_ns)
             else:
                 # On a busy device, the balancer shares the time among clients.
-                runs_locally = terms.interactive and self._pool.executor.is_idle
-                runs_locally = runs_locally and not self._balancer.has_holder(
-                    key, variant, terms.reach
+                runs_locally = (
+                    terms.interactive
+                    and self._pool.executor.is_idle
+                    and not self._balancer.has_holder(key, variant, terms.reach)
                 )
         if not runs_locally:
             return False
-        if queue is None and (queue := self._client_queues.get(key)) is None:
+
+        if queue is None:
+            queue = self._client_queues.get(key)
+        if queue is None:
             queue = self._client_queues[key] = LocalQueue("", 1.0, NO_DEADLINE_NS, _CLIENT_DEPTH)
         done = request.done
         request.done = partial(self._on_done, key, len(request.images), done)
@@ -80,20 +91,23 @@ class LocalRoute:
         self, key: int, items: int, done: Callable[[Outcome], None], outcome: Outcome
     ) -> None:
         done(outcome)
-        now, served = time.monotonic_ns(), outcome.dropped is None
+        now = time.monotonic_ns()
+        was_served = outcome.dropped is None
         with self._lock:
-            self._counts.local += served
-            self._counts.dropped += not served
-            if served:
+            if was_served:
+                self._counts.local += 1
                 self._served[key] = self._served.get(key, 0) + items
                 if now < self._report_ns:
                     return
-            sums, self._served, self._report_ns = self._served, {}, now + _REPORT_NS
+            else:
+                self._counts.dropped += 1
+            served_images, self._served = self._served, {}
+            self._report_ns = now + _REPORT_NS
 
         def report(balancer: Balancer, now_ns: int) -> None:
-            for model, count in sums.items():
+            for model, count in served_images.items():
                 balancer.ended_alone(model, count, True, now_ns)
-            if not served:
+            if not was_served:
                 balancer.ended_alone(key, items, False, now_ns)
 
         self._step(report)

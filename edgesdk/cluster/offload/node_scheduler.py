@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.execution.request import ModelRef, Runnable
     from edgesdk.runtime.execution.reservations import GroupReservation
 
-_ACCELERATOR = 0
+_ACCELERATOR = 0  # the executor number that all accelerators share
+# The remaining constants are for SpeedCheck.
 _UNUSED_NS = 10_000_000_000
 _DEADLINE_NS = 60_000_000_000
 _SPREAD = 1.25  # an estimate of up to this multiple of the measured time is left alone
@@ -58,7 +59,9 @@ class NodeScheduler(LocalScheduler):
         *,
         slots: int = 8,
     ) -> None:
-        self._accelerators, self._own, self._slots = executors, own, slots
+        self._accelerators = executors
+        self._operator_executors = own
+        self._slots = slots
         self.catalogue: dict[int, Sequence[int]] = {}
         """Loadable models, with the expected cost in ns of batches of 1, 2, ... items."""
         self.loading: dict[int, int] = {}
@@ -76,27 +79,17 @@ class NodeScheduler(LocalScheduler):
     def refresh(self) -> bool:
         """Updates the models that the executors can run, and returns whether they changed."""
         models: dict[int, _LocalModel] = {}
-        accelerator_models = [
-            (executor, model, _ACCELERATOR)
-            for executor in self._accelerators()
-            for model in executor.models()
-        ]
-        own = [
-            (executor, model, _number(executor))
-            for executor in self._own()
-            for model in executor.models()
-        ]
-        # A digest lists a limited number of keys, so put the most expensive operators first.
-        accelerator_models += sorted(own, key=lambda entry: -entry[0].cost_ns(entry[1], 1))
-        for executor, model, number in accelerator_models:
+        for executor, model, number in self._runnable_models():
             key = model_key(model.digest)
-            if key not in models:
-                previous = self._models.get(key)
-                same = previous is not None and previous.model is model
-                variant = (
-                    previous.variant if previous and same else execution_key(model.execution())
-                )
-                models[key] = _LocalModel(executor, model, variant, number)
+            if key in models:
+                continue
+            previous = self._models.get(key)
+            if previous is not None and previous.model is model:
+                variant = previous.variant
+            else:
+                variant = execution_key(model.execution())
+            models[key] = _LocalModel(executor, model, variant, number)
+
         changed = self._models.keys() != models.keys()
         if changed:
             self._presumed = {}
@@ -104,6 +97,23 @@ class NodeScheduler(LocalScheduler):
         self._models = models
         self._variants.update((key, entry.variant) for key, entry in models.items())
         return changed
+
+    def _runnable_models(self) -> list[tuple[Executor, Runnable, int]]:
+        """Returns the models and then the operators, each with its executor and executor number."""
+        models: list[tuple[Executor, Runnable, int]] = []
+        for executor in self._accelerators():
+            models += [(executor, model, _ACCELERATOR) for model in executor.models()]
+
+        operators: list[tuple[Executor, Runnable, int]] = []
+        for executor in self._operator_executors():
+            operators += [(executor, model, _number(executor)) for model in executor.models()]
+
+        def cost_ns(entry: tuple[Executor, Runnable, int]) -> int:
+            executor, operator, _ = entry
+            return executor.cost_ns(operator, 1)
+
+        # A digest lists a limited number of keys, so put the most expensive operators first.
+        return models + sorted(operators, key=cost_ns, reverse=True)
 
     def variant_of(self, model: ModelRef) -> int:
         """Returns the execution key that *model* has, had or would have here, or 0 if unknown.
@@ -125,8 +135,8 @@ class NodeScheduler(LocalScheduler):
             for entry in list(self._models.values())
             if entry.number == _ACCELERATOR
         }
-        files = sum(map(model.card.is_present, model.card.variants))
-        if len(executions) != 1 or files != 1 or not model.fingerprint:
+        file_count = sum(map(model.card.is_present, model.card.variants))
+        if len(executions) != 1 or file_count != 1 or not model.fingerprint:
             return 0
         return execution_key(replace(executions.pop(), model=model.fingerprint))
 
@@ -145,15 +155,15 @@ class NodeScheduler(LocalScheduler):
 
     def idle(self, model: ModelRef) -> bool:
         executor = self.executor_of(model)
-        where = self._accelerators() if executor is None else (executor,)
-        return not any(executor.waiting() for executor in where)
+        executors = self._accelerators() if executor is None else (executor,)
+        return not any(executor.waiting() for executor in executors)
 
     def take(self, reservation: Reservation) -> tuple[Executor, GroupReservation] | None:
         """Removes and returns the executor and its reservation, or None if it no longer exists."""
         with self._lock:
             return self._reserved.pop(reservation.id, None)
 
-    # The :class:`LocalScheduler` interface. *when* holds release_ns, deadline_ns and now_ns.
+    # The :class:`LocalScheduler` interface. *timing* holds release_ns, deadline_ns and now_ns.
 
     def quote(self, model: int, items: int, **timing: int) -> int | None:
         entry = self._models.get(model)
@@ -171,9 +181,10 @@ class NodeScheduler(LocalScheduler):
         return Reservation(number, reserved.ends_ns)
 
     def cancel(self, reservation: Reservation) -> None:
-        reserved = self.take(reservation)
-        if reserved is not None:
-            reserved[0].cancel(reserved[1])
+        claim = self.take(reservation)
+        if claim is not None:
+            executor, reserved = claim
+            executor.cancel(reserved)
 
     def cost_ns(self, model: int, items: int) -> int:
         entry = self._models.get(model)
@@ -211,7 +222,7 @@ class NodeScheduler(LocalScheduler):
         return max((executor.utilisation() for executor in self._executors()), default=0.0)
 
     def _executors(self) -> list[Executor]:
-        return [*self._accelerators(), *self._own()]
+        return [*self._accelerators(), *self._operator_executors()]
 
     def ready_ns(self, model: int) -> int | None:
         return self.loading.get(model)
@@ -221,6 +232,7 @@ class NodeScheduler(LocalScheduler):
 
     def expected_ns(self, model: int, items: int) -> int:
         costs = self.catalogue.get(model) or (0,)
+        # Beyond the largest known batch, the cost grows in proportion.
         scaled_cost = costs[min(items, len(costs)) - 1] * max(items, len(costs)) // len(costs)
         return self.cost_ns(model, items) or scaled_cost
 
@@ -232,6 +244,7 @@ class NodeScheduler(LocalScheduler):
 
 
 def _number(executor: Executor) -> int:
+    """Returns the nonzero executor number of a custom operator's *executor*."""
     return zlib.crc32(executor.device.encode()) or 1
 
 

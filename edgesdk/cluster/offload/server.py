@@ -39,8 +39,10 @@ class OffloadServer:
         self.counts: Counter[str] = Counter()
         """Counters of peers' groups. Each ``received`` group ends as ``returned`` or ``refused``.
         """
-        self._scheduler, self._node = scheduler, node
-        self._claimed, self._peer_name = claimed, peer_name
+        self._scheduler = scheduler
+        self._node = node
+        self._claimed = claimed
+        self._peer_name = peer_name
 
     def arrived(self, incoming: IncomingGroup) -> None:
         self.counts["received"] += 1
@@ -98,9 +100,10 @@ class OffloadServer:
         elif isinstance(outcome.error, WireError):  # the images are decoded when their turn comes
             self._refuse(incoming, "malformed", str(outcome.error))
         elif outcome.error is not None:
-            execution, broken = model.execution(), outcome.error
-            where = f"{execution.backend}:{execution.device}"
-            self._refuse(incoming, "failed", f"{where}: {type(broken).__name__}: {broken}")
+            execution = model.execution()
+            device = f"{execution.backend}:{execution.device}"
+            failure = outcome.error
+            self._refuse(incoming, "failed", f"{device}: {type(failure).__name__}: {failure}")
         else:
             self._refuse(incoming, "deadline", outcome.dropped or "")
 

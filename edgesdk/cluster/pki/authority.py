@@ -119,30 +119,34 @@ class Authority:
     @staticmethod
     def create(folder: str | Path, name: str = "", *, now: datetime | None = None) -> Authority:
         """Makes a cluster in *folder*: CA, empty revocation list, operator's bundle."""
-        place, timestamp = Path(folder), _whole_seconds(now)
-        called = name or place.resolve().name
+        directory = Path(folder)
+        timestamp = _whole_seconds(now)
+        cluster_name = name or directory.resolve().name
         try:
-            place.mkdir(mode=0o700, parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise BundleError(f"{place}: {error.strerror}") from None
-        with locked(place):
+            raise BundleError(f"{directory}: {error.strerror}") from None
+        with locked(directory):
             for part in ("ca.key", "ca.pem", "cluster.json"):
-                if (place / part).exists():
+                if (directory / part).exists():
                     raise BundleError(
-                        f"{place / part}: already exists; the keys of an existing cluster are "
+                        f"{directory / part}: already exists; the keys of an existing cluster are "
                         "never overwritten, so choose another directory"
                     )
+
             key = make_key()
-            authority = make_authority(key, called, timestamp)
+            authority = make_authority(key, cluster_name, timestamp)
             revoked = make_revocation_list({}, 1, authority, key, timestamp)
             registry = Registry(
-                name=called, created=timestamp, fingerprint=fingerprint_of(authority)
+                name=cluster_name, created=timestamp, fingerprint=fingerprint_of(authority)
             )
-            write_whole(place / "ca.key", key_pem(key))
-            write_whole(place / "ca.pem", pem(authority), mode=0o644)
-            write_whole(place / "revoked.pem", pem(revoked), mode=0o644)
-            write_whole(place / "cluster.json", _encode(registry))
-        created = Authority(place)
+
+            write_whole(directory / "ca.key", key_pem(key))
+            write_whole(directory / "ca.pem", pem(authority), mode=0o644)
+            write_whole(directory / "revoked.pem", pem(revoked), mode=0o644)
+            write_whole(directory / "cluster.json", _encode(registry))
+
+        created = Authority(directory)
         # As good as the CA's key beside it, so it need not be renewed every year.
         created.add("operator", role="operator", days=_MAX_DAYS, now=now)
         return created
@@ -197,12 +201,14 @@ class Authority:
         name = re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:50] or "box"
         with self._registry_transaction():
             names = (name, *(f"{name}-{suffix}" for suffix in range(2, 10_000)))
-            free = next(n for n in names if self._current_entry(n) is None)
-            with self._new_member(free, "node") as entry:
+            free_name = next(
+                candidate for candidate in names if self._current_entry(candidate) is None
+            )
+            with self._new_member(free_name, "node") as entry:
                 certificate = self._certify(
-                    free, entry, public_key, DAYS, _whole_seconds(now), backdated=True
+                    free_name, entry, public_key, DAYS, _whole_seconds(now), backdated=True
                 )
-        return free, pem(certificate)
+        return free_name, pem(certificate)
 
     def rotate(
         self,
@@ -220,10 +226,12 @@ class Authority:
         """
         with self._registry_transaction():
             entry = self._member(name)
-            old = list(entry.certificates) if revoke else []
-            places = (self.folder / f"{name}-{suffix}.bundle" for suffix in range(1, 10_000))
-            target = out or next(place for place in places if not place.exists())
-            return self._issue(name, entry, days, target, _whole_seconds(now), revoking=old)
+            old_certificates = list(entry.certificates) if revoke else []
+            paths = (self.folder / f"{name}-{suffix}.bundle" for suffix in range(1, 10_000))
+            target = out or next(path for path in paths if not path.exists())
+            return self._issue(
+                name, entry, days, target, _whole_seconds(now), revoking=old_certificates
+            )
 
     def remove(self, name: str, *, now: datetime | None = None) -> MemberEntry:
         """Revokes every certificate of *name*; the list must then reach the nodes.
@@ -302,8 +310,9 @@ class Authority:
                 subject, public_key, *issuer, now, days or DAYS, backdated=backdated
             )
         entry.renewed = pem(certificate).decode() if renewal else ""
-        serial, expires = f"{certificate.serial_number:x}", certificate.not_valid_after_utc
-        # Known before it exists: a certificate that the folder forgot could never be revoked.
+        serial = f"{certificate.serial_number:x}"
+        expires = certificate.not_valid_after_utc
+        # Record it before it is handed out: an unrecorded certificate could never be revoked.
         entry.certificates.append(CertificateEntry(serial=serial, issued=now, expires=expires))
         self._save()
         return certificate
@@ -338,8 +347,8 @@ class Authority:
 
     def _sign_list(self, serials: dict[int, datetime], now: datetime) -> None:
         # A call that was cut off may have signed a list that cluster.json does not know of.
-        signed = max(self.registry.list_number, revocation_number(self._revoked))
-        self.registry.list_number = signed + 1
+        last_number = max(self.registry.list_number, revocation_number(self._revoked))
+        self.registry.list_number = last_number + 1
         self._revoked = make_revocation_list(
             serials, self.registry.list_number, self._authority, self._key(), now
         )
@@ -348,12 +357,15 @@ class Authority:
     def _member(self, name: str) -> MemberEntry:
         entry = self._current_entry(name)
         if entry is None:
-            names = sorted(n for n in self.registry.members if self._current_entry(n))
+            names = sorted(
+                member for member in self.registry.members if self._current_entry(member)
+            )
             raise UsageError(f"{name!r} is not a member; members are: {', '.join(names) or 'none'}")
         return entry
 
     def _current_entry(self, name: str) -> MemberEntry | None:
-        return next((e for e in self.registry.members.get(name, []) if e.removed is None), None)
+        entries = self.registry.members.get(name, [])
+        return next((entry for entry in entries if entry.removed is None), None)
 
     @contextlib.contextmanager
     def _registry_transaction(self) -> Iterator[None]:
@@ -368,7 +380,9 @@ class Authority:
         write_whole(self.folder / "cluster.json", _encode(self.registry), replace=True)
 
     def _read(self) -> None:
-        file, ca, revoked = (self.folder / n for n in ("cluster.json", "ca.pem", "revoked.pem"))
+        file = self.folder / "cluster.json"
+        ca = self.folder / "ca.pem"
+        revoked = self.folder / "revoked.pem"
         if not file.exists() and self.folder == Path() and _has_joined():
             raise BundleError(
                 "this machine has joined a detector pool, but does not hold its CA; run this "
@@ -380,12 +394,14 @@ class Authority:
                 "edgesdk cluster init DIR, or specify its location with --dir DIR or "
                 "EDGESDK_CLUSTER"
             )
+
         check_document(file, REGISTRY_FORMAT, BundleError)
         data = read_bounded(file, _MAX_REGISTRY_BYTES, private=True)
         try:
             self.registry = msgspec.json.decode(data, type=Registry)
         except msgspec.DecodeError as error:
             raise BundleError(f"{file}: damaged: {error}") from None
+
         try:
             data = read_bounded(ca, 64 * 1024, private=False)
             self._authority = x509.load_pem_x509_certificate(data)
@@ -419,8 +435,11 @@ def _encode(registry: Registry) -> bytes:
 
 
 def default_folder() -> Path:
-    """Returns the default cluster directory: ``EDGESDK_CLUSTER``, the working directory if it has
-    a cluster, or else the CA of this machine's detector pool or of its shared cameras, if any."""
+    """Returns the default cluster directory.
+
+    That is ``EDGESDK_CLUSTER``, the working directory if it has a cluster, or else the CA of this
+    machine's detector pool or of its shared cameras, if any.
+    """
     if chosen := os.environ.get("EDGESDK_CLUSTER"):
         return Path(chosen)
     if Path("cluster.json").exists() or Path("operator.bundle").exists():

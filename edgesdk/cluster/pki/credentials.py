@@ -122,8 +122,10 @@ class Credentials:
 
     @staticmethod
     def read(path: str | Path) -> Credentials:
-        """Reads the bundle *path*, even if it is expired or revoked. Raises BundleError, also for
-        a client's bundle."""
+        """Reads the bundle *path*, even if it is expired or revoked.
+
+        Raises BundleError, also for a client's bundle.
+        """
         file = Path(path)
         if not file.exists():
             raise BundleError(f"{file}: No such file; {_REMEDY}")
@@ -145,11 +147,9 @@ class Credentials:
 
     def adopt(self, renewed: Credentials) -> None:
         """Switches to the certificate of *renewed*. Raises BundleError if it is another's."""
-        if (renewed.node_id, renewed.number, renewed.role) != (
-            self.node_id,
-            self.number,
-            self.role,
-        ) or not is_issued_by(renewed.certificate, self.authority):
+        identity = self.node_id, self.number, self.role
+        is_same_member = (renewed.node_id, renewed.number, renewed.role) == identity
+        if not is_same_member or not is_issued_by(renewed.certificate, self.authority):
             raise BundleError(
                 f"{renewed.path}: the bundle of {renewed.node_id} (number {renewed.number}) is not "
                 "a renewal of this node's; restart the node to use it"
@@ -160,8 +160,9 @@ class Credentials:
     def problem(self, now: datetime) -> str:
         """Returns why peers reject these credentials at *now*, or an empty string."""
         if problem := certificate_problem(self.certificate, now):
-            remedy = f"; {renewal_advice(self.node_id)}" if problem[0] == "expired" else ""
-            return f"the certificate of {self.node_id} {problem[1]}{remedy}"
+            kind, description = problem
+            remedy = f"; {renewal_advice(self.node_id)}" if kind == "expired" else ""
+            return f"the certificate of {self.node_id} {description}{remedy}"
         if self.is_revoked:
             return f"{self.node_id} was removed from the cluster, or has a newer bundle; {_REMEDY}"
         return ""
@@ -171,8 +172,9 @@ class Credentials:
         if not is_issued_by(certificate, self.authority):
             raise PeerError("its certificate belongs to another cluster", cause="another cluster")
         if problem := certificate_problem(certificate, now):
-            cause: Cause = "clock" if problem[0] == "early" else "expired"
-            raise PeerError(f"its certificate {problem[1]}", cause=cause)
+            kind, description = problem
+            cause: Cause = "clock" if kind == "early" else "expired"
+            raise PeerError(f"its certificate {description}", cause=cause)
         if self.revocations.revoked(certificate.serial_number):
             raise PeerError("it was removed from the cluster", cause="removed")
 
@@ -234,6 +236,7 @@ class Revocations:
             revocation_list = x509.load_der_x509_crl(der)
         except (ValueError, TypeError) as error:
             raise MalformedMessage(f"not a revocation list: {error}") from None
+
         with self._lock:
             if not self._take(revocation_list):
                 return False
@@ -252,28 +255,32 @@ class Revocations:
         return True
 
     def _take(self, revocation_list: x509.CertificateRevocationList) -> bool:
-        """Holds *revocation_list* if it is newer; raises MalformedMessage unless the CA signed
-        it."""
+        """Adopts *revocation_list* if it is newer, and returns whether it was.
+
+        Raises MalformedMessage unless the CA signed it.
+        """
         key = self._authority.public_key()
         if not isinstance(key, ec.EllipticCurvePublicKey):
             raise MalformedMessage("the cluster's CA key is not an EC key")
         try:
-            signed = (
+            is_signed = (
                 revocation_list.issuer == self._authority.subject
                 and revocation_list.is_signature_valid(key)
             )
             number = revocation_number(revocation_list)
         except (ValueError, TypeError) as error:
             raise MalformedMessage(f"not a revocation list: {error}") from None
-        if not signed:
+        if not is_signed:
             raise MalformedMessage("the revocation list was not signed by this cluster's CA")
         if not 0 < number < 1 << 63:
             raise MalformedMessage("the revocation list has no number")
         if number <= self.number:
             return False
+
         self._serials = frozenset(entry.serial_number for entry in revocation_list)
         self.der = revocation_list.public_bytes(serialization.Encoding.DER)
-        self.current, self.number = revocation_list, number
+        self.current = revocation_list
+        self.number = number
         return True
 
 
@@ -334,7 +341,8 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def certificate_problem(certificate: x509.Certificate, now: datetime) -> tuple[str, str] | None:
     """Returns ("early" or "expired", words for the user), or None if it is valid at *now*."""
-    starts, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    starts = certificate.not_valid_before_utc
+    ends = certificate.not_valid_after_utc
     clock = f"this machine's clock is at {now:%Y-%m-%d %H:%M} UTC"
     if now < starts:
         return "early", (
@@ -361,13 +369,13 @@ def read_bounded(path: Path, limit: int, *, private: bool) -> bytes:
         raise BundleError(f"{path}: not a regular file")
     try:
         with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as stream:
-            facts = os.fstat(stream.fileno())
-            if private and facts.st_mode & 0o077:
-                _check_mounted(path, facts)
-            if private and facts.st_uid not in (os.geteuid(), 0):
+            file_status = os.fstat(stream.fileno())
+            if private and file_status.st_mode & 0o077:
+                _check_mounted(path, file_status)
+            if private and file_status.st_uid not in (os.geteuid(), 0):
                 raise BundleError(
-                    f"{path}: belongs to user {facts.st_uid}, who can read its private key; run: "
-                    f"chown {os.geteuid()} {path}"
+                    f"{path}: belongs to user {file_status.st_uid}, who can read its private key; "
+                    f"run: chown {os.geteuid()} {path}"
                 )
             data = stream.read(limit + 1)
     except OSError as error:
@@ -384,17 +392,20 @@ def is_mounted(path: Path) -> bool:
     return False
 
 
-def _check_mounted(path: Path, facts: os.stat_result) -> None:
-    """Raises BundleError unless only a pod's own group can read a key: root owns the files of a
-    mounted Secret, and the pod reads them through its ``fsGroup``."""
+def _check_mounted(path: Path, file_status: os.stat_result) -> None:
+    """Raises BundleError unless the key is mounted, and only the pod's own group can read it.
+
+    Root owns the files of a mounted Secret, and the pod reads them through its ``fsGroup``.
+    """
     remedy = f"run: chmod 600 {path}"
     if is_mounted(path):
-        if facts.st_mode & 0o077 == 0o040 and facts.st_gid in (os.getegid(), *os.getgroups()):
+        is_group_read_only = file_status.st_mode & 0o077 == stat.S_IRGRP
+        if is_group_read_only and file_status.st_gid in (os.getegid(), *os.getgroups()):
             return
         remedy = "mount it with mode 0400, or for a Secret set defaultMode: 0440 and fsGroup"
     raise BundleError(
-        f"{path}: mode {stat.S_IMODE(facts.st_mode):04o}: other users can read its private key; "
-        f"{remedy}"
+        f"{path}: mode {stat.S_IMODE(file_status.st_mode):04o}: other users can read its private "
+        f"key; {remedy}"
     )
 
 
@@ -424,14 +435,16 @@ def _assemble(data: bytes, file: Path) -> Credentials:
             "not a node bundle (certificate, key, CA and revocation list in one PEM file); "
             + _REMEDY
         )
+
     try:
-        certificate, authority = (x509.load_pem_x509_certificate(b) for b in blocks[b"CERTIFICATE"])
+        certificate, authority = map(x509.load_pem_x509_certificate, blocks[b"CERTIFICATE"])
         key = serialization.load_pem_private_key(blocks[b"PRIVATE KEY"][0], password=None)
         revoked = x509.load_pem_x509_crl(blocks[b"X509 CRL"][0])
         extensions = authority.extensions.get_extension_for_class(x509.BasicConstraints)
         authority.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound) as error:
         raise BundleError(f"damaged ({type(error).__name__}: {error}); {_REMEDY}") from None
+
     if not extensions.value.ca or not isinstance(key, ec.EllipticCurvePrivateKey):
         raise BundleError(f"not a node bundle (its second certificate is not a CA's); {_REMEDY}")
     if not is_issued_by(certificate, authority):
@@ -441,6 +454,7 @@ def _assemble(data: bytes, file: Path) -> Credentials:
         )
     if certificate.public_key() != key.public_key():
         raise BundleError(f"the key does not match the certificate; {_REMEDY}")
+
     subject = subject_of(certificate)
     return Credentials(
         node_id=subject.node_id,

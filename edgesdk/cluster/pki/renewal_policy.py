@@ -57,20 +57,22 @@ class OnlineAuthority(Authority):
         """
         if not is_issued_by(presented, self._authority):
             raise PeerError("the certificate belongs to another cluster", cause="another cluster")
-        subject, serial = subject_of(presented), presented.serial_number
+        subject = subject_of(presented)
+        serial = presented.serial_number
         if subject.role != "node":
             raise PeerError("only the certificates of nodes are renewed", cause="role")
         with self._registry_transaction():
-            entry = self._note(subject, serial, presented.not_valid_after_utc, now)
-            serials = (
-                [] if entry is None else [int(issued.serial, 16) for issued in entry.certificates]
-            )
+            entry = self._record_certificate(subject, serial, presented.not_valid_after_utc, now)
             if entry is None or entry.removed or self._is_revoked(entry, serial):
                 raise PeerError(f"{subject.node_id} was removed from the cluster", cause="removed")
-            if entry.renewed and serials[-2:-1] == [serial]:
+
+            serials = [int(issued.serial, 16) for issued in entry.certificates]
+            is_second_newest = serials[-2:-1] == [serial]
+            if entry.renewed and is_second_newest:  # the request may be a repetition
                 successor = x509.load_pem_x509_certificate(entry.renewed.encode())
                 if successor.public_key() == key and successor.serial_number == serials[-1]:
                     return successor
+
             if serials[-1] != serial:
                 raise PeerError(f"{subject.node_id} has a newer certificate", cause="identity")
             if not is_due(presented, now) or now < self._authority.not_valid_before_utc:
@@ -86,15 +88,13 @@ class OnlineAuthority(Authority):
         is before the start of the CA. Raises BundleError.
         """
         credentials = Credentials.read(file)
-        if not is_due(credentials.certificate, now) or not is_issued_by(
-            credentials.certificate, self._authority
-        ):
+        certificate = credentials.certificate
+        if not is_due(certificate, now) or not is_issued_by(certificate, self._authority):
             return False
+
         with self._registry_transaction():
-            serial, entry = (
-                credentials.certificate.serial_number,
-                self._current_entry(credentials.node_id),
-            )
+            serial = credentials.certificate.serial_number
+            entry = self._current_entry(credentials.node_id)
             if (
                 entry is None
                 or entry.number != credentials.number
@@ -130,14 +130,18 @@ class OnlineAuthority(Authority):
         peers: subject, serial and expiry of the certificates that authenticated peers presented.
         """
         serials = {serial for serial, _ in self._certificates()}
-        unknown = [peer for peer in peers if peer[1] not in serials]
+        unknown = [
+            (subject, serial, expires)
+            for subject, serial, expires in peers
+            if serial not in serials
+        ]
         is_behind = revocations.number > revocation_number(self._revoked)
         # Earlier releases dated the list by the clock, which may have been ahead.
         is_early = self._authority.not_valid_before_utc <= now < self._revoked.last_update_utc
         if unknown or is_behind or is_early:
             with self._registry_transaction():
                 for subject, serial, expires in unknown:
-                    self._note(subject, serial, expires, now)
+                    self._record_certificate(subject, serial, expires, now)
                 if revocations.number > revocation_number(self._revoked):
                     self._take_list(revocations.current)
                 if is_early:
@@ -145,7 +149,8 @@ class OnlineAuthority(Authority):
         revocations.offer(self.revoked_der)
 
     def _take_list(self, newer: x509.CertificateRevocationList) -> None:
-        self._revoked, self.registry.list_number = newer, revocation_number(newer)
+        self._revoked = newer
+        self.registry.list_number = revocation_number(newer)
         write_whole(self.folder / "revoked.pem", pem(newer), mode=0o644, replace=True)
         revoked_serials = self._revoked_serials()
         for serial, certificate in self._certificates():
@@ -171,28 +176,31 @@ class OnlineAuthority(Authority):
         )
         return in_registry or serial in self._revoked_serials()
 
-    def _note(
+    def _record_certificate(
         self, subject: CertificateSubject, serial: int, expires: datetime, now: datetime
     ) -> MemberEntry | None:
-        """Returns the member with this certificate, which the CA signed, and records the
-        certificate if it is unknown. Returns None if its name or number is another member's."""
+        """Records a certificate that the CA signed, if it is unknown, and returns its member.
+
+        Returns None if its name or number is another member's.
+        """
         members = self.registry.members
-        entry = next(
-            (e for e in members.get(subject.node_id, []) if e.number == subject.number), None
-        )
+        namesakes = members.get(subject.node_id, [])
+        entry = next((member for member in namesakes if member.number == subject.number), None)
         if entry is None:
-            numbers = {e.number for entries in members.values() for e in entries}
+            numbers: set[int] = set()
+            for entries in members.values():
+                numbers.update(member.number for member in entries)
             if subject.number in numbers or self._current_entry(subject.node_id):
                 return None
             entry = MemberEntry(number=subject.number, role=subject.role, certificates=[])
             members.setdefault(subject.node_id, []).append(entry)
             self.registry.next_number = max(self.registry.next_number, subject.number + 1)
+
         if all(int(issued.serial, 16) != serial for issued in entry.certificates):
             is_newest = all(issued.expires < expires for issued in entry.certificates)
             certificate_entry = CertificateEntry(serial=f"{serial:x}", issued=now, expires=expires)
-            entry.certificates.insert(
-                len(entry.certificates) if is_newest else 0, certificate_entry
-            )
+            position = len(entry.certificates) if is_newest else 0
+            entry.certificates.insert(position, certificate_entry)
             if entry.removed is not None:
                 self._revoke([certificate_entry], now)
         return entry

@@ -40,8 +40,10 @@ class SignedPayload(msgspec.Struct, frozen=True):
         )
 
     def check_signature(self, credentials: Credentials, now: datetime) -> None:
-        """Raises MalformedMessage unless an administrator of the cluster of *credentials* signed
-        it, whose certificate is valid and not revoked at *now*."""
+        """Raises MalformedMessage unless an administrator of this cluster signed the payload.
+
+        The signer's certificate must be valid at *now*, and not revoked.
+        """
         try:
             certificate = x509.load_der_x509_certificate(self.certificate)
             credentials.check(certificate, now)

@@ -38,7 +38,8 @@ class Reply:
     """A peer's response to a frame group.
 
     *wire_ns* is the round-trip time minus the processing time reported by the peer. It covers
-    queueing and transfer in both directions, but no wait for a connection.
+    queueing and transfer in both directions, but no wait for a connection. *held_ns* is that
+    processing time.
     """
 
     body: bytes
@@ -73,11 +74,14 @@ class GroupCall:
         done: Callable[[Reply | CallFailure], None],
         cancelled: Callable[[GroupCall], None],
     ) -> None:
-        self.handed_ns = time.monotonic_ns()
+        self.handed_ns = time.monotonic_ns()  # the start of the round trip
         self.deadline_ns = self.handed_ns + time_left_ns
-        self.node_id, self.token, self.header = node_id, token, header
+        self.node_id = node_id
+        self.token = token
+        self.header = header
         self.payload_bytes = sum(map(len, parts))
-        self.has_ended = self.sent = False
+        self.has_ended = False
+        self.sent = False
         self._was_held_up = False
         self._parts: Sequence[bytes] = parts
         self._done: Callable[[Reply | CallFailure], None] | None = done
@@ -100,18 +104,21 @@ class GroupCall:
 
     def held_up(self, now_ns: int) -> None:
         """Notes that the call had no connection until now, which is not the link's delay."""
-        self.handed_ns, self._was_held_up = now_ns, True
+        self.handed_ns = now_ns
+        self._was_held_up = True
 
     def begin(self, now_ns: int) -> list[bytes] | None:
         """Returns the frame to write now, or None if the call has ended."""
         with self._lock:
             if self.has_ended:
                 return None
-            parts, self._parts, self.sent = self._parts, (), True
+            parts, self._parts = self._parts, ()
+            self.sent = True
         header = CallHeader("group", self.header)
         return pack_frame(self.deadline_ns - now_ns, self.token, header, parts)
 
     def answered(self, answer: CallAnswer, now_ns: int) -> None:
+        """Ends the call with the peer's *answer*, which may be a refusal."""
         header = answer.header
         if header.reason:
             reason: Any = header.reason if header.reason in _PEERS_REASONS else "failed"

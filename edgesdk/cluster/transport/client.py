@@ -32,7 +32,7 @@ from edgesdk.errors import MalformedMessage, PeerError
 
 # A peer that takes one call at a time allows a node eight connections; requests need some of them.
 _SERIAL_CONNECTIONS = 6
-_QUEUED_BYTES = 24 << 20
+_MAX_QUEUED_BYTES = 24 << 20
 _IDLE_SECONDS = 60.0
 _M_ARENA_MAX = -8  # malloc.h
 _DIAL_SECONDS = 1.0
@@ -42,7 +42,7 @@ _RETRY_NS = 100_000_000
 # A slightly late response does not cost the connection.
 _GRACE_NS = 100_000_000
 _RECORDS_PER_TURN = 64  # so that a long answer does not delay the balancer's messages
-_NO_WAY = {"unreachable", "silent", "not listening", "protocol", "refused"}
+_UNREACHABLE_CAUSES = {"unreachable", "silent", "not listening", "protocol", "refused"}
 
 
 def call_limit(calls: int) -> int:
@@ -51,8 +51,7 @@ def call_limit(calls: int) -> int:
 
 
 class Addressee(Hashable, Protocol):
-    """The attributes of a peer that a call needs; see
-    :class:`edgesdk.cluster.transport.endpoint.Peer`."""
+    """The attributes of a :class:`~edgesdk.cluster.transport.endpoint.Peer` that a call needs."""
 
     @property
     def node_id(self) -> str: ...
@@ -87,8 +86,8 @@ class _PeerCalls:
     links: list[_Link] = field(default_factory=list)
     dialling: int = 0
     is_forgotten: bool = False
-    failure: tuple[Reason, str] = ("unreachable", "")
-    retry_ns: int = 0
+    failure: tuple[Reason, str] = ("unreachable", "")  # of the last dial
+    retry_ns: int = 0  # until then, new calls end with that failure
 
 
 class CallClient:
@@ -106,13 +105,16 @@ class CallClient:
         connect: Callable[[Addressee, float], SecureConnection],
         send_cancel: Callable[[str, bytes], bool],
     ) -> None:
-        self._loop, self._connect, self._send_cancel = loop, connect, send_cancel
+        self._loop = loop
+        self._connect = connect
+        self._send_cancel = send_cancel
         self._lock = threading.Lock()
         self._peers: dict[str, _PeerCalls] = {}
         self._links: dict[_Link, _PeerCalls] = {}  # including those of forgotten peers
         self._counts: Counter[str] = Counter()
         self._record = memoryview(bytearray(RECORD_BYTES))
         self._closed = False
+
         # Each caller has a thread on this node, which would retain about 130 KB in its own arena.
         if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
             mallopt(_M_ARENA_MAX, 2)
@@ -127,14 +129,13 @@ class CallClient:
         time_left_ns: int,
         done: Callable[[Reply | CallFailure], None],
     ) -> GroupCall:
-        """Sends a group to the peer *addressee*, which accepted it with *token* (16 bytes). Never
-        blocks.
+        """Sends a group to *addressee*, which accepted it with *token* (16 bytes). Never blocks.
 
         *parts* has one entry per image, with the sizes in *header*. *done* is called exactly once,
         on any thread and possibly before this method returns. It must not block.
 
         A call to a silent peer may end 0.35 s after its deadline; cancel it if that matters. After
-        a failure with *sent* true, the peer may still have run the group.
+        a failure with ``sent`` true, the peer may still have run the group.
 
         Raises ValueError if the token, header and parts are inconsistent.
         """
@@ -142,16 +143,18 @@ class CallClient:
             raise ValueError(f"a token must have {TOKEN_BYTES} bytes, not {len(token)}")
         if [len(part) for part in parts] != header.sizes:
             raise ValueError("the part sizes do not match the header")
-        ended = partial(self._on_call_ended, done)
+
+        on_ended = partial(self._on_call_ended, done)
         call = GroupCall(
             addressee.node_id,
             token,
             header,
             parts,
             time_left_ns,
-            done=ended,
+            done=on_ended,
             cancelled=self._on_cancelled,
         )
+
         peer_calls = self._peers.get(addressee.node_id)
         if peer_calls is not None and peer_calls.address != addressee.address:
             self.forget(addressee.node_id, "has moved")
@@ -202,11 +205,13 @@ class CallClient:
                 expired += [call for call in peer.waiting if call.deadline_ns <= now_ns]
                 peer.waiting = deque(call for call in peer.waiting if call.deadline_ns > now_ns)
             for link in self._links:
-                late = [c for c in link.calls.values() if c.deadline_ns + _GRACE_NS <= now_ns]
-                expired += late
+                late_calls = [
+                    call for call in link.calls.values() if call.deadline_ns + _GRACE_NS <= now_ns
+                ]
+                expired += late_calls
                 # A peer answers every call by its deadline. If it does not, TCP may be backing off
                 # after an outage, from which a new connection recovers sooner.
-                is_stuck = any(link.last_received_ns < call.deadline_ns for call in late)
+                is_stuck = any(link.last_received_ns < call.deadline_ns for call in late_calls)
                 unused_seconds = now_ns / 1e9 - link.stream.connection.used
                 if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
                     link.abort()
@@ -217,9 +222,11 @@ class CallClient:
         """Ends all calls as ``closed`` and closes all connections. The loop must have stopped."""
         with self._lock:
             self._closed = True
-            links, peers = list(self._links), list(self._peers.values())
+            links = list(self._links)
+            peers = list(self._peers.values())
             calls = [call for link in links for call in link.calls.values()]
-            self._links, self._peers = {}, {}
+            self._links = {}
+            self._peers = {}
         for call in calls:
             call.fail("closed", "this node is closing")
         for peer in peers:
@@ -239,11 +246,14 @@ class CallClient:
         done(outcome)
 
     def _on_cancelled(self, call: GroupCall) -> None:
-        if call.sent and not self._send_cancel(call.node_id, call.token):
-            with self._lock:
-                for link in self._links:
-                    if call.token in link.calls and all(c.has_ended for c in link.calls.values()):
-                        link.abort()
+        """Notifies the peer, or else breaks the connection if no other call waits on it."""
+        if not call.sent or self._send_cancel(call.node_id, call.token):
+            return
+        with self._lock:
+            for link in self._links:
+                is_carrier = call.token in link.calls
+                if is_carrier and all(carried.has_ended for carried in link.calls.values()):
+                    link.abort()
 
     def _enqueue(self, addressee: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
         """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
@@ -252,9 +262,10 @@ class CallClient:
             return "closed", "this node is closing"
         if size > MAX_GROUP_BYTES:
             return "overflow", f"a group of {size} bytes exceeds the limit of {MAX_GROUP_BYTES}"
+
         peer = self._calls_to(addressee)
-        waiting_bytes = sum(other.payload_bytes for other in peer.waiting if not other.has_ended)
-        if len(peer.waiting) >= MAX_CALLS or waiting_bytes + size > _QUEUED_BYTES:
+        waiting_bytes = sum(queued.payload_bytes for queued in peer.waiting if not queued.has_ended)
+        if len(peer.waiting) >= MAX_CALLS or waiting_bytes + size > _MAX_QUEUED_BYTES:
             return "overflow", f"the send queue for {addressee.node_id} is full"
         if any(call.token in link.calls for link in peer.links):
             return "token", f"a group with this token is already in flight to {addressee.node_id}"
@@ -282,7 +293,8 @@ class CallClient:
             if link.is_aborted:
                 continue
             while peer.waiting and len(link.calls) < link.capacity and not link.stream.unsent_bytes:
-                call, now_ns = peer.waiting.popleft(), time.monotonic_ns()
+                call = peer.waiting.popleft()
+                now_ns = time.monotonic_ns()
                 if call.deadline_ns <= now_ns:
                     self._loop.post(call.expire)
                 elif (frame := call.begin(now_ns)) is not None:
@@ -291,8 +303,10 @@ class CallClient:
                     self._counts["sent"] += 1
                     self._counts["bytes"] += call.payload_bytes
                     if not link.stream.write(frame):
-                        self._loop.post(self._watch, link)
-        max_connections = _SERIAL_CONNECTIONS if peer.links and peer.links[0].capacity == 1 else 1
+                        self._loop.post(self._watch_writes, link)
+
+        is_serial = bool(peer.links) and peer.links[0].capacity == 1
+        max_connections = _SERIAL_CONNECTIONS if is_serial else 1
         while peer.dialling < min(len(peer.waiting), max_connections - len(peer.links)):
             self._dial(peer)
 
@@ -308,13 +322,15 @@ class CallClient:
             reason: Reason = "certificate"
             if error.cause == "identity":
                 reason = "identity"
-            elif error.cause in _NO_WAY:
+            elif error.cause in _UNREACHABLE_CAUSES:
                 reason = "unreachable"
             with self._lock:
                 peer.dialling -= 1
-                peer.failure, peer.retry_ns = (reason, str(error)), time.monotonic_ns() + _RETRY_NS
+                peer.failure = (reason, str(error))
+                peer.retry_ns = time.monotonic_ns() + _RETRY_NS
             self._fail_waiting(peer, reason, str(error))
             return
+
         link = _Link(CallStream(connection), min(connection.hello.calls, MAX_CALLS))
         with self._lock:
             peer.dialling -= 1
@@ -324,18 +340,18 @@ class CallClient:
             self._counts["connections"] += 1
             self._links[link] = peer
             peer.links.append(link)
-            self._loop.post(self._loop.add, link.stream.sock, partial(self._ready, link))
+            self._loop.post(self._loop.add, link.stream.sock, partial(self._on_ready, link))
             for call in peer.waiting:
                 call.held_up(time.monotonic_ns())
             self._write_waiting(peer)
 
     # The other methods run on the loop.
 
-    def _watch(self, link: _Link) -> None:
+    def _watch_writes(self, link: _Link) -> None:
         if link in self._links:
             self._loop.watch_writes(link.stream.sock, True)
 
-    def _ready(self, link: _Link, mask: int) -> None:
+    def _on_ready(self, link: _Link, mask: int) -> None:
         peer = self._links.get(link)
         if peer is None:
             return

@@ -26,7 +26,8 @@ from edgesdk.errors import MalformedMessage, PeerError
 Address = tuple[str, int]
 
 PROTOCOL = 1
-MESSAGES, CALLS = 1, 2
+MESSAGES = 1
+CALLS = 2
 """The purpose of a connection: the *kind* in the client's hello."""
 
 PING, PONG, BYE, CANCEL, REVOCATIONS, DUPLICATE = range(0x80, 0x86)
@@ -37,12 +38,13 @@ RENEWAL = b"R"
 
 HANDSHAKE_SECONDS = 3.0
 MAX_MESSAGE = 4096
-"""Bytes that one message has at most."""
+"""The maximum size of a message, in bytes."""
 RECORD_BYTES = 16384
-"""Bytes that one TLS record has at most."""
+"""The maximum size of a TLS record, in bytes."""
 
 _MAX_HELLO = 1024
-_BUFFER = 1 << 16
+_SOCKET_BUFFER_BYTES = 1 << 16
+_RECORDS_PER_READ = 64
 # Fields of Linux's struct tcp_info: bytes received, segments out and in, bytes sent. A segment has
 # 52 bytes of headers (IPv4, and TCP with timestamps).
 _TCP_INFO = struct.Struct("=128x Q II 56x Q")
@@ -51,7 +53,7 @@ _LENGTH = struct.Struct("!H")
 
 # How long a refused peer may take to read the reason before the socket is closed under it.
 _LINGER_SECONDS = 0.25
-_PIECE = 1 << 16
+_RECV_BYTES = 1 << 16
 
 _U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Text = Annotated[str, msgspec.Meta(max_length=64)]
@@ -112,7 +114,7 @@ class SecureConnection:
         self.address = address
         self.subject, self.certificate = authenticated(sock, credentials)
         self.hello = hello
-        self.used = time.monotonic()
+        self.used = time.monotonic()  # the time of the last read or write
 
     @classmethod
     def connect(
@@ -156,7 +158,7 @@ class SecureConnection:
         deadline: float,
         expected: str | None = None,
     ) -> SecureConnection:
-        """Does the client's part over a socket that is connected, and takes the socket over."""
+        """Performs the client handshake on a connected socket, and takes ownership of it."""
         sock = tcp_socket
         with explained(address):
             try:
@@ -206,8 +208,8 @@ class SecureConnection:
         """Reads exactly *count* bytes, allocating memory only as they arrive."""
         pieces = []
         while count:
-            self._allow(deadline)
-            piece = self.sock.recv(min(count, _PIECE))
+            self._set_timeout(deadline)
+            piece = self.sock.recv(min(count, _RECV_BYTES))
             if not piece:
                 raise ConnectionResetError("the peer closed the connection")
             pieces.append(piece)
@@ -216,12 +218,12 @@ class SecureConnection:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def write(self, data: bytes | memoryview, deadline: float) -> None:
-        self._allow(deadline)
+        self._set_timeout(deadline)
         self.sock.sendall(data)
         self.used = time.monotonic()
 
     def abort(self) -> None:
-        """Ends the connection under the thread that uses it, which closes it. Any thread."""
+        """Breaks the connection from any thread. The thread that uses it then closes it."""
         # SSLSocket.shutdown would take the TLS object from that thread.
         with suppress(OSError):
             socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
@@ -233,7 +235,7 @@ class SecureConnection:
         """Closes the connection after giving the peer a moment to read the last data."""
         _close_gently(self.sock)
 
-    def _allow(self, deadline: float) -> None:
+    def _set_timeout(self, deadline: float) -> None:
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             raise TimeoutError("the deadline has passed")
@@ -254,19 +256,24 @@ class SecureConnection:
 
 
 class MessageLink:
-    """Carries messages over a connection. Any thread writes, the transport's loop reads; OpenSSL is
-    used by one thread at a time, under the lock."""
+    """Carries messages over a connection.
+
+    Any thread may write, and the transport's loop reads. A lock keeps OpenSSL to one thread at a
+    time.
+    """
 
     def __init__(self, connection: SecureConnection, now_ns: int) -> None:
         self.connection = connection
         self.sock = connection.sock
         self.sock.setblocking(False)
-        # The kernel would keep megabytes for a peer that is frozen, all of them old news.
+        # The kernel would keep megabytes of outdated messages for a peer that is frozen.
         for buffer in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-            self.sock.setsockopt(socket.SOL_SOCKET, buffer, _BUFFER)
+            self.sock.setsockopt(socket.SOL_SOCKET, buffer, _SOCKET_BUFFER_BYTES)
         self.opened_ns = now_ns
         self.sent_ns = 0
-        self._messages_in = self._messages_out = self._lost = 0
+        self._messages_in = 0
+        self._messages_out = 0
+        self._lost = 0
         self._lock = threading.Lock()
         self._open = True
         self._received = b""
@@ -301,7 +308,7 @@ class MessageLink:
         """
         messages: list[bytes] = []
         with self._lock:
-            for _ in range(64):
+            for _ in range(_RECORDS_PER_READ):
                 try:
                     data = self.sock.recv(RECORD_BYTES)
                 except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -310,12 +317,14 @@ class MessageLink:
                     return messages, True
                 if not data:
                     return messages, True
-                self._take_apart(self._received + data, messages)
+                self._split_messages(self._received + data, messages)
         return messages, False
 
     def retransmits(self) -> int:
+        """Returns how often TCP has retransmitted the oldest unacknowledged segment."""
         try:
-            return self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]
+            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
+            return info[2]  # tcpi_retransmits
         except OSError:
             return 0
 
@@ -334,11 +343,13 @@ class MessageLink:
         self._unsent = b""
         return True
 
-    def _take_apart(self, data: bytes, messages: list[bytes]) -> None:
+    def _split_messages(self, data: bytes, messages: list[bytes]) -> None:
+        """Appends the complete messages in *data* to *messages*, and keeps the rest for later."""
         offset = 0
         while len(data) - offset >= _LENGTH.size:
-            end = offset + _LENGTH.size + _LENGTH.unpack_from(data, offset)[0]
-            if end - offset - _LENGTH.size > MAX_MESSAGE:
+            (length,) = _LENGTH.unpack_from(data, offset)
+            end = offset + _LENGTH.size + length
+            if length > MAX_MESSAGE:
                 raise MalformedMessage(
                     f"a message of {end - offset} bytes exceeds the limit of {MAX_MESSAGE}"
                 )
@@ -358,21 +369,23 @@ class MessageLink:
         try:
             info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             padded = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields
-            received, segments_out, segments_in, sent = _TCP_INFO.unpack(padded)
+            bytes_in, segments_out, segments_in, bytes_out = _TCP_INFO.unpack(padded)
         except OSError:
-            received = segments_out = segments_in = sent = 0
+            bytes_in = 0
+            segments_out = 0
+            segments_in = 0
+            bytes_out = 0
         return {
             "messages_sent": self._messages_out,
-            "bytes_sent": sent + _SEGMENT_BYTES * segments_out,
+            "bytes_sent": bytes_out + _SEGMENT_BYTES * segments_out,
             "messages_received": self._messages_in,
-            "bytes_received": received + _SEGMENT_BYTES * segments_in,
+            "bytes_received": bytes_in + _SEGMENT_BYTES * segments_in,
             "lost": self._lost,
         }
 
 
 def _server_name(node_id: str | None) -> str | None:
-    """Returns *node_id* if it is valid as a TLS server name, which an IP address or an empty label
-    is not."""
+    """Returns *node_id* if it is a valid TLS server name: no IP address, and no empty label."""
     if node_id is None or not all(node_id.split(".")) or node_id.replace(".", "").isdigit():
         return None
     return node_id
@@ -388,6 +401,6 @@ def _close_gently(sock: ssl.SSLSocket) -> None:
         deadline = time.monotonic() + _LINGER_SECONDS
         while (remaining_s := deadline - time.monotonic()) > 0:
             sock.settimeout(remaining_s)
-            if not socket.socket.recv(sock, _PIECE):
+            if not socket.socket.recv(sock, _RECV_BYTES):
                 break
     sock.close()

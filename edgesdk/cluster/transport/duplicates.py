@@ -13,7 +13,8 @@ from typing import NamedTuple
 from edgesdk.cluster.transport.connection import PING, PONG, Address, MessageLink
 from edgesdk.support.time_units import SECOND
 
-_PING_NS, _SILENCE_NS = 3 * SECOND, 20 * SECOND
+_PING_NS = 3 * SECOND
+_SILENCE_NS = 20 * SECOND
 _MAX_STANDBY = 64
 
 
@@ -39,6 +40,7 @@ class DuplicateWatch:
 
     def __init__(self) -> None:
         self._standby: dict[MessageLink, _Standby] = {}
+        # Another machine with this node's own identity, and when it was last met.
         self._own: tuple[Duplicate, int] | None = None
 
     def running(self, now_ns: int) -> list[Duplicate]:
@@ -47,8 +49,10 @@ class DuplicateWatch:
             standby.duplicate for standby in list(self._standby.values()) if standby.answered
         ]
         own = self._own
-        if own is not None and now_ns - own[1] < _SILENCE_NS:
-            duplicates.append(own[0])
+        if own is not None:
+            duplicate, met_ns = own
+            if now_ns - met_ns < _SILENCE_NS:
+                duplicates.append(duplicate)
         return list(dict.fromkeys(duplicates))
 
     def met_own(self, duplicate: Duplicate, now_ns: int) -> None:
@@ -57,7 +61,8 @@ class DuplicateWatch:
 
     def hold(self, link: MessageLink, address: Address, now_ns: int) -> None:
         """Puts *link*, whose node listens at *address*, on standby."""
-        subject, hello = link.connection.subject, link.connection.hello
+        subject = link.connection.subject
+        hello = link.connection.hello
         duplicate = Duplicate(subject.node_id, subject.number, address)
         self._standby[link] = _Standby(duplicate, hello.incarnation, now_ns, pinged_ns=now_ns)
         link.write(bytes([PING]))
@@ -79,7 +84,8 @@ class DuplicateWatch:
             link.write(bytes([PONG]))
         if message[0] != PONG:
             return None  # a process that has exited may have sent it
-        standby.last_received_ns, standby.answered = now_ns, True
+        standby.last_received_ns = now_ns
+        standby.answered = True
         return standby.duplicate
 
     def poll(self, now_ns: int) -> list[MessageLink]:
@@ -88,13 +94,13 @@ class DuplicateWatch:
             if now_ns - standby.pinged_ns > _PING_NS:
                 standby.pinged_ns = now_ns
                 link.write(bytes([PING]))
-        oldest = list(self._standby)[:-_MAX_STANDBY]
-        silent = (
-            k
-            for k, standby in self._standby.items()
+        excess_links = list(self._standby)[:-_MAX_STANDBY]
+        silent_links = (
+            link
+            for link, standby in self._standby.items()
             if now_ns - standby.last_received_ns > _SILENCE_NS
         )
-        return list({*oldest, *silent})
+        return list({*excess_links, *silent_links})
 
     def links_of(self, number: int) -> list[MessageLink]:
         return [

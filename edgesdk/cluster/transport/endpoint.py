@@ -1,9 +1,8 @@
 """The cluster transport: all traffic between nodes uses one TCP port with mutual TLS 1.3.
 
-Balancer messages use one persistent connection per peer (``transport_peers``). All frame groups
-for a peer share a second one (``transport_client``), and requests open their own
-(``transport_requests``); ``transport_server`` serves both. ``transport_connection`` defines the
-hello exchange, and ``transport_frames`` the framing.
+Balancer messages use one persistent connection per peer (``peers.py``). All frame groups for a peer
+share a second one (``client.py``), and requests open their own (``requests.py``); ``server.py``
+serves both. ``connection.py`` defines the hello exchange, and ``framing.py`` the framing.
 """
 
 from __future__ import annotations
@@ -76,14 +75,13 @@ class Transport:
     Four callbacks run on one thread with no locks held, and their exceptions are logged:
 
     * received(peer, data): a message arrived.
-    * joined(peer): a peer is reachable. It is called again, without *on_left* in between,
-    when the
+    * joined(peer): a peer is reachable. It is called again, without *on_left* in between, when the
       peer returns after a silence or its description changes.
-    * left(peer, reason): the peer said goodbye ("closed"), was "removed", its certificate
+    * on_left(peer, reason): the peer said goodbye ("closed"), was "removed", its certificate
       "expired", its port is closed ("not listening"), it was "silent" for ``limits.silence_ns``, it
       "restarted", or it was "evicted" as the least recently used.
     * timer(now_ns, late_ns): called at the time that it last returned (None: only after
-      :meth:`wake`), and whenever this thread stalled for more than 20 ms. *late_ns* is the length
+      :meth:`wake`), and whenever this thread stalled for more than 20 ms. ``late_ns`` is the length
       of the stall, so that a node does not blame peers for its own delay. It runs before the
       messages that queued up in the meantime.
 
@@ -91,7 +89,7 @@ class Transport:
 
     * arrived(group): a frame group arrived. It is called on the connection's thread, and delays
       that peer's next groups. The group ends with its ``reply`` or ``fail``, or at its deadline.
-    * known(number, token): called before a group is read, to check that node's token.
+    * is_reserved(number, token): called before a group is read, to check that node's token.
     * handlers: request handlers by verb. ``who``, ``revoke`` and ``revocations`` are built in.
 
     All methods are thread-safe and may be called from the callbacks. They delegate to
@@ -115,12 +113,15 @@ class Transport:
         limits: TransportLimits | None = None,
     ) -> None:
         self.credentials = credentials
-        self._site, self._version = site, version
+        self._site = site
+        self._version = version
         self._incarnation = secrets.randbits(62)
         self._on_left = on_left
         self.serve_client: Callable[[SecureConnection], object] = SecureConnection.close
         """Takes over each connection with the role ``client``, on that connection's thread."""
-        self._closed = self._fetching = False
+        self._closed = False
+        self._fetching = False
+
         contexts = self._contexts = TlsContexts(credentials)
         self._listener = Listener(
             listen,
@@ -131,16 +132,18 @@ class Transport:
         )
         self.address: Address = self._listener.address
         """Host and port of the socket."""
-        specific = not ipaddress.ip_address(self.address[0]).is_unspecified
-        self._source = (self.address[0], 0) if specific else None
-        own = {
+        is_bound_to_one_address = not ipaddress.ip_address(self.address[0]).is_unspecified
+        self._source = (self.address[0], 0) if is_bound_to_one_address else None
+
+        built_in_handlers = {
             "who": Handler(self._identify, BOTH_ROLES),
             "revoke": Handler(self._revoke, BOTH_ROLES),
             "revocations": Handler(lambda caller, body: credentials.revocations.der, BOTH_ROLES),
         }
         self._server = CallServer(
-            {**own, **(handlers or {})}, arrived=arrived, is_reserved=is_reserved
+            {**built_in_handlers, **(handlers or {})}, arrived=arrived, is_reserved=is_reserved
         )
+
         loop = SocketLoop()
         self._client = CallClient(
             loop,
@@ -163,13 +166,22 @@ class Transport:
             outdated=self._fetch_soon,
             tick=self._client.expire,
         )
-        links, client = self._links, self._client
-        self.reach, self.send, self.wake = links.reach, links.send, links.wake
-        self.peers, self.failures = links.peers, links.failures
-        self.redial, self.duplicates = links.redial, links.duplicates.running
-        self.deliver, self.prepare = client.deliver, client.prepare
-        self.connected, self.connections = client.connected, client.connections
-        self.held, self.held_bytes = self._server.held, self._server.held_bytes
+
+        links = self._links
+        client = self._client
+        self.reach = links.reach
+        self.send = links.send
+        self.wake = links.wake
+        self.peers = links.peers
+        self.failures = links.failures
+        self.redial = links.redial
+        self.duplicates = links.duplicates.running
+        self.deliver = client.deliver
+        self.prepare = client.prepare
+        self.connected = client.connected
+        self.connections = client.connections
+        self.held = self._server.held
+        self.held_bytes = self._server.held_bytes
         credentials.revocations.subscribe(self._close_revoked)
 
     def start(self) -> None:
@@ -242,12 +254,13 @@ class Transport:
         totals = Counter(self._links.counters())
         totals.update(self._listener.counts)
         totals["strangers"] = self._listener.handshake_count()
-        totals.update({f"in:{name}": n for name, n in self._server.counters().items()})
-        totals.update({f"out:{name}": n for name, n in self._client.counters().items()})
+        totals.update({f"in:{name}": count for name, count in self._server.counters().items()})
+        totals.update({f"out:{name}": count for name, count in self._client.counters().items()})
         return totals
 
     def _hello(self, kind: int) -> Hello:
-        number, port = self.credentials.revocations.number, self.address[1]
+        number = self.credentials.revocations.number
+        port = self.address[1]
         return Hello(
             PROTOCOL, kind, self._incarnation, number, port, self._site, self._version, MAX_CALLS
         )

@@ -123,7 +123,8 @@ def take_answer(received: bytearray, max_bytes: int) -> CallAnswer | None:
     body_at = _LENGTHS.size + header_size
     if len(received) < body_at + size:
         return None
-    packed, body = received[_LENGTHS.size : body_at], received[body_at : body_at + size]
+    packed = received[_LENGTHS.size : body_at]
+    body = received[body_at : body_at + size]
     del received[: body_at + size]
     return CallAnswer(*_unpack_answer_header(bytes(packed)), bytes(body))
 

@@ -41,11 +41,11 @@ MAX_SIDE = 1 << 14
 RAW = "raw"
 DEFAULT_CODEC = "jpeg-95"
 """At this quality, 300 x 300 detectors have the same average precision as with raw images
-(docs/project/benchmarks.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes
-in vain.
+(benchmarks/README.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes for no
+gain.
 """
 
-_SMALL = 32 << 10
+_MAX_RAW_IMAGE_BYTES = 32 << 10
 MAX_DECODED_BYTES = 64 << 20
 
 # Reusable buffers for decoded images: enough for two groups of four detector inputs.
@@ -53,15 +53,18 @@ _POOL_BYTES = 3 << 20
 _buffers: list[NDArray[np.uint8]] = []
 _buffers_lock = threading.Lock()
 
-_HELPERS = max(1, min(3, cores() - 1))
+_POOL_THREADS = max(1, min(3, cores() - 1))
 
 _Item = TypeVar("_Item")
-_Done = TypeVar("_Done")
+_Result = TypeVar("_Result")
 
-_NAME = re.compile(r"jpeg-(?P<quality>[1-9]\d?|100)(?P<bgr>-bgr)?")
-_BASELINE = 0xC0
-_SIZES = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
-_STANDALONE = {0x01, *range(0xD0, 0xD8)}
+_JPEG_CODEC = re.compile(r"jpeg-(?P<quality>[1-9]\d?|100)(?P<bgr>-bgr)?")
+# JPEG markers. The start-of-frame markers carry the image's size.
+_BASELINE_FRAME = 0xC0
+_START_OF_FRAME = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
+_STANDALONE = {0x01, *range(0xD0, 0xD8)}  # without a length
+_END_OF_IMAGE = 0xD9
+_START_OF_SCAN = 0xDA
 
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=MAX_SIDE)]
@@ -104,7 +107,9 @@ class GroupHeader(msgspec.Struct, frozen=True, array_like=True):
 
 def split(payload: bytes | memoryview, sizes: Sequence[int]) -> list[memoryview]:
     """Splits *payload* into views. The caller must have checked *sizes* against its length."""
-    parts, offset, view = [], 0, memoryview(payload)
+    parts = []
+    offset = 0
+    view = memoryview(payload)
     for size in sizes:
         parts.append(view[offset : offset + size])
         offset += size
@@ -138,7 +143,7 @@ def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
     The codec is ``raw`` for *exact* results and for small images (classifier crops), where encoding
     costs more than it saves. Otherwise it is ``jpeg-QUALITY``, with the suffix ``-bgr`` for BGR.
     """
-    if exact or raw_bytes <= _SMALL:
+    if exact or raw_bytes <= _MAX_RAW_IMAGE_BYTES:
         return RAW
     return f"{DEFAULT_CODEC}-bgr" if colour == "BGR" else DEFAULT_CODEC
 
@@ -160,23 +165,31 @@ def encode_images(
     jpeg = None if codec == RAW else _jpeg_of(codec, subsampled)
     if not 0 < len(images) <= MAX_IMAGES:
         raise ValueError(f"a group must have 1 to {MAX_IMAGES} images, not {len(images)}")
-    headers: list[tuple[int, int, int]] = []
-    for p in images:
-        if isinstance(p, YuvImage):
-            headers.append((p.shape[0], p.shape[1], 3))
-            continue
-        height, width, channels = (*p.shape, 0)[:3] if p.ndim in (2, 3) else (0, 0, 0)
-        if p.dtype != np.uint8 or not p.size or channels not in (0, 1, 3):
-            raise ValueError(f"an image must be u8 H x W or H x W x C, not {p.dtype} {p.shape}")
-        if max(height, width) > MAX_SIDE:
-            raise ValueError(f"an image of shape {p.shape} cannot be sent")
-        headers.append((height, width, channels))
+    shapes = [_wire_shape(image) for image in images]
     if jpeg is None:
-        parts = [np.asarray(p).tobytes() for p in images]
+        parts = [np.asarray(image).tobytes() for image in images]
     else:
-        parts = [_encode_image(pixels, jpeg) for pixels in images]
-    sizes = zip(headers, parts, strict=True)
-    return tuple(EncodedImage(*shape, len(part)) for shape, part in sizes), parts
+        parts = [_encode_image(image, jpeg) for image in images]
+    pairs = zip(shapes, parts, strict=True)
+    return tuple(EncodedImage(*shape, len(part)) for shape, part in pairs), parts
+
+
+def _wire_shape(image: NDArray[np.uint8] | YuvImage) -> tuple[int, int, int]:
+    """Returns height, width and channels (0 for H x W). Raises ValueError if it cannot be sent."""
+    if isinstance(image, YuvImage):
+        return image.shape[0], image.shape[1], 3
+
+    if image.ndim == 3:
+        height, width, channels = image.shape
+    elif image.ndim == 2:
+        height, width, channels = *image.shape, 0
+    else:
+        height, width, channels = 0, 0, 0
+    if image.dtype != np.uint8 or not image.size or channels not in (0, 1, 3):
+        raise ValueError(f"an image must be u8 H x W or H x W x C, not {image.dtype} {image.shape}")
+    if max(height, width) > MAX_SIDE:
+        raise ValueError(f"an image of shape {image.shape} cannot be sent")
+    return height, width, channels
 
 
 def decode_images(
@@ -198,7 +211,7 @@ def decode_images(
         raise WireError(f"images of more than {MAX_DECODED_BYTES >> 20} MB in one group")
     pairs = list(zip(parts, shapes, strict=True))
     if jpeg is None:
-        return [_raw(part, shape) for part, shape in pairs]
+        return [_copy_raw(part, shape) for part, shape in pairs]
     return _parallel_map(lambda pair: _decode_image(*pair, jpeg), pairs)
 
 
@@ -207,6 +220,7 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
     view = memoryview(data)
     if bytes(view[:2]) != b"\xff\xd8":
         raise WireError("invalid JPEG: wrong signature")
+
     offset = 2
     while offset + 4 <= len(view):
         if view[offset] != 0xFF:
@@ -215,9 +229,10 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
         if marker == 0xFF or marker in _STANDALONE:
             offset += 1 if marker == 0xFF else 2
             continue
+
         (length,) = struct.unpack_from(">H", view, offset + 2)
-        if marker in _SIZES:
-            if marker != _BASELINE:
+        if marker in _START_OF_FRAME:
+            if marker != _BASELINE_FRAME:
                 raise WireError("unsupported JPEG: not baseline")
             if length < 8 or offset + 2 + length > len(view):
                 break
@@ -225,7 +240,7 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
             if depth != 8 or components not in (1, 3):
                 raise WireError(f"a JPEG of {depth} bits and {components} components")
             return height, width, components
-        if length < 2 or marker in (0xD9, 0xDA):
+        if length < 2 or marker in (_END_OF_IMAGE, _START_OF_SCAN):
             break
         offset += 2 + length
     raise WireError("invalid JPEG: the header has no size")
@@ -233,29 +248,30 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
 
 @lru_cache(maxsize=16)
 def _jpeg_of(codec: str, subsampled: bool = False) -> _Jpeg:
-    match = _NAME.fullmatch(codec)
+    match = _JPEG_CODEC.fullmatch(codec)
     if match is None:
         raise WireError(f"unknown codec {codec[:32]!r}; expected raw or jpeg-1 to jpeg-100")
-    quality, order = int(match["quality"]), "BGR" if match["bgr"] else "RGB"
+    quality = int(match["quality"])
+    order = "BGR" if match["bgr"] else "RGB"
     return _Jpeg(quality, order, "420" if subsampled or quality < 90 else "444")
 
 
-def _parallel_map(call: Callable[[_Item], _Done], items: Sequence[_Item]) -> list[_Done]:
+def _parallel_map(call: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
     """Applies *call* to each of *items*, in parallel if a core is free.
 
     The JPEG codec releases the GIL. The calling thread processes every item that no pool thread has
     started, so the pool adds no delay when all cores are busy.
     """
-    helpers = [_pool().submit(call, item) for item in items[1:]]
-    done = [call(items[0])]
-    for item, helper in zip(items[1:], helpers, strict=True):
-        done.append(call(item) if helper.cancel() else helper.result())
-    return done
+    futures = [_pool().submit(call, item) for item in items[1:]]
+    results = [call(items[0])]
+    for item, future in zip(items[1:], futures, strict=True):
+        results.append(call(item) if future.cancel() else future.result())
+    return results
 
 
 @cache
 def _pool() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(_HELPERS, "coding")
+    return ThreadPoolExecutor(_POOL_THREADS, "coding")
 
 
 def _shape_of(image: EncodedImage) -> tuple[int, ...]:
@@ -278,7 +294,7 @@ def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
         return allocated
 
 
-def _raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
+def _copy_raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     if len(part) != math.prod(shape):
         raise WireError(f"{len(part)} bytes do not match a raw image of shape {shape}")
     pixels = _buffer(shape)
@@ -291,19 +307,20 @@ def _encode_image(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
     if isinstance(pixels, YuvImage):
         planes = pixels.luma, pixels.u, pixels.v
         return bytes(library.encode_jpeg_yuv_planes(*planes, jpeg.quality, fastdct=False))
-    colour = pixels.ndim == 3 and pixels.shape[2] == 3
+    is_colour = pixels.ndim == 3 and pixels.shape[2] == 3
     if library is not None:
         data: bytes = library.encode_jpeg(
             np.ascontiguousarray(pixels if pixels.ndim == 3 else pixels[:, :, None]),
             quality=jpeg.quality,
-            colorspace=jpeg.order if colour else "GRAY",
-            colorsubsampling=jpeg.subsampling if colour else "Gray",
+            colorspace=jpeg.order if is_colour else "GRAY",
+            colorsubsampling=jpeg.subsampling if is_colour else "Gray",
             fastdct=False,
         )
         return data
+
     import cv2
 
-    if colour and jpeg.order == "RGB":
+    if is_colour and jpeg.order == "RGB":
         pixels = np.asarray(cv2.cvtColor(pixels, cv2.COLOR_RGB2BGR), np.uint8)
     factor = getattr(cv2, f"IMWRITE_JPEG_SAMPLING_FACTOR_{jpeg.subsampling}")
     options = [cv2.IMWRITE_JPEG_QUALITY, jpeg.quality, cv2.IMWRITE_JPEG_SAMPLING_FACTOR, factor]
@@ -325,7 +342,7 @@ def _decode_image(
     if bytes(part[-2:]) != b"\xff\xd9":
         raise WireError("truncated JPEG")
     try:
-        pixels = _pixels(part, (height, width, expected_channels), jpeg)
+        pixels = _decode_jpeg(part, (height, width, expected_channels), jpeg)
     except Exception as error:
         raise WireError(f"a damaged JPEG: {error}") from None
     if pixels.size != math.prod(shape):
@@ -333,13 +350,15 @@ def _decode_image(
     return np.asarray(pixels, np.uint8).reshape(shape)
 
 
-def _pixels(part: bytes | memoryview, shape: tuple[int, int, int], jpeg: _Jpeg) -> NDArray[Any]:
-    colour = shape[2] == 3
+def _decode_jpeg(
+    part: bytes | memoryview, shape: tuple[int, int, int], jpeg: _Jpeg
+) -> NDArray[Any]:
+    is_colour = shape[2] == 3
     library = _simplejpeg()
     if library is not None:
         decoded: NDArray[Any] = library.decode_jpeg(
             part,
-            colorspace=jpeg.order if colour else "GRAY",
+            colorspace=jpeg.order if is_colour else "GRAY",
             fastdct=False,
             fastupsample=False,
             strict=True,
@@ -348,12 +367,12 @@ def _pixels(part: bytes | memoryview, shape: tuple[int, int, int], jpeg: _Jpeg) 
         return decoded
     import cv2
 
-    kind = cv2.IMREAD_COLOR if colour else cv2.IMREAD_GRAYSCALE
+    kind = cv2.IMREAD_COLOR if is_colour else cv2.IMREAD_GRAYSCALE
     flags = kind | cv2.IMREAD_IGNORE_ORIENTATION
     pixels = cv2.imdecode(np.frombuffer(part, np.uint8), flags)
     if pixels is None:
         raise ValueError("OpenCV cannot read it")
-    return cv2.cvtColor(pixels, cv2.COLOR_BGR2RGB) if colour and jpeg.order == "RGB" else pixels
+    return cv2.cvtColor(pixels, cv2.COLOR_BGR2RGB) if is_colour and jpeg.order == "RGB" else pixels
 
 
 @cache

@@ -16,29 +16,32 @@ from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
 
-_WINDOW_NS = 10 * SECOND
-_TOO_MANY = 20
+_OFFENCE_WINDOW_NS = 10 * SECOND
+_OFFENCES_PER_BAN = 20  # within one window
 _BAN_NS = 30 * SECOND
 _LONGEST_BAN_NS = 600 * SECOND
-_LOG_NS = 30 * SECOND
+_LOG_INTERVAL_NS = 30 * SECOND
 _MAX_TRACKED = 1024
 # Each request costs a reply from the control traffic budget that this node's own groups need.
-_MESSAGES_A_SECOND, _MESSAGE_BURST = 200, 100
-_KINDS = 8
-_OFFER_AND_REPLY = (1, 2)
-_FLOOD = 100
+_MESSAGES_PER_SECOND = 200
+_MESSAGE_BURST = 100
+_LAST_LIMITED_KIND = 8  # higher kinds of message share this kind's limit
+_OFFER_AND_REPLY = (1, 2)  # kinds of message
+_EXCESS_MESSAGES_PER_OFFENCE = 100
 
 
 @dataclass(slots=True)
 class _Record:
-    count: int = 0
-    unlogged: int = 0
-    logged_ns: int = -_LOG_NS
-    window_start_ns: int = -_WINDOW_NS
-    in_window: int = 0
-    banned_until_ns: int = 0
+    """One peer's offences and bans."""
+
+    offences: int = 0
+    unlogged_offences: int = 0
+    logged_ns: int = -_LOG_INTERVAL_NS
+    window_start_ns: int = -_OFFENCE_WINDOW_NS
+    offences_in_window: int = 0
+    banned_until_ns: int = 0  # 0 if it is not banned
     bans: int = 0
-    ignored: int = 0
+    excess_messages: int = 0
 
 
 class PeerBanList:
@@ -52,11 +55,12 @@ class PeerBanList:
     def __init__(
         self, now_ns: int, *, peer_name: Callable[[int], str], banned: Callable[[int], object]
     ) -> None:
-        self._peer_name, self._banned = peer_name, banned
+        self._peer_name = peer_name
+        self._on_banned = banned
         self._lock = threading.Lock()
         self._records: dict[int, _Record] = {}
         self._rates = RateLimiter(
-            rate=_MESSAGES_A_SECOND,
+            rate=_MESSAGES_PER_SECOND,
             burst=_MESSAGE_BURST,
             total=50_000,
             now_ns=now_ns,
@@ -71,13 +75,15 @@ class PeerBanList:
         """
         if self.is_banned(number):
             return False
-        if self._rates.take((number, min(data[0], _KINDS) if data else 0), now_ns):
+        kind = min(data[0], _LAST_LIMITED_KIND) if data else 0
+        if self._rates.take((number, kind), now_ns):
             return True
+
         with self._lock:
             record = self._record(number)
-            record.ignored += 1
-            flood = record.ignored % _FLOOD == 0
-        if flood:
+            record.excess_messages += 1
+            is_flood = record.excess_messages % _EXCESS_MESSAGES_PER_OFFENCE == 0
+        if is_flood:
             self.add_offence(number, "exceeded the message rate limit", now_ns)
         return False
 
@@ -97,25 +103,32 @@ class PeerBanList:
         """
         with self._lock:
             record = self._record(number)
-            record.count += 1
-            record.unlogged += 1
-            if now_ns - record.window_start_ns > _WINDOW_NS:
-                record.window_start_ns, record.in_window = now_ns, 0
-            record.in_window += 1
-            ban = record.in_window >= _TOO_MANY and not record.banned_until_ns
-            message = offence if record.unlogged == 1 else f"{offence} ({record.unlogged} times)"
-            if ban:
+            record.offences += 1
+            record.unlogged_offences += 1
+            if now_ns - record.window_start_ns > _OFFENCE_WINDOW_NS:
+                record.window_start_ns = now_ns
+                record.offences_in_window = 0
+            record.offences_in_window += 1
+
+            message = offence
+            if record.unlogged_offences != 1:
+                message = f"{offence} ({record.unlogged_offences} times)"
+            must_ban = record.offences_in_window >= _OFFENCES_PER_BAN and not record.banned_until_ns
+            if must_ban:
                 record.bans += 1
                 ban_ns = int(backoff_delay(record.bans, _BAN_NS, _LONGEST_BAN_NS))
                 message += f"; banned for {ban_ns // SECOND} s"
                 record.banned_until_ns = now_ns + ban_ns
-            should_log = ban or now_ns - record.logged_ns >= _LOG_NS
+
+            should_log = must_ban or now_ns - record.logged_ns >= _LOG_INTERVAL_NS
             if should_log:
-                record.logged_ns, record.unlogged = now_ns, 0
+                record.logged_ns = now_ns
+                record.unlogged_offences = 0
+
         if should_log:
             log.warning("%s: %s", self._peer_name(number) or f"node {number}", message)
-        if ban:
-            self._banned(number)
+        if must_ban:
+            self._on_banned(number)
 
     def _record(self, number: int) -> _Record:
         """Returns the record of *number*; the caller holds the lock."""
@@ -131,16 +144,20 @@ class PeerBanList:
         return record is not None and record.banned_until_ns > 0
 
     def count(self, number: int) -> int:
+        """Returns how many offences the peer *number* has committed."""
         record = self._records.get(number)
-        return 0 if record is None else record.count
+        return 0 if record is None else record.offences
 
     def lift_expired(self, now_ns: int) -> list[int]:
         """Lifts the bans whose time is over; returns the numbers of those peers."""
         with self._lock:
-            expired = {n: r for n, r in self._records.items() if 0 < r.banned_until_ns <= now_ns}
-            for record in expired.values():
-                record.banned_until_ns, record.in_window = 0, 0
-        return list(expired)
+            numbers = []
+            for number, record in self._records.items():
+                if 0 < record.banned_until_ns <= now_ns:
+                    record.banned_until_ns = 0
+                    record.offences_in_window = 0
+                    numbers.append(number)
+        return numbers
 
 
 class TokenBucket:
@@ -175,7 +192,9 @@ class RateLimiter:
     def __init__(
         self, *, rate: float, burst: float, total: float, now_ns: int, max_sources: int = 1024
     ) -> None:
-        self._rate, self._burst, self._max_sources = rate, burst, max_sources
+        self._rate = rate
+        self._burst = burst
+        self._max_sources = max_sources
         self._sources: OrderedDict[Hashable, TokenBucket] = OrderedDict()
         self._total = TokenBucket(total, total, now_ns)
 

@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 _IDLE_MS = 30_000  # close() ends the wait sooner
 # With a backlog of 128, a connection flood delays a legitimate node by a second.
 _BACKLOG = 1024
-_MAX_HANDSHAKES, _STRANGERS_A_HOST = 64, 16
+_MAX_HANDSHAKES = 64
+_MAX_HANDSHAKES_PER_HOST = 16
 _KNOWN_HOSTS = 1024
 
 _Key = TypeVar("_Key")
@@ -59,20 +60,25 @@ class Listener:
         refused: Callable[[Address, PeerError], object],
     ) -> None:
         self._contexts = contexts
-        self._hello, self._accepted, self._refused = hello, accepted, refused
+        self._hello = hello
+        self._accepted = accepted
+        self._refused = refused
         self.renew: Callable[[ssl.SSLSocket], object] | None = None
         self._closed = False
         self._lock = threading.Lock()
         self._handshaking: OrderedDict[ssl.SSLSocket, str] = OrderedDict()
         self._member_hosts: OrderedDict[str, None] = OrderedDict()
+
         now = time.monotonic_ns()
-        self._first = RateLimiter(rate=1, burst=1, total=500, now_ns=now)
-        self._member_rate = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
-        self._members = RateLimiter(rate=100, burst=200, total=1000, now_ns=now)
+        # The rates of handshakes: a host's first, its further ones, and those of members' hosts.
+        self._first_contact_rate = RateLimiter(rate=1, burst=1, total=500, now_ns=now)
+        self._stranger_rate = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
+        self._member_rate = RateLimiter(rate=100, burst=200, total=1000, now_ns=now)
         # A persistent client must not fill the log.
         self._log_rate = TokenBucket(0.1, 20, now)
         self.counts: Counter[str] = Counter()
         """Rejected connections: ``limited``, ``crowded``, ``refused_CAUSE``."""
+
         family = socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
         try:
             self._socket = socket.create_server(listen, family=family, backlog=_BACKLOG)
@@ -112,39 +118,38 @@ class Listener:
         poll = self._poll
         silent: dict[int, _Silent] = {}  # by descriptor, oldest first
 
-        def let_go(descriptor: int) -> _Silent:
+        def unwatch(descriptor: int) -> _Silent:
             poll.unregister(descriptor)
             return silent.pop(descriptor)
+
+        def watch(newcomer: _Silent) -> None:
+            hosts = {descriptor: client.address[0] for descriptor, client in silent.items()}
+            oldest = _client_to_evict(hosts, newcomer.address[0])
+            if oldest is not None:
+                self.counts["crowded"] += 1
+                unwatch(oldest).sock.close()
+            silent[newcomer.sock.fileno()] = newcomer
+            poll.register(newcomer.sock, select.POLLIN)
 
         while not self._closed:
             for descriptor, _ in poll.poll(1000 if silent else _IDLE_MS):
                 if descriptor in silent:
-                    speaking = let_go(descriptor)
-                    self._begin(speaking.sock, speaking.address)
-                    continue
-                for new in self._accepted_now():
-                    hosts = {
-                        pending_descriptor: pending.address[0]
-                        for pending_descriptor, pending in silent.items()
-                    }
-                    oldest = _client_to_evict(hosts, new.address[0])
-                    if oldest is not None:
-                        self.counts["crowded"] += 1
-                        let_go(oldest).sock.close()
-                    silent[new.sock.fileno()] = new
-                    poll.register(new.sock, select.POLLIN)
-            now = time.monotonic()
-            for descriptor in [
-                pending_descriptor
-                for pending_descriptor, pending in silent.items()
-                if pending.until < now
-            ]:
-                self.counts["refused_silent"] += 1
-                let_go(descriptor).sock.close()
-        for pending in silent.values():
-            pending.sock.close()
+                    client = unwatch(descriptor)
+                    self._begin(client.sock, client.address)
+                else:
+                    for client in self._accept_pending():
+                        watch(client)
 
-    def _accepted_now(self) -> Iterator[_Silent]:
+            now = time.monotonic()
+            expired = [descriptor for descriptor, client in silent.items() if client.until < now]
+            for descriptor in expired:
+                self.counts["refused_silent"] += 1
+                unwatch(descriptor).sock.close()
+
+        for client in silent.values():
+            client.sock.close()
+
+    def _accept_pending(self) -> Iterator[_Silent]:
         """Accepts up to 64 pending connections, and closes those over the limits."""
         for _ in range(_MAX_HANDSHAKES):
             try:
@@ -165,18 +170,18 @@ class Listener:
     def _may_begin(self, host: str) -> bool:
         now = time.monotonic_ns()
         if host in self._member_hosts:
-            return self._members.take(host, now)
-        return self._first.take(host, now) or self._member_rate.take(host, now)
+            return self._member_rate.take(host, now)
+        return self._first_contact_rate.take(host, now) or self._stranger_rate.take(host, now)
 
     def _begin(self, tcp_socket: socket.socket, address: Address) -> None:
         """Starts the handshake on a new thread."""
         try:
-            renews = tcp_socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == RENEWAL
-            if renews and self.renew is None:
+            is_renewal = tcp_socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == RENEWAL
+            if is_renewal and self.renew is None:
                 tcp_socket.close()
                 return
             context = self._contexts.server()
-            if renews:
+            if is_renewal:
                 tcp_socket.recv(1)
                 context = anonymous_server_context(self._contexts.credentials)
             tls_socket = context.wrap_socket(
@@ -185,6 +190,7 @@ class Listener:
         except OSError:  # it has gone again
             tcp_socket.close()
             return
+
         with self._lock:
             oldest = _client_to_evict(self._handshaking, address[0])
             if oldest is not None:
@@ -192,7 +198,7 @@ class Listener:
                 self.counts["crowded"] += 1
                 _abort(oldest)
             self._handshaking[tls_socket] = address[0]
-        serve = self._renew if renews else self._handshake
+        serve = self._renew if is_renewal else self._handshake
         threading.Thread(target=serve, args=(tls_socket, address), daemon=True).start()
 
     def _renew(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
@@ -201,7 +207,7 @@ class Listener:
             tls_socket.settimeout(HANDSHAKE_SECONDS)
             tls_socket.do_handshake()
             self.renew(tls_socket)
-        except OSError as error:  # also how a client leaves whose certificate is not due
+        except OSError as error:  # a client whose certificate is not due also just disconnects
             log.debug("the renewal connection of %s ended: %s", address[0], error)
         finally:
             with self._lock:
@@ -220,6 +226,7 @@ class Listener:
         finally:
             with self._lock:
                 self._handshaking.pop(tls_socket, None)
+
         with self._lock:
             self._member_hosts[address[0]] = None
             self._member_hosts.move_to_end(address[0])
@@ -242,13 +249,13 @@ def _client_to_evict(hosts: Mapping[_Key, str], host: str) -> _Key | None:
 
     *hosts* lists the hosts of the current unauthenticated clients, oldest first.
     """
-    same = [key for key, client_host in hosts.items() if client_host == host]
-    if len(same) >= _STRANGERS_A_HOST:
-        return same[0]
+    clients_of_host = [key for key, client_host in hosts.items() if client_host == host]
+    if len(clients_of_host) >= _MAX_HANDSHAKES_PER_HOST:
+        return clients_of_host[0]
     return next(iter(hosts)) if len(hosts) >= _MAX_HANDSHAKES else None
 
 
 def _abort(sock: ssl.SSLSocket) -> None:
-    """Ends it under the thread that shakes hands over it, which closes it."""
+    """Breaks the connection. The thread that runs its handshake then closes it."""
     with suppress(OSError):
         socket.socket.shutdown(sock, socket.SHUT_RDWR)

@@ -49,15 +49,15 @@ class PeerState:
     peer: Peer
     links: list[MessageLink]
     last_received_ns: int
-    used_ns: int
-    revocations: int
+    used_ns: int  # when a message of the balancer was last sent or received
+    revocations: int  # the number of its revocation list
     list_ns: int = 0  # earliest time to request its revocation list again
     pinged_ns: int = 0
     broken_ns: int = 0  # when its last link broke
     until_ns: int = 0  # reconnect deadline, after which it is considered gone
-    dial_ns: int = 0
+    dial_ns: int = 0  # earliest time to dial it again
 
     def is_unheard(self, now: int) -> bool:
         """Returns whether the peer has been silent since the last message sent to it."""
-        sent = bool(self.links) and self.links[-1].sent_ns > self.last_received_ns
-        return sent and now - self.last_received_ns > _UNHEARD_NS
+        has_sent_since = bool(self.links) and self.links[-1].sent_ns > self.last_received_ns
+        return has_sent_since and now - self.last_received_ns > _UNHEARD_NS

@@ -47,20 +47,23 @@ _log = logging.getLogger(__name__)
 
 _NUMBER = struct.Struct("!Q")
 
-_LATE_NS = 20 * MILLISECOND
-_TICK_NS, _BUSY_TICK_NS = 250 * MILLISECOND, 20 * MILLISECOND
+_STALL_NS = 20 * MILLISECOND
+_TICK_NS = 250 * MILLISECOND
+_BUSY_TICK_NS = 20 * MILLISECOND
 # Without traffic only keepalives are due, so the thread does not wake for each tick.
 _IDLE_TICK_NS = SECOND
 # A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
 # port still accepts connections, it is busy or connections are being reset, so it gets the
 # handshake timeout.
-_BROKEN_NS, _REDIAL_NS = 300 * MILLISECOND, 10 * MILLISECOND
+_BROKEN_NS = 300 * MILLISECOND
+_REDIAL_NS = 10 * MILLISECOND
 _LISTENING_NS = int(HANDSHAKE_SECONDS * SECOND)
 # TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
 _SECOND_DIAL_NS = 250 * MILLISECOND
-_SPARE_NS = 1 * SECOND
-_EXPIRY_NS = 30 * SECOND
-_LIST_NS = 5 * SECOND
+_MIN_RETRANSMITS = 2  # before that second connection is dialled
+_SPARE_LINK_NS = 1 * SECOND  # how long older connections are kept beside a new one
+_EXPIRY_CHECK_NS = 30 * SECOND
+_LIST_FETCH_NS = 5 * SECOND  # between fetches of a revocation list from one peer
 _IDLE_TIMEOUT_FACTOR = 12
 _WORTH_REDIALLING = {"silent", "not listening", "restarted"}
 
@@ -96,19 +99,22 @@ class PeerLinks:
         outdated: Callable[[Peer], bool],
         tick: Callable[[int], object],
     ) -> None:
-        self._credentials, self._limits = credentials, limits
-        self._received, self._joined, self._on_left, self._timer = (
-            received,
-            joined,
-            on_left,
-            timer,
-        )
-        self._cancelled, self._outdated = cancelled, outdated
+        self._credentials = credentials
+        self._limits = limits
+        self._on_received = received
+        self._on_joined = joined
+        self._on_left = on_left
+        self._timer = timer
+        self._on_cancelled = cancelled
+        self._on_outdated = outdated
         self._incarnation = hello().incarnation
-        self._loop, self._post, self._on_tick = loop, loop.post, tick
+        self._loop = loop
+        self._post = loop.post
+        self._on_tick = tick
         self._woken = True
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cluster", daemon=True)
+
         # Only the event loop modifies these. Other threads read single entries.
         self._peers: dict[int, PeerState] = {}
         self._links: dict[MessageLink, PeerState | None] = {}  # None: the link is ignored
@@ -118,13 +124,17 @@ class PeerLinks:
             own=address,
             source=source,
             post=self._post,
-            opened=self._listens,
+            opened=self._on_port_open,
             connected=self._attach,
             failed=self._record_dial_failure,
         )
+
         self.duplicates = DuplicateWatch()
         self._totals: Counter[str] = Counter()
-        self._next_ns = self._ticked_ns = self._expiry_ns = time.monotonic_ns()
+        now = time.monotonic_ns()
+        self._next_tick_ns = now
+        self._last_tick_ns = now
+        self._next_expiry_check_ns = now
 
     def start(self) -> None:
         self._thread.start()
@@ -143,7 +153,8 @@ class PeerLinks:
         if self._ended.is_set():
             connection.close()
         else:
-            host, port = connection.address[0], connection.hello.port
+            host = connection.address[0]
+            port = connection.hello.port
             self._post(self._attach, connection, (host, port))
 
     def refused(self, address: Address, error: PeerError) -> None:
@@ -176,10 +187,10 @@ class PeerLinks:
             address = (str(ipaddress.ip_address(host)), port)
         except ValueError:
             ended = self._ended if forever else None
-            looking = partial(
+            resolve = partial(
                 resolve_host, host, port, partial(self._post, self._add_address), ended
             )
-            threading.Thread(target=looking, daemon=True).start()
+            threading.Thread(target=resolve, daemon=True).start()
         else:
             self._post(self._add_address, address, forever)
 
@@ -210,8 +221,10 @@ class PeerLinks:
 
     def send_cancel(self, node_id: str, token: bytes) -> bool:
         """Notifies a peer that the call with *token* is cancelled. False if it is unreachable."""
-        matching = (s for s in list(self._peers.values()) if s.peer.node_id == node_id)
-        return any(self._write(state, bytes([CANCEL]) + token) for state in matching)
+        for state in list(self._peers.values()):
+            if state.peer.node_id == node_id and self._write(state, bytes([CANCEL]) + token):
+                return True
+        return False
 
     def _write(self, state: PeerState, data: bytes) -> bool:
         try:
@@ -219,30 +232,33 @@ class PeerLinks:
         except IndexError:
             return False
         if not link.write(data):
-            self._post(self._watch, link)
+            self._post(self._watch_writes, link)
         return True
 
     def _run(self) -> None:
         timer_ns: int | None = None
         while not self._ended.is_set():
-            due = self._next_ns if timer_ns is None else min(self._next_ns, timer_ns)
-            wait_ns = 0 if self._woken else max(0, due - time.monotonic_ns())
+            due_ns = self._next_tick_ns if timer_ns is None else min(self._next_tick_ns, timer_ns)
+            wait_ns = 0 if self._woken else max(0, due_ns - time.monotonic_ns())
             ready = self._loop.wait(wait_ns / SECOND)
             if self._ended.is_set():
                 break
+
             now = time.monotonic_ns()
-            late = now - due
-            if late <= _LATE_NS:  # normal jitter: the selector has millisecond resolution
-                late = 0
+            late_ns = now - due_ns
+            if late_ns <= _STALL_NS:  # normal jitter: the selector has millisecond resolution
+                late_ns = 0
             else:
-                self._extend_timeouts(late)
-            if now >= min(self._next_ns, self._ticked_ns + _TICK_NS):
+                self._extend_timeouts(late_ns)
+
+            if now >= min(self._next_tick_ns, self._last_tick_ns + _TICK_NS):
                 # Reuse the same clock reading. If this thread stalls from here on, the next
                 # iteration sees the delay and extends the peers' timeouts before checking them.
                 self._call_guarded(self._tick, now)
-            if self._woken or late or (timer_ns is not None and now >= timer_ns):
+            if self._woken or late_ns or (timer_ns is not None and now >= timer_ns):
                 self._woken = False
-                timer_ns = self._call_guarded(self._timer, now, late)
+                timer_ns = self._call_guarded(self._timer, now, late_ns)
+
             for key, mask in ready:
                 self._call_guarded(key.data, mask)
             for call in self._loop.posted():
@@ -278,12 +294,12 @@ class PeerLinks:
         if forever or not (self._dialer.is_busy(address) or address in self._connected_addresses()):
             now = time.monotonic_ns()
             self._dialer.schedule.add(address, now, forever=forever)
-            self._next_ns = min(self._next_ns, now)
+            self._next_tick_ns = min(self._next_tick_ns, now)
 
     def _connected_addresses(self) -> set[Address]:
         return {state.peer.address for state in self._peers.values()}
 
-    def _listens(self, address: Address) -> None:
+    def _on_port_open(self, address: Address) -> None:
         """Extends the reconnect deadline of a peer whose port still accepts connections."""
         for state in self._peers.values():
             if state.peer.address == address and not state.links:
@@ -291,29 +307,32 @@ class PeerLinks:
 
     def _record_dial_failure(self, address: Address, error: PeerError) -> bool:
         """Records a failed attempt to dial *address*, and returns whether it was the first."""
-        is_first, now = self._dialer.note(address, error, dialled=True), time.monotonic_ns()
+        is_first = self._dialer.note(address, error, dialled=True)
+        now = time.monotonic_ns()
         for state in list(self._peers.values()):
             if state.peer.address == address and not state.links:
                 if error.cause in ("not listening", "removed", "expired"):
                     self._leave(state, error.cause)
                 else:
                     state.dial_ns = now + max(_REDIAL_NS, (now - state.broken_ns) // 4)
-                    self._next_ns = min(self._next_ns, state.dial_ns)
+                    self._next_tick_ns = min(self._next_tick_ns, state.dial_ns)
         return is_first
 
     def _attach(self, connection: SecureConnection, address: Address) -> None:
+        """Adds a new *connection*, whose node listens at *address*, to the state of its peer."""
         now = time.monotonic_ns()
-        subject, hello = connection.subject, connection.hello
+        subject = connection.subject
+        hello = connection.hello
         link = MessageLink(connection, now)
         if subject.number == self._credentials.number:
             self._met_itself(link, address)
             return
-        if subject.role != "node" or self._credentials.revocations.revoked(
-            connection.certificate.serial_number
-        ):
+        revocations = self._credentials.revocations
+        if subject.role != "node" or revocations.revoked(connection.certificate.serial_number):
             link.write(bytes([BYE]))
             link.close()
             return
+
         peer = Peer(
             number=subject.number,
             node_id=subject.node_id,
@@ -325,28 +344,39 @@ class PeerLinks:
             serial=connection.certificate.serial_number,
             calls=hello.calls,
         )
-        self._loop.add(link.sock, partial(self._ready, link))
+
+        self._loop.add(link.sock, partial(self._on_ready, link))
         self._dialer.reached(address, now)
+
         state = self._peers.get(peer.number)
         if state is not None and state.peer.incarnation != peer.incarnation:
             if self.duplicates.holds(peer.number, peer.incarnation):
                 self._links[link] = None
                 self.duplicates.hold(link, address, now)
                 return
-            # Ignore anything that still arrives from the peer's previous process.
-            for old in state.links:
-                self._links[old] = None
-                if state.peer.address != address:
-                    self.duplicates.hold(old, state.peer.address, now)
-            state.links.clear()
-            self._leave(state, "restarted")
+            self._retire_process(state, address, now)
             state = None
+        self._add_link(link, peer, state, now)
+
+    def _retire_process(self, state: PeerState, new_address: Address, now: int) -> None:
+        """Removes a peer that has restarted, and ignores what its previous process still sends."""
+        for link in state.links:
+            self._links[link] = None
+            if state.peer.address != new_address:
+                self.duplicates.hold(link, state.peer.address, now)
+        state.links.clear()
+        self._leave(state, "restarted")
+
+    def _add_link(self, link: MessageLink, peer: Peer, state: PeerState | None, now: int) -> None:
+        """Makes *link* the newest link of *peer*, whose *state* is None if it is new."""
+        hello = link.connection.hello
         is_news = state is None
         if state is None:
             self._make_room()
             state = self._peers[peer.number] = PeerState(peer, [], now, now, hello.revocations)
         elif state.links:
             peer = replace(peer, address=state.peer.address)
+
         # Announce a peer that is back after a silence, so that it gets offers immediately.
         is_news = is_news or peer != state.peer or state.is_unheard(now)
         state.peer = peer
@@ -354,10 +384,11 @@ class PeerLinks:
         state.revocations = max(state.revocations, hello.revocations)
         self._links[link] = state
         state.links.append(link)
+
         if is_news:
-            self._call_guarded(self._joined, peer)
-        self._next_ns = min(self._next_ns, now + _BUSY_TICK_NS)
-        self._ready(link)  # messages may have arrived together with the hello
+            self._call_guarded(self._on_joined, peer)
+        self._next_tick_ns = min(self._next_tick_ns, now + _BUSY_TICK_NS)
+        self._on_ready(link)  # messages may have arrived together with the hello
 
     def _met_itself(self, link: MessageLink, address: Address) -> None:
         link.close()
@@ -366,13 +397,14 @@ class PeerLinks:
             self._dialer.schedule.forget(address)
             return
         message = f"{address[0]}:{address[1]} uses this node's bundle: each node needs its own"
-        own, now = self._credentials, time.monotonic_ns()
+        own = self._credentials
+        now = time.monotonic_ns()
         self.duplicates.met_own(Duplicate(own.node_id, own.number, address), now)
         self._dialer.schedule.add(address, now)  # to notice when it is gone
         if self._record_dial_failure(address, PeerError(message, cause="identity")):
             _log.warning("%s", message)
 
-    def _take_ignored(self, link: MessageLink, message: bytes) -> None:
+    def _handle_ignored_message(self, link: MessageLink, message: bytes) -> None:
         """Tells two machines with one identity about each other; each verifies it by dialing."""
         duplicate = self.duplicates.take(link, message, time.monotonic_ns())
         if duplicate is not None and (state := self._peers.get(duplicate.number)) is not None:
@@ -384,22 +416,23 @@ class PeerLinks:
             oldest = min(self._peers.values(), key=lambda state: state.used_ns)
             self._leave(oldest, "evicted", bye=True)
 
-    def _watch(self, link: MessageLink) -> None:
-        """Calls :meth:`_ready` once *link* is writable again."""
+    def _watch_writes(self, link: MessageLink) -> None:
+        """Calls :meth:`_on_ready` once *link* is writable again."""
         if link in self._links:
             self._loop.watch_writes(link.sock, True)
 
-    def _ready(self, link: MessageLink, mask: int = selectors.EVENT_READ) -> None:
+    def _on_ready(self, link: MessageLink, mask: int = selectors.EVENT_READ) -> None:
         if link not in self._links:
             return
         if mask & selectors.EVENT_WRITE and link.flush():
             self._loop.watch_writes(link.sock, False)
         try:
-            messages, ended = link.read()
+            messages, has_ended = link.read()
         except MalformedMessage as error:
             self._totals["malformed"] += 1
             _log.info("%s: %s", link.connection.subject.node_id, error)
-            messages, ended = [], True
+            messages = []
+            has_ended = True
         state = self._links[link]
         if messages and state is not None:
             state.last_received_ns = time.monotonic_ns()
@@ -407,27 +440,28 @@ class PeerLinks:
             # A callback or a goodbye may have closed the link in the meantime.
             state = self._links.get(link)
             if state is not None and message:
-                self._take(state, message)
+                self._handle_message(state, message)
             elif message:
-                self._take_ignored(link, message)
-        if ended:
+                self._handle_ignored_message(link, message)
+        if has_ended:
             self._on_connection_lost(link)
 
-    def _take(self, state: PeerState, message: bytes) -> None:
+    def _handle_message(self, state: PeerState, message: bytes) -> None:
         kind = message[0]
         if kind < PING:
             state.used_ns = state.last_received_ns
-            self._call_guarded(self._received, state.peer, message)
+            self._call_guarded(self._on_received, state.peer, message)
         elif kind == PING:
             self._write(state, bytes([PONG]))
         elif kind == BYE:
             self._leave(state, "closed")
         elif kind == CANCEL:
-            self._cancelled(state.peer.number, message[1:])
+            self._on_cancelled(state.peer.number, message[1:])
         elif kind == DUPLICATE and (address := unpack_address(message[1:])) is not None:
             self._add_address(address)
         elif kind == REVOCATIONS and len(message) >= 1 + _NUMBER.size:
-            state.revocations, state.list_ns = _NUMBER.unpack_from(message, 1)[0], 0
+            state.revocations = _NUMBER.unpack_from(message, 1)[0]
+            state.list_ns = 0
             self._check_revocation_lists()
 
     def _on_connection_lost(self, link: MessageLink) -> None:
@@ -443,8 +477,9 @@ class PeerLinks:
         if not state.links:
             now = time.monotonic_ns()
             state.broken_ns = now
-            state.until_ns, state.dial_ns = now + _BROKEN_NS, now + _REDIAL_NS
-            self._next_ns = min(self._next_ns, state.dial_ns)
+            state.until_ns = now + _BROKEN_NS
+            state.dial_ns = now + _REDIAL_NS
+            self._next_tick_ns = min(self._next_tick_ns, state.dial_ns)
             self._dialer.dial(state.peer.address)
 
     def _close(self, link: MessageLink) -> None:
@@ -485,32 +520,40 @@ class PeerLinks:
         """Reports a peer that has a newer revocation list."""
         now = time.monotonic_ns()
         for state in self._peers.values():
-            newer = state.revocations > self._credentials.revocations.number
-            if newer and now >= state.list_ns and self._outdated(state.peer):
-                state.list_ns = now + _LIST_NS  # the fetch may fail, or the claim may be false
+            is_newer = state.revocations > self._credentials.revocations.number
+            if is_newer and now >= state.list_ns and self._on_outdated(state.peer):
+                # The fetch may fail, or the claim may be false.
+                state.list_ns = now + _LIST_FETCH_NS
                 return
 
     def _tick(self, now: int) -> None:
-        busy = False
+        is_busy = False
         for state in list(self._peers.values()):
-            busy = self._check_liveness(state, now) or busy
+            if self._check_liveness(state, now):
+                is_busy = True
         for link in self.duplicates.poll(now):
             self._close(link)
         self._on_tick(now)
         self._dialer.dial_due(now, self._connected_addresses())
         self._check_revocation_lists()
-        if now >= self._expiry_ns:
-            self._expiry_ns = now + _EXPIRY_NS
-            utc_now = datetime.now(timezone.utc)
-            for state in [s for s in self._peers.values() if s.peer.expires < utc_now]:
-                self._leave(state, "expired")
-        self._ticked_ns = now
+
+        if now >= self._next_expiry_check_ns:
+            self._next_expiry_check_ns = now + _EXPIRY_CHECK_NS
+            self._remove_expired_peers()
+
+        self._last_tick_ns = now
         idle_ns = max(_TICK_NS, min(_IDLE_TICK_NS, self._limits.keepalive_ns // 4))
-        following = now + (_BUSY_TICK_NS if busy else idle_ns)
+        next_tick_ns = now + (_BUSY_TICK_NS if is_busy else idle_ns)
         dial_ns = self._dialer.schedule.next_ns()
-        self._next_ns = (
-            following if dial_ns is None else min(following, max(dial_ns, now + MILLISECOND))
-        )
+        if dial_ns is not None:
+            next_tick_ns = min(next_tick_ns, max(dial_ns, now + MILLISECOND))
+        self._next_tick_ns = next_tick_ns
+
+    def _remove_expired_peers(self) -> None:
+        utc_now = datetime.now(timezone.utc)
+        expired = [state for state in self._peers.values() if state.peer.expires < utc_now]
+        for state in expired:
+            self._leave(state, "expired")
 
     def _check_liveness(self, state: PeerState, now: int) -> bool:
         """Checks whether a peer is alive, and returns whether to check again soon."""
@@ -521,6 +564,7 @@ class PeerLinks:
                 state.dial_ns = now + _SECOND_DIAL_NS
                 self._dialer.dial(state.peer.address)
             return True
+
         limits = self._limits
         timeout_factor = _IDLE_TIMEOUT_FACTOR if now - state.used_ns > limits.idle_ns else 1
         quiet_ns = now - state.last_received_ns
@@ -528,18 +572,25 @@ class PeerLinks:
         if quiet_ns > limits.silence_ns * timeout_factor:
             self._leave(state, "silent")
             return False
+
         if quiet_ns > keepalive_ns and now - state.pinged_ns > keepalive_ns // 4:
             state.pinged_ns = now
             self._write(state, bytes([PING]))
-        if state.is_unheard(now) and now >= state.dial_ns and state.links[-1].retransmits() >= 2:
+        may_dial = state.is_unheard(now) and now >= state.dial_ns
+        if may_dial and state.links[-1].retransmits() >= _MIN_RETRANSMITS:
             state.dial_ns = now + _SECOND_DIAL_NS
             self._dialer.dial(state.peer.address)
+        self._close_spare_links(state, now)
+        return False
+
+    def _close_spare_links(self, state: PeerState, now: int) -> None:
+        """Closes all links but the newest. Of two nodes, the one with the higher number does so."""
         if (
             len(state.links) > 1
-            and now - state.links[-1].opened_ns > _SPARE_NS
+            and now - state.links[-1].opened_ns > _SPARE_LINK_NS
             and self._credentials.number > state.peer.number
         ):
-            spare, state.links[:] = state.links[:-1], state.links[-1:]
-            for old in spare:
-                self._close(old)
-        return False
+            spare_links = state.links[:-1]
+            del state.links[:-1]
+            for link in spare_links:
+                self._close(link)

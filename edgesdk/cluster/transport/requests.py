@@ -59,11 +59,12 @@ class NodeClient:
 
     def request(self, verb: str, body: Any = None) -> Any:
         """Returns the node's response as msgpack-compatible values."""
-        connection, deadline = self._connection, time.monotonic() + self._timeout
+        connection = self._connection
+        deadline = time.monotonic() + self._timeout
         data = msgspec.msgpack.encode(body)
         with explained(connection.address):
-            left_ns = int(self._timeout * 1e9)
-            for piece in pack_frame(left_ns, NO_TOKEN, CallHeader(verb), [data]):
+            time_left_ns = int(self._timeout * 1e9)
+            for piece in pack_frame(time_left_ns, NO_TOKEN, CallHeader(verb), [data]):
                 connection.write(piece, deadline)
             _, header, answer = read_answer(connection, NO_TOKEN, MAX_ANSWER_BYTES, deadline)
             if header.reason:

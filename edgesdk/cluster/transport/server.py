@@ -26,17 +26,20 @@ from edgesdk.support.node_requests import UNKNOWN_VERB
 log = logging.getLogger(__name__)
 
 MAX_REQUEST_BYTES = 1 << 20
-_CALL_CONNECTIONS_A_MEMBER, _CALL_CONNECTIONS = 8, 512
+_MAX_CONNECTIONS_PER_MEMBER = 8
+_MAX_CONNECTIONS = 512
 # More than the balancer reserves, because the size in an offer is an estimate.
-_HELD_BYTES = 32 << 20
-_UNREAD_BYTES = 24 << 20  # of answers; a caller that leaves more unread is disconnected
+_MAX_HELD_BYTES = 32 << 20
+_MAX_UNREAD_BYTES = 24 << 20  # of answers; a caller that leaves more unread is disconnected
 _NEVER_NS = 1 << 62
-_LONGEST_NS = 60_000_000_000
+_MAX_TIME_LEFT_NS = 60_000_000_000
 _IDLE_SECONDS = 120.0  # twice the clients' idle timeout
 _HEADER_SECONDS = 3.0
 _ANSWER_SECONDS = 10.0
 # The number of early cancellations to keep: a cancel message can overtake a large group.
-_REMEMBERED = 256
+_MAX_EARLY_CANCELLATIONS = 256
+_MAX_PROVENANCE_BYTES = 4 << 10
+_MAX_MESSAGE_CHARACTERS = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,17 +83,20 @@ class IncomingGroup:
         origin: int,
         token: bytes,
         header: GroupHeader,
-        left_us: int,
+        time_left_us: int,
         ended: Callable[[IncomingGroup, AnswerHeader, bytes], object],
     ) -> None:
-        self.origin, self.token = origin, token
-        self.header, self.payload_bytes = header, sum(header.sizes)
+        self.origin = origin
+        self.token = token
+        self.header = header
+        self.payload_bytes = sum(header.sizes)
         self.arrived_ns = time.monotonic_ns()
-        self.deadline_ns = self.arrived_ns + min(left_us * 1000, _LONGEST_NS)
+        self.deadline_ns = self.arrived_ns + min(time_left_us * 1000, _MAX_TIME_LEFT_NS)
         self.parts: Sequence[memoryview] = ()
         self.cancelled = False
         """Whether the sender has stopped waiting, because it cancelled or the deadline passed."""
-        self._send_answer, self._is_over = ended, False
+        self._send_answer = ended
+        self._is_over = False
         self._lock = threading.Lock()
 
     @property
@@ -102,13 +108,13 @@ class IncomingGroup:
 
         *provenance* (up to 4 KiB) describes what produced the values, for the origin's records.
         """
-        if len(body) > MAX_REPLY_BYTES or len(provenance) > 4 << 10:
+        if len(body) > MAX_REPLY_BYTES or len(provenance) > _MAX_PROVENANCE_BYTES:
             return self.fail("failed", f"a response of {len(body)} bytes is too large")
         return self._end(AnswerHeader(provenance=provenance), body)
 
     def fail(self, reason: str, message: str = "") -> bool:
         """Rejects the call with a reason such as ``token`` or ``busy``; False if it has ended."""
-        return self._end(AnswerHeader(reason, message[:1000]))
+        return self._end(AnswerHeader(reason, message[:_MAX_MESSAGE_CHARACTERS]))
 
     def cancel(self, reason: str = "cancelled") -> None:
         self._end(AnswerHeader(reason), cancelled=True)
@@ -119,14 +125,17 @@ class IncomingGroup:
         with self._lock:
             if not self._is_over:
                 # The transfer belongs to the link's time, not to this node's processing time.
-                self.parts, self.arrived_ns = parts, time.monotonic_ns()
+                self.parts = parts
+                self.arrived_ns = time.monotonic_ns()
             return not self._is_over
 
     def _end(self, header: AnswerHeader, body: bytes = b"", *, cancelled: bool = False) -> bool:
         with self._lock:
             if self._is_over:
                 return False
-            self._is_over, self.cancelled, self.parts = True, cancelled, ()
+            self._is_over = True
+            self.cancelled = cancelled
+            self.parts = ()
         self._send_answer(self, header, body)
         return True
 
@@ -141,11 +150,12 @@ class _Session:
         self.stream = ServedStream(connection, self._expire)
 
     def answer(self, held_ns: int, token: bytes, header: AnswerHeader, body: bytes = b"") -> None:
-        if self.stream.unsent_bytes > _UNREAD_BYTES:
+        if self.stream.unsent_bytes > _MAX_UNREAD_BYTES:
             self.connection.abort()
         self.stream.write(pack_frame(held_ns, token, header, [body]))
 
     def _expire(self) -> float:
+        """Cancels the overdue groups, and returns the next deadline in seconds."""
         now_ns = time.monotonic_ns()
         if now_ns >= self.expiry_ns:
             self.expiry_ns = _NEVER_NS
@@ -176,12 +186,14 @@ class CallServer:
         arrived: Callable[[IncomingGroup], object],
         is_reserved: Callable[[int, bytes], bool] | None = None,
     ) -> None:
-        self._handlers, self._arrived, self._is_reserved = dict(handlers), arrived, is_reserved
+        self._handlers = dict(handlers)
+        self._arrived = arrived
+        self._is_reserved = is_reserved
         self._lock = threading.Lock()
         self._connections: set[SecureConnection] = set()
         self._open_groups: dict[tuple[int, bytes], IncomingGroup] = {}
         self._held_bytes: Counter[int] = Counter()  # by origin
-        self._unwanted: deque[tuple[int, bytes]] = deque(maxlen=_REMEMBERED)
+        self._early_cancellations: deque[tuple[int, bytes]] = deque(maxlen=_MAX_EARLY_CANCELLATIONS)
         self._counts: Counter[str] = Counter()
         self._closed = False
 
@@ -199,7 +211,8 @@ class CallServer:
         except MalformedMessage as error:
             self._count("malformed")
             log.info("%s sent a malformed call: %s", connection.subject.node_id, error)
-            session.answer(0, NO_TOKEN, AnswerHeader("malformed", str(error)[:1000]))
+            message = str(error)[:_MAX_MESSAGE_CHARACTERS]
+            session.answer(0, NO_TOKEN, AnswerHeader("malformed", message))
             session.stream.close_gently()
         except OSError:
             pass  # the caller disconnected or timed out
@@ -215,7 +228,7 @@ class CallServer:
         with self._lock:
             group = self._open_groups.get((number, token))
             if group is None:
-                self._unwanted.append((number, token))
+                self._early_cancellations.append((number, token))
         if group is not None:
             group.cancel()
 
@@ -253,34 +266,38 @@ class CallServer:
         with self._lock:
             if self._closed:
                 return False
-            own = [c for c in self._connections if c.subject.number == connection.subject.number]
-            full = len(self._connections) >= _CALL_CONNECTIONS
-            if len(own) >= _CALL_CONNECTIONS_A_MEMBER or full:
+            number = connection.subject.number
+            same_member = [known for known in self._connections if known.subject.number == number]
+            is_full = len(self._connections) >= _MAX_CONNECTIONS
+            if len(same_member) >= _MAX_CONNECTIONS_PER_MEMBER or is_full:
                 self._counts["excess"] += 1
-                oldest = min(own or self._connections, key=lambda other: other.used)
+                oldest = min(same_member or self._connections, key=lambda known: known.used)
                 self._connections.remove(oldest)
                 oldest.abort()
             self._connections.add(connection)
         return True
 
     def _serve_one(self, session: _Session) -> bool:
+        """Reads and handles one call. Returns False if the connection has ended."""
         incoming = read_call(
             session.stream, idle_seconds=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS
         )
         if incoming is None:
             return False
-        left_us, token, call, payload_size = incoming
+        time_left_us, token, call, payload_size = incoming
         if call.group is None:
             self._serve_request(session, call.verb, payload_size)
             return True
+
         origin = session.connection.subject.number
         group = IncomingGroup(
-            origin, token, call.group, left_us, partial(self._send_answer, session)
+            origin, token, call.group, time_left_us, partial(self._send_answer, session)
         )
         if not payload_size or group.payload_bytes != payload_size:
             raise MalformedMessage(
                 f"a group of {payload_size} bytes whose images add up to {group.payload_bytes}"
             )
+
         # A late payload is read to its end, because other groups follow it on the connection.
         deadline = group.deadline_ns / 1e9 + _HEADER_SECONDS
         if reason := self._admit(session, group):
@@ -288,6 +305,7 @@ class CallServer:
             session.answer(0, token, AnswerHeader(reason))
             session.stream.discard(payload_size, deadline)
             return True
+
         # Untouched pages use no memory, so a header alone cannot make this node allocate.
         payload = np.empty(payload_size, np.uint8).data
         session.stream.read_into(payload, deadline)
@@ -303,16 +321,18 @@ class CallServer:
         """Admits the group, or returns the reason for refusing it."""
         if self._is_reserved is not None and not self._is_reserved(group.origin, group.token):
             return "token"
-        key, size = (group.origin, group.token), group.payload_bytes
+        key = (group.origin, group.token)
+        size = group.payload_bytes
         with self._lock:
             if self._closed:
                 return "closed"
             if key in self._open_groups:
                 return "token"
-            if key in self._unwanted:
+            if key in self._early_cancellations:
                 return "cancelled"
-            own, total = self._held_bytes[group.origin], self._held_bytes.total()
-            if not fits_buffer(size, own, total, _HELD_BYTES):
+            origin_bytes = self._held_bytes[group.origin]
+            total_bytes = self._held_bytes.total()
+            if not fits_buffer(size, origin_bytes, total_bytes, _MAX_HELD_BYTES):
                 return "busy"
             self._open_groups[key] = group
             self._held_bytes[group.origin] += size
@@ -334,37 +354,43 @@ class CallServer:
         session.answer(time.monotonic_ns() - group.arrived_ns, group.token, header, body)
 
     def _serve_request(self, session: _Session, verb: str, size: int) -> None:
-        connection, deadline = session.connection, time.monotonic() + _ANSWER_SECONDS
+        connection = session.connection
+        deadline = time.monotonic() + _ANSWER_SECONDS
         subject = connection.subject
         handler = self._handlers.get(verb)
-        allowed = handler is not None and subject.role in handler.roles
-        max_bytes = handler.max_bytes if handler is not None and allowed else MAX_REQUEST_BYTES
+        is_allowed = handler is not None and subject.role in handler.roles
+        max_bytes = handler.max_bytes if handler is not None and is_allowed else MAX_REQUEST_BYTES
         if size > max_bytes:
             raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {max_bytes}")
         try:
             body = msgspec.msgpack.decode(session.stream.read(size, deadline))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise MalformedMessage(f"malformed request: {error}") from None
+
         answer = b""
         if handler is None:
             header = AnswerHeader("protocol", f"{verb!r} {UNKNOWN_VERB}")
-        elif not allowed:
+        elif not is_allowed:
             allowed_roles = " or ".join(sorted(handler.roles))
             header = AnswerHeader(
                 "role", f"{verb} requires the role {allowed_roles}, not {subject.role}"
             )
         else:
             caller = Caller(subject.node_id, subject.number, subject.role, connection.address)
-            try:
-                header, answer = (
-                    AnswerHeader(),
-                    msgspec.msgpack.encode(handler.answer(caller, body)),
-                )
-            except EdgeError as error:
-                header = AnswerHeader("refused", str(error)[:1000])
-            except Exception as error:
-                log.exception("the request %s failed", verb)
-                message = f"{type(error).__name__}: {error} (a bug in edgesdk)"
-                header = AnswerHeader("refused", message[:1000])
+            header, answer = _run_handler(handler, verb, caller, body)
         session.answer(0, NO_TOKEN, header, answer)
         session.stream.drain(time.monotonic() + _ANSWER_SECONDS)
+
+
+def _run_handler(
+    handler: Handler, verb: str, caller: Caller, body: Any
+) -> tuple[AnswerHeader, bytes]:
+    """Returns the header and payload of the answer to a request. An exception becomes a refusal."""
+    try:
+        return AnswerHeader(), msgspec.msgpack.encode(handler.answer(caller, body))
+    except EdgeError as error:
+        message = str(error)
+    except Exception as error:
+        log.exception("the request %s failed", verb)
+        message = f"{type(error).__name__}: {error} (a bug in edgesdk)"
+    return AnswerHeader("refused", message[:_MAX_MESSAGE_CHARACTERS]), b""

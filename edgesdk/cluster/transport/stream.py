@@ -44,9 +44,10 @@ class CallStream:
         Returns False if :meth:`flush` must be called when the socket is writable.
         """
         with self._lock:
-            for piece in pieces if self._is_open else ():
-                self._unsent.append(memoryview(piece))
-                self.unsent_bytes += len(piece)
+            if self._is_open:
+                for piece in pieces:
+                    self._unsent.append(memoryview(piece))
+                    self.unsent_bytes += len(piece)
             return self._push()
 
     def flush(self) -> bool:
@@ -159,7 +160,8 @@ class ServedStream(CallStream):
             self._wake = -1
 
     def _wait(self, events: int, deadline: float) -> None:
-        until, now = min(deadline, self._run_timers()), time.monotonic()
+        until = min(deadline, self._run_timers())
+        now = time.monotonic()
         if now >= deadline:
             raise TimeoutError("the deadline has passed")
         self._poll.register(self.sock, events | (select.POLLOUT if self.unsent_bytes else 0))

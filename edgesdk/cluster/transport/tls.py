@@ -95,16 +95,10 @@ def explain(error: OSError, where: str) -> PeerError:
     """Turns an error of connecting, of the handshake or of reading into a PeerError."""
     cause: Cause
     if isinstance(error, ssl.SSLCertVerificationError):
-        code = error.verify_code
-        other: tuple[Cause, str] = (
-            "protocol",
-            f"the peer's certificate was rejected (OpenSSL verification error {code})",
-        )
-        cause, message = _REFUSALS_OF_PEERS.get(
-            code, _OTHER_CLUSTER if code in _OF_ANOTHER else other
-        )
+        cause, message = _explain_verification_error(error.verify_code)
     elif isinstance(error, (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError)):
-        cause, message = "refused", "the peer closed the connection"
+        cause = "refused"
+        message = "the peer closed the connection"
     elif isinstance(error, ssl.SSLError):
         reason = (error.reason or str(error)).lower().replace("_", " ")
         cause, message = next(
@@ -115,10 +109,21 @@ def explain(error: OSError, where: str) -> PeerError:
         cause = "not listening"
         message = "connection refused: check the port and that the agent is running"
     elif isinstance(error, TimeoutError):
-        cause, message = "silent", "no response: check the address and any firewalls"
+        cause = "silent"
+        message = "no response: check the address and any firewalls"
     else:
-        cause, message = "unreachable", f"cannot be reached: {error.strerror or error}"
+        cause = "unreachable"
+        message = f"cannot be reached: {error.strerror or error}"
     return PeerError(f"{where}: {message}", cause=cause)
+
+
+def _explain_verification_error(code: int) -> tuple[Cause, str]:
+    """Returns why this side refused a peer's certificate, given OpenSSL's X509_V_ERR *code*."""
+    if code in _REFUSALS_OF_PEERS:
+        return _REFUSALS_OF_PEERS[code]
+    if code in _OTHER_CLUSTER_CODES:
+        return _OTHER_CLUSTER
+    return "protocol", f"the peer's certificate was rejected (OpenSSL verification error {code})"
 
 
 _WRONG_LIST = (
@@ -142,8 +147,9 @@ _REFUSALS_OF_PEERS: dict[int, tuple[Cause, str]] = {
 }
 """Why this side refuses a peer's certificate, by OpenSSL's X509_V_ERR code."""
 SELF_REVOKED = "this node was removed (revoked)"
-"""Tells that refusal from this node's own refusal of a revoked peer, which has the same cause."""
-_OF_ANOTHER = {2, 7, 18, 19, 20, 21, 24, 26, 27, 28, 29, 30}
+"""Distinguishes a peer's refusal of this node from the reverse, which has the same cause."""
+# The X509_V_ERR codes for a certificate that this cluster's authority did not issue.
+_OTHER_CLUSTER_CODES = {2, 7, 18, 19, 20, 21, 24, 26, 27, 28, 29, 30}
 _OTHER_CLUSTER: tuple[Cause, str] = (
     "another cluster",
     "the peer's certificate belongs to another cluster",
@@ -223,7 +229,7 @@ def _configure_context(context: ssl.SSLContext, credentials: Credentials) -> ssl
     trusted = pem(credentials.authority) + pem(credentials.revocations.current)
     with in_memory(trusted) as path:
         context.load_verify_locations(path)
-    _show_certificate(context, credentials)
+    _load_own_certificate(context, credentials)
     return context
 
 
@@ -231,12 +237,15 @@ def anonymous_server_context(credentials: Credentials) -> ssl.SSLContext:
     """Creates a server context for clients without a valid certificate: joining and renewal."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    _show_certificate(context, credentials)
+    _load_own_certificate(context, credentials)
     return context
 
 
 def anonymous_client_context() -> ssl.SSLContext:
-    """Creates its counterpart. The caller must check the server's certificate itself."""
+    """Creates the client context for joining and renewal.
+
+    The caller must check the server's certificate itself.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -267,7 +276,7 @@ def _read_exactly(connection: ssl.SSLSocket, count: int) -> bytes:
     return data
 
 
-def _show_certificate(context: ssl.SSLContext, credentials: Credentials) -> None:
+def _load_own_certificate(context: ssl.SSLContext, credentials: Credentials) -> None:
     keys = credentials.keys
     with in_memory(pem(keys.certificate) + key_pem(keys.key)) as path:
         context.load_cert_chain(path)

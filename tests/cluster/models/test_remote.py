@@ -232,7 +232,7 @@ def test_a_broken_or_unidentified_model_is_an_error(site: Site, cards: Cards) ->
 def test_a_requirement_takes_the_model_of_a_peer_and_keeps_it(
     site: Site, cards: Cards, monkeypatch: pytest.MonkeyPatch, runtime: bool
 ) -> None:
-    monkeypatch.setattr(loaded, "_MEET_S", 30.0)
+    monkeypatch.setattr(loaded, "_DISCOVERY_S", 30.0)
     publish(site, monkeypatch, "large-cells")
     with (
         site.start("server", detect(cards.cells)),
@@ -250,7 +250,7 @@ def test_a_requirement_takes_the_model_of_a_peer_and_keeps_it(
 def test_a_requirement_that_only_a_peer_can_meet_is_resolved(
     site: Site, cards: Cards, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loaded, "_MEET_S", 30.0)
+    monkeypatch.setattr(loaded, "_DISCOVERY_S", 30.0)
     site.start("server", detect(cards.cells))
     site.start("camera", detect(REQUIREMENT), runtime=False)
     site.wait_for_record("camera", "ok")
@@ -259,7 +259,7 @@ def test_a_requirement_that_only_a_peer_can_meet_is_resolved(
 def test_a_requirement_is_downloaded_if_no_peer_meets_it(
     site: Site, cards: Cards, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loaded, "_MEET_S", 0.5)
+    monkeypatch.setattr(loaded, "_DISCOVERY_S", 0.5)
     publish(site, monkeypatch, "large-cells")
     site.start("server", f"camera.classify({cards.colours!r})")
     site.start("camera", detect(REQUIREMENT))
