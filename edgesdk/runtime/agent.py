@@ -84,8 +84,9 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 def read_assignments(
     document: Any, folder: Path | None = None, programs: ProgramStore | None = None
 ) -> NodeAssignment:
-    """Validates the JSON *document*, resolving relative paths against *folder* and program files
-    through *programs*.
+    """Validates the JSON *document* of an assignment.
+
+    Relative paths are resolved against *folder*, and program files through *programs*.
 
     Raises ConfigError, with camera passwords redacted.
     """
@@ -117,16 +118,17 @@ def _check_source(name: str, camera: CameraConfig) -> None:
 
 
 def assigned(config: Config, assignment: NodeAssignment) -> Config:
-    """Merges the assignment *assignment* into *config*. Raises ConfigError listing every
-    conflict."""
+    """Merges *assignment* into *config*. Raises ConfigError, which lists every conflict."""
     errors = []
-    cameras, apps = dict(config.cameras), dict(config.apps)
+    cameras = dict(config.cameras)
+    apps = dict(config.apps)
     for name, camera in assignment.cameras.items():
         existing = cameras.setdefault(name, camera)
         if existing.uri != camera.uri:
             errors.append(
                 f"camera {name}: this node's configuration file has a different source for it"
             )
+
     for name, app in assignment.apps.items():
         known_app = apps.get(name)
         if known_app is None:
@@ -143,6 +145,7 @@ def assigned(config: Config, assignment: NodeAssignment) -> Config:
             for camera_name in app.cameras or ()
             if camera_name not in cameras
         ]
+
     if errors:
         raise ConfigError("\n".join(errors))
     return msgspec.structs.replace(config, cameras=cameras, apps=apps)
@@ -166,11 +169,15 @@ class DeployedApplication(NamedTuple):
 def _effective_config(
     own: Config, assignment: NodeAssignment, deployed: Mapping[str, DeployedApplication]
 ) -> Config:
-    """Returns what a node runs. Deployments apply to the cameras of its *own* configuration only,
-    and only while that accepts programs. Raises ConfigError."""
+    """Returns what a node runs. Raises ConfigError.
+
+    Deployments apply to the cameras of its *own* configuration only, and only while that accepts
+    programs.
+    """
     config = assigned(own, assignment)
     apps = dict(config.apps)
-    for name, app in deployed.items() if own.node.programs else ():
+    accepted_deployments = deployed if own.node.programs else {}
+    for name, app in accepted_deployments.items():
         if name in apps:
             origin = "this node's configuration" if name in own.apps else "an assignment of manage"
             raise ConfigError(
@@ -178,7 +185,9 @@ def _effective_config(
                 f"or run: edgesdk undeploy {name}"
             )
         cameras = (
-            c for c in own.cameras if any(fnmatchcase(c, pattern) for pattern in app.cameras)
+            camera
+            for camera in own.cameras
+            if any(fnmatchcase(camera, pattern) for pattern in app.cameras)
         )
         apps[name] = DeployedConfig(
             app=app.address,
@@ -222,8 +231,7 @@ def forget(state: Path) -> None:
 def recall(
     state: Path, folder: Path | None = None, programs: ProgramStore | None = None
 ) -> NodeAssignment | None:
-    """Returns the assignment of an earlier process, or None. Raises ConfigError where it cannot be
-    read."""
+    """Returns the assignment of an earlier process, or None. Raises ConfigError if unreadable."""
     file = state / _FILE
     check_document(file, _FORMAT, ConfigError)  # its error must not advise removing the file
     try:
@@ -255,7 +263,7 @@ def _read(document: Any, kind: type[T]) -> T:
 
 
 class Agent:
-    """Runs a standing node. Thread-safe.
+    """Runs a standing node: one that stays up, and whose work can change. Thread-safe.
 
     *load* reads the node's configuration, initially and at each :meth:`reload`, and raises
     ConfigError. *member* and *history* are factories for the :class:`Node` arguments of those
@@ -295,9 +303,11 @@ class Agent:
         self._states: States = {}
         self.lease = ManagerLease()
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
-        placer, stored = member(self, self._own), history(self._own)
+        cluster_member = member(self, self._own)
+        frame_history = history(self._own)
         # A program that embeds a node outside a cluster must not take over this machine's streams.
-        self._restores = self.standing and not (placer is None and (apps or cameras))
+        self._restores = self.standing and not (cluster_member is None and (apps or cameras))
+
         try:
             self.node = Node(
                 apps,
@@ -305,15 +315,15 @@ class Agent:
                 config=self._own,
                 out=out,
                 frames=frames,
-                member=placer,
+                member=cluster_member,
                 standing=self.standing,
-                history=stored,
+                history=frame_history,
                 assembled=assembled,
                 host=host,
             )
         except BaseException:
-            if stored is not None:
-                stored.close()
+            if frame_history is not None:
+                frame_history.close()
             raise
 
     def verbs(self) -> dict[str, Verb]:
@@ -369,8 +379,7 @@ class Agent:
         return changes
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
-        """Replaces the current assignment with *document* (see :class:`NodeAssignment`); None
-        clears it.
+        """Replaces the assignment with *document* (see :class:`NodeAssignment`); None clears it.
 
         It runs in addition to the configuration file, and is saved once it runs. Raises as
         :meth:`reload` does.
@@ -382,7 +391,7 @@ class Agent:
                 assignment = read_assignments(document, self._folder, self._programs)
             config = _effective_config(self.own_config, assignment, self._deployed)
             states, self._states = self._states, {}
-            until = time.monotonic_ns() + int(assignment.awaits_s * 1e9)
+            until_ns = time.monotonic_ns() + int(assignment.awaits_s * 1e9)
             try:
                 # The current jobs run until the switch, and beyond it if it is refused.
                 self._keep_results(self._assigned, assignment)
@@ -390,7 +399,7 @@ class Agent:
                     config,
                     states=states,
                     keep_quarantine=True,
-                    awaiting=dict.fromkeys(assignment.awaits, until),
+                    awaiting=dict.fromkeys(assignment.awaits, until_ns),
                 )
                 self._assigned = assignment
             finally:
@@ -403,8 +412,9 @@ class Agent:
             return changes
 
     def put_program(self, document: Any) -> int:
-        """Accepts a chunk of a program, see :meth:`ProgramStore.put`. Also raises ProgramError if
-        this node does not accept programs.
+        """Accepts a chunk of a program; see :meth:`ProgramStore.put`.
+
+        Also raises ProgramError if this node does not accept programs.
         """
         self.check_accepts_programs()
         return self._programs.put(document)
@@ -424,12 +434,14 @@ class Agent:
         does.
         """
         with self._lock:
-            before = self._deployed.get(name)
-            deployed = {key: other for key, other in self._deployed.items() if key != name}
+            previous_app = self._deployed.get(name)
+            deployed = {
+                key: deployment for key, deployment in self._deployed.items() if key != name
+            }
             if app is not None:
                 deployed[name] = app
             config = _effective_config(self.own_config, self._assigned, deployed)
-            changes = self.node.apply(config, keep_quarantine=app != before)
+            changes = self.node.apply(config, keep_quarantine=app != previous_app)
             self._deployed = deployed
             return changes
 
@@ -459,25 +471,39 @@ class Agent:
 
     def assigned_models(self) -> set[str]:
         """Returns the pins of the models that the assignment uses."""
-        pinned = (pair for app in self._assigned.apps.values() for pair in app.model_pins or ())
-        return {pin for _, model in pinned for pin in model.removeprefix(PINNED).split("+")}
+        pins: set[str] = set()
+        for app in self._assigned.apps.values():
+            for _, model in app.model_pins or ():
+                pins.update(model.removeprefix(PINNED).split("+"))
+        return pins
 
     def read_results(self, document: Any) -> ResultBatch:
-        """Returns the next results of ``{"job": NAME, "offset": N}``: see
-        :class:`~edgesdk.sinks.jobs.JobResults`. Raises UsageError."""
-        request, jobs = _read(document, _Results), self.node.result_store.jobs
+        """Returns the next results of ``{"job": NAME, "offset": N}``.
+
+        See :class:`~edgesdk.sinks.jobs.JobResults`. Raises UsageError.
+        """
+        request = _read(document, _Results)
+        jobs = self.node.result_store.jobs
         if jobs is None:
             raise UsageError("this node has not started yet")
         return jobs.read(request.job, request.offset)
 
     def _keep_results(self, *assignments: NodeAssignment) -> None:
+        """Retains the results of the applications of those *assignments* that ask for it."""
         jobs = self.node.result_store.jobs
-        if jobs is not None:
-            jobs.activate(app for each in assignments if each.results for app in each.apps)
+        if jobs is None:
+            return
+        names: list[str] = []
+        for assignment in assignments:
+            if assignment.results:
+                names += assignment.apps
+        jobs.activate(names)
 
     def take_states(self, document: Any) -> StateBundle:
-        """Exports the operator states of ``{"streams": [[app, camera], ...]}``. The streams keep
-        running, unless ``pause_s`` stops their cameras first, for that many seconds.
+        """Exports the operator states of ``{"streams": [[app, camera], ...]}``.
+
+        The streams keep running, unless ``pause_s`` stops their cameras first, for that many
+        seconds.
 
         Raises ConfigError if *document* is malformed.
         """
@@ -490,8 +516,7 @@ class Agent:
         return export_states(graphs, request.streams, self.node.dispatcher, runner)
 
     def give_states(self, document: Any) -> int:
-        """Imports the result of another node's :meth:`take_states`, and returns the number of
-        states used.
+        """Imports the states from another node's :meth:`take_states`; returns how many were used.
 
         Cameras that wait for them start. Other states are kept for the next :meth:`assign`. Raises
         ConfigError if *document* is malformed.
@@ -508,8 +533,10 @@ class Agent:
     def has_assigned_work(self) -> bool:
         """Returns whether this node runs assigned streams, or holds results for a manager."""
         jobs = self.node.result_store.jobs
-        waiting = jobs is not None and any(job_stats.pending for job_stats in jobs.stats().values())
-        return waiting or bool(self._assigned.apps) or self._lock.locked()
+        has_unread_results = jobs is not None and any(
+            job_stats.pending for job_stats in jobs.stats().values()
+        )
+        return has_unread_results or bool(self._assigned.apps) or self._lock.locked()
 
     @property
     def assignments(self) -> NodeAssignment:

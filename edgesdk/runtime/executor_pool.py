@@ -55,7 +55,8 @@ class ExecutorPool:
         self.on_backlog: Callable[[Runnable, int], None] | None = None
         """Passed to the executor; see :class:`Executor`."""
         self._operator_registry = operator_registry
-        self._report, self._privacy = report, privacy
+        self._report = report
+        self._privacy = privacy
         self._lock = threading.Lock()
         self._started = False
         self._apps: dict[str, tuple[int, float]] = {}  # number and weight
@@ -75,8 +76,8 @@ class ExecutorPool:
         """Adds *model* to the scheduler; returns its number there."""
         with self._lock:
             if not self.executors:
-                reserves = self._operator_registry is not None
-                lanes = 1 if reserves else max(instance.lanes for instance in model.instances)
+                is_member = self._operator_registry is not None
+                lanes = 1 if is_member else max(instance.lanes for instance in model.instances)
                 executor = Executor(
                     model.runs_on, self._report, lanes=lanes, devices=MAX_LANES, overlap=lanes == 1
                 )
@@ -99,8 +100,9 @@ class ExecutorPool:
             self._leaving.discard(model)
 
     def submit_queued(self, request: Request, model: Runnable, queue: LocalQueue) -> bool:
-        """Queues a member's *request* for the loaded *model* as on a standalone node: without a
-        reservation, and with the length and weight of *queue*.
+        """Queues a member's *request* for the loaded *model* as on a standalone node.
+
+        It needs no reservation, and has the length and weight of *queue*.
 
         Returns False, without taking the request, if the queue cannot be opened.
         """
@@ -124,9 +126,10 @@ class ExecutorPool:
 
     def _close(self, queue: LocalQueue) -> None:
         with self._lock:
-            opened = self._open.pop(queue, None)
-        if opened is not None:
-            self.executor.remove_stream(opened[0])
+            entry = self._open.pop(queue, None)
+        if entry is not None:
+            stream, _ = entry
+            self.executor.remove_stream(stream)
 
     def start(self) -> None:
         """Starts the executor, now or as soon as there is one."""
@@ -165,14 +168,7 @@ class ExecutorPool:
                     terms = replace(terms, queue=queue, queued_frames=camera.queue)
                     port = Port(NO_STREAM, MAX_GROUP, model, stage.options, terms, terms.exact)
                 elif isinstance(model, LoadedModel):
-                    try:
-                        stream = self._add_stream(queue, model)
-                    except AdmissionRefused as error:
-                        message = f"{stage.planned.location}: {stage.planned.name}: {error}"
-                        raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
-                    # The executor splits a group until the model's larger batches are loaded.
-                    group = MAX_GROUP if model.load_batched else min(MAX_GROUP, model.max_batch)
-                    port = Port(stream, group, model, stage.options, exact=terms.exact)
+                    port = self._local_port(stage, model, queue, exact=terms.exact)
                 else:
                     raise UsageError(
                         f"camera {graph.camera} waits for each result (pace=fast), so it needs "
@@ -182,12 +178,28 @@ class ExecutorPool:
         except BaseException:
             self.disconnect(ports)
             raise
-        for stage in graph.stages.values() if registry is not None else ():
-            operator = registry and registry.find(stage.planned.id)
-            if operator is not None:
-                terms = _terms(plan, stage, camera.frames, self._privacy)
-                ports[stage.index] = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
+
+        if registry is not None:
+            for stage in graph.stages.values():
+                operator = registry.find(stage.planned.id)
+                if operator is not None:
+                    terms = _terms(plan, stage, camera.frames, self._privacy)
+                    port = Port(NO_STREAM, 1, operator, terms=terms, exact=terms.exact)
+                    ports[stage.index] = port
         return ports
+
+    def _local_port(
+        self, stage: Stage, model: LoadedModel, queue: LocalQueue, *, exact: bool
+    ) -> Port:
+        """Returns a port with a stream of its own on this node. Raises AdmissionRefused."""
+        try:
+            stream = self._add_stream(queue, model)
+        except AdmissionRefused as error:
+            message = f"{stage.planned.location}: {stage.planned.name}: {error}"
+            raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
+        # The executor splits a group until the model's larger batches are loaded.
+        group_size = MAX_GROUP if model.load_batched else min(MAX_GROUP, model.max_batch)
+        return Port(stream, group_size, model, stage.options, exact=exact)
 
     def disconnect(self, ports: Mapping[int, Port]) -> None:
         """Removes the streams of *ports*; their queued requests are dropped (``shutdown``)."""
@@ -201,21 +213,22 @@ class ExecutorPool:
     def weigh(self, plan: ExecutionPlan) -> None:
         """Applies the weights of the applications in *plan*, and removes all other applications."""
         with self._lock:
-            for app, (number, before) in list(self._apps.items()):
+            for app, (number, previous_weight) in list(self._apps.items()):
                 if app not in plan.applications:
                     # If one of its batches is running, it is removed on the next call.
                     with contextlib.suppress(UsageError):
                         self.executor.remove_app(number)
                         del self._apps[app]
-                elif before != _weight(plan, app):
+                elif previous_weight != _weight(plan, app):
                     self._apps[app] = number, _weight(plan, app)
                     self.executor.set_weight(number, _weight(plan, app))
 
     def _add_stream(self, queue: LocalQueue, model: Runnable) -> int:
         if queue.app not in self._apps:
             self._apps[queue.app] = self.executor.add_app(queue.weight), queue.weight
+        app_number, _ = self._apps[queue.app]
         return self.executor.add_stream(
-            self._apps[queue.app][0],
+            app_number,
             self.executor.add_model(model),
             period_ns=0,
             deadline_ns=queue.deadline_ns,
@@ -240,14 +253,14 @@ def _require_offloading(model: RemoteModel, terms: Terms, frames: Reach, lossles
     )
 
 
-def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, waits: bool) -> LocalQueue:
-    """Describes the stream of *stage*. If the camera *waits* for results, it has no deadline."""
-    depth = max(depth, LOSSLESS_OPEN if waits else 1)
-    shortest = min(plan.applications[name].deadline_ns for name in stage.planned.applications)
+def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, lossless: bool) -> LocalQueue:
+    """Describes the stream of *stage*. That of a *lossless* camera has no deadline."""
+    depth = max(depth, LOSSLESS_OPEN if lossless else 1)
+    deadline_ns = min(plan.applications[name].deadline_ns for name in stage.planned.applications)
     return LocalQueue(
         app,
         _weight(plan, app),
-        NO_DEADLINE_NS if waits else shortest,
+        NO_DEADLINE_NS if lossless else deadline_ns,
         depth * _CROPS_WAITING if stage.crops or stage.regions else depth,
     )
 
@@ -259,8 +272,7 @@ def _weight(plan: ExecutionPlan, app: str) -> float:
 
 
 def _terms(plan: ExecutionPlan, stage: Stage, reach: Reach, privacy: CameraPrivacy | None) -> Terms:
-    """Returns the terms of *stage*. A merged operator is charged to the application with the
-    largest weight."""
+    """Returns the terms of *stage*. A merged operator is charged to its heaviest application."""
     apps = {name: plan.applications[name] for name in sorted(stage.planned.applications)}
     payer = max(apps, key=lambda name: apps[name].weight)
     return Terms(

@@ -38,22 +38,36 @@ class HealthMonitor:
         if now_ns < self._next_poll_ns:
             return
         self._next_poll_ns = now_ns + _POLL_INTERVAL_NS
-        problems = [problem for backlog in backlogs for problem in backlog.problems(now_ns)]
-        problems.sort(key=lambda entry: _RANK[entry[1].state])
-        before, self._problems = (
-            self._problems,
-            {a: problem for apps, problem in problems for a in apps},
-        )
+
+        reports: list[tuple[Iterable[str], ApplicationHealth]] = []
+        for backlog in backlogs:
+            reports += backlog.problems(now_ns)
+        reports.sort(key=lambda report: _RANK[report[1].state])
+        worst_problems: dict[str, ApplicationHealth] = {}
+        for apps, problem in reports:  # a worse problem comes later, and replaces the others
+            worst_problems.update(dict.fromkeys(apps, problem))
+        previous, self._problems = self._problems, worst_problems
+
         self._logged = {
             key: logged_ns
             for key, logged_ns in self._logged.items()
             if now_ns - logged_ns < _REPEAT_NS
         }
-        for application in applications() if self._problems else ():
-            app, problem = application.name, self._problems.get(application.name)
+        if self._problems:
+            self._log_new_problems(applications(), previous, now_ns)
+
+    def _log_new_problems(
+        self,
+        applications: Iterable[Application[Any]],
+        previous: Mapping[str, ApplicationHealth],
+        now_ns: int,
+    ) -> None:
+        for application in applications:
+            app = application.name
+            problem = self._problems.get(app)
             if problem is None or self.of(application).state != problem.state:
                 continue  # its supervisor logs restarts and quarantines
-            is_new = app not in before or before[app].state != problem.state
+            is_new = app not in previous or previous[app].state != problem.state
             if is_new and (app, problem.state) not in self._logged:
                 self._logged[app, problem.state] = now_ns
                 log.warning("application %s is %s", app, problem)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_EXECUTIONS = 64  # cached per operator and camera
+_MAX_CACHED_EXECUTIONS = 64  # cached per operator and camera
 _Offloads = dict[tuple[Execution, Execution | None], tuple[Offload, Provenance]]
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
 
@@ -85,12 +85,16 @@ class ClusterMember(Protocol):
 
 @runtime_checkable
 class ModelSharingMember(ClusterMember, Protocol):
-    """A member that knows which models its peers have loaded. Its :meth:`join` may be called a
-    second time, once the node has its plan."""
+    """A member that knows which models its peers have loaded.
+
+    Its :meth:`join` may be called a second time, once the node has its plan.
+    """
 
     def adopt_model(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
-        """Registers a model that meets *requirement* and is loaded on a peer, and returns its name;
-        empty if there is none. May wait a few seconds for peers. Raises EdgeError."""
+        """Registers a model that meets *requirement* and is loaded on a peer, and returns its name.
+
+        The result is empty if there is none. May wait a few seconds for peers. Raises EdgeError.
+        """
         ...
 
     def not_ready(self) -> Sequence[str]:
@@ -161,8 +165,9 @@ class InferenceService:
         for camera in cameras:
             self._decoders[camera] = decoder_of(sources[camera])
             for cache in (self._provenance, self._offloaded):
-                for key in [key for key in cache if key[1] == camera]:
-                    del cache[key]
+                for operator_id, cached_camera in list(cache):
+                    if cached_camera == camera:
+                        del cache[operator_id, camera]
 
     def close_member(self) -> None:
         """Stops routing requests to the member, and closes it. Any thread."""
@@ -179,17 +184,18 @@ class InferenceService:
         captured_ns: int = 0,
         holds_frame: bool = False,
     ) -> None:
-        """Submits one group of images or one custom operator call. *done* runs on the
-        dispatcher.
-        """
+        """Submits a group of images or a custom operator call. *done* runs on the dispatcher."""
         request = Request(port.stream, port.model, images, deadline_ns, done, port.options)
-        request.captured_ns, request.terms, request.exact = captured_ns, port.terms, port.exact
+        request.captured_ns = captured_ns
+        request.terms = port.terms
+        request.exact = port.exact
         request.holds_frame = holds_frame
         self.submit(request)
 
     def submit(self, request: Request) -> None:
-        """Passes *request* to the member if there is one and the request has terms, otherwise to
-        the local executor. ``request.done`` runs on the dispatcher. Any thread.
+        """Passes *request* to the member if it has terms, or else to the local executor.
+
+        ``request.done`` runs on the dispatcher. Any thread.
         """
         member = self.member
         try:
@@ -223,9 +229,7 @@ class InferenceService:
             self._post(calls)
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
-        """Returns the provenance of *stage* when run locally, or None if its model was never
-        loaded.
-        """
+        """Returns the provenance of *stage* when run locally; None if its model never loaded."""
         key = stage.planned.id, camera
         cached = self._provenance.get(key)
         if cached is None:
@@ -246,12 +250,13 @@ class InferenceService:
         if not execution.node:
             execution = msgspec.structs.replace(execution, node=self.name)
             return provenance(stage.planned, execution, decoder=self._decoders[camera])
+
         # Hashing the execution id costs more than the rest of a record.
         key = stage.planned.id, camera
         local_execution = self._execution(stage.planned)
         cache = self._offloaded.setdefault(key, {})
         if (execution, local_execution) not in cache:
-            if len(cache) >= _EXECUTIONS:
+            if len(cache) >= _MAX_CACHED_EXECUTIONS:
                 cache.clear()
             differs = None if local_execution is None else execution.differences(local_execution)
             offload = Offload(origin=self.name, codec=execution.codec, wire_ns=0, differs=differs)
@@ -260,6 +265,7 @@ class InferenceService:
                 offload,
                 provenance(stage.planned, execution, decoder=decoder),
             )
+
         offload, offloaded_provenance = cache[execution, local_execution]
         offload = msgspec.structs.replace(offload, wire_ns=outcome.times.wire)
         return msgspec.structs.replace(offloaded_provenance, offload=offload)
@@ -267,13 +273,16 @@ class InferenceService:
     def box(self) -> BoxView:
         """Returns this node's capacity and load for the detector pool. Any thread."""
         executors = list(self.executor_pool.executors.values())
-        possible: dict[str, float] = {}
+        lost: dict[str, str] = {}
+        for executor in executors:
+            lost |= {device.name: str(device.lost) for device in executor.devices() if device.lost}
+
+        max_rates: dict[str, float] = {}  # by model
         devices: dict[str, None] = {}
-        lost = {d.name: str(d.lost) for executor in executors for d in executor.devices() if d.lost}
         for executor in executors:
             for model in executor.models():
                 if any(instance.runs_on not in lost for instance in model.instances):
-                    possible[model.name] = possible.get(model.name, 0.0) + executor.rate(model)
+                    max_rates[model.name] = max_rates.get(model.name, 0.0) + executor.rate(model)
                 devices[model.execution().hardware or executor.device] = None
         if self._device is not None:
             devices = {self._device.name: None}
@@ -283,7 +292,7 @@ class InferenceService:
             emulated=self._device is not None,
             load=self.executor_pool.utilisation(),
             detections=sum(executor.executed for executor in executors),
-            possible=possible,
+            possible=max_rates,
             loading=tuple(self.model_manager.loading()),
             device_status=with_lost(self.model_manager.device_status(), lost),
         )
@@ -293,8 +302,9 @@ class InferenceService:
     ) -> None:
         """Passes a frame and its results to previews and observers."""
         self._previews.show(camera, info, view, results)
-        for observer in self.observers if results or self.observes_every_frame else ():
-            observer(camera, info, view, results)
+        if results or self.observes_every_frame:
+            for observer in self.observers:
+                observer(camera, info, view, results)
 
     def _execution(self, planned: PlannedOperator) -> Execution | None:
         """Returns the local execution of *planned*, without the node name; None if it never ran."""
@@ -303,20 +313,20 @@ class InferenceService:
         return self.model_manager.executions.get(planned.card_digest or "")
 
     def _settle(self, request: Request, outcome: Outcome) -> None:
-        """Delivers the first outcome of *request*, and counts later ones as duplicates.
-        Any thread.
-        """
+        """Delivers the first outcome of *request*; later ones count as duplicates. Any thread."""
         with self._settling:
-            first, request.ended = not request.ended, True
-            if not first and outcome.values is not None and request.terms is not None:
+            is_first = not request.ended
+            request.ended = True
+            if not is_first and outcome.values is not None and request.terms is not None:
                 self.duplicates += 1
                 self._ledger.repeated(request.terms.apps, request.terms.camera)
-            if first and outcome.values is not None:
+            if is_first and outcome.values is not None:
                 if isinstance(request.model, KnownModel):
                     card = request.model.name
                     self.inferences[card] = self.inferences.get(card, 0) + len(outcome.values)
-                self.offloaded += outcome.execution is not None and outcome.execution.node != ""
-        if first:
+                if outcome.execution is not None and outcome.execution.node != "":
+                    self.offloaded += 1
+        if is_first:
             _complete(request, outcome)
 
 

@@ -13,14 +13,15 @@ _POLL_S = 0.1
 
 
 class ManagerLease:
-    """Records when the manager last renewed this agent's lease, and whether it has released the
-    agent. Thread-safe. *clock* returns seconds.
+    """Records when the manager last renewed this agent's lease, and whether it has released it.
+
+    Thread-safe. *clock* returns seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._renewed_s = clock()
-        self._leaves_s: float | None = None
+        self._exit_at_s: float | None = None
         self._released = threading.Event()
         self.on_released: Callable[[], object] = lambda: None
 
@@ -29,11 +30,12 @@ class ManagerLease:
 
         release: the manager needs nothing more from this agent.
         """
-        self._renewed_s = now_s = self._clock()
+        now_s = self._clock()
+        self._renewed_s = now_s
         if release:
             self._released.set()
             self.on_released()
-        return None if self._leaves_s is None else max(0.0, self._leaves_s - now_s)
+        return None if self._exit_at_s is None else max(0.0, self._exit_at_s - now_s)
 
     def remaining_s(self, lease_s: float) -> float:
         """Returns the seconds until a lease of *lease_s* expires unless it is renewed."""
@@ -54,9 +56,9 @@ class ManagerLease:
 
         Returns early once *has_work* is false, and after *within_s* seconds in any case.
         """
-        self._leaves_s = self._clock() + within_s
+        self._exit_at_s = self._clock() + within_s
         while not self._released.is_set() and has_work():
-            if self._clock() >= self._leaves_s:
+            if self._clock() >= self._exit_at_s:
                 log.warning(
                     "no manager took over within %g s: operator state and unfetched results are "
                     "not handed over",

@@ -105,19 +105,24 @@ def with_params(entry: ApplicationConfig, params: Mapping[str, Any]) -> Applicat
 
 
 def load_with_params(apps: Sequence[str], params: Mapping[str, object]) -> list[Application[Any]]:
-    """Loads *apps*, and gives each those of *params* that it has. Raises UsageError, also for a
-    parameter that none has."""
+    """Loads *apps*, and gives each those of *params* that it has.
+
+    Raises UsageError, also for a parameter that none has.
+    """
     if params and not apps:
         raise UsageError(
             "--param needs an application on the command line; in a configuration file, set "
             "params under [apps.NAME]"
         )
     loaded = [load_application(app) for app in apps]
-    accepted = [keyword_parameters(app.function) for app in loaded]
+    keys_by_app = [keyword_parameters(app.function) for app in loaded]
+    known_keys: set[str] = set().union(*keys_by_app)
+
     configured = []
-    for app, own in zip(loaded, accepted, strict=True):
-        of_others = {key for other in accepted for key in other if key not in own}
-        values = {k: v for k, v in params.items() if "**" in own or k not in of_others}
+    for app, own_keys in zip(loaded, keys_by_app, strict=True):
+        # A key that no application has is passed on too, so that it is reported.
+        foreign_keys = set() if "**" in own_keys else known_keys.difference(own_keys)
+        values = {key: value for key, value in params.items() if key not in foreign_keys}
         configured.append(app.with_params(**values))
     return configured
 

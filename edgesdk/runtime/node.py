@@ -25,7 +25,7 @@ from edgesdk.capture import CaptureSupervisor
 from edgesdk.config import Config
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
-from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.inference.host import cores
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
@@ -137,11 +137,13 @@ class Node(DeprecatedNodeMembers):
         host: NodeHost | None = None,
     ) -> None:
         member = self._deprecated_arguments(member, placer, device)
-        self._apps, self._uris = tuple(apps), dict(cameras or {})
+        self._apps = tuple(apps)
+        self._uris = dict(cameras or {})
         self._out = None if out is None else Path(out)
         self._standing = standing
         self.host = host or NodeHost()
-        self._workers, self._health = ApplicationWorkers(), HealthMonitor()
+        self._workers = ApplicationWorkers()
+        self._health = HealthMonitor()
         self.owner = OwnerProcess("this node")
         # For a node that is never started.
         weakref.finalize(self, self.owner.call_if_current, self._workers.close)
@@ -150,6 +152,7 @@ class Node(DeprecatedNodeMembers):
         except BaseException:
             self._workers.close()
             raise
+
         config = self.spec.config
         if not assembled:
             warn_unapplied(config, member=member is not None, history=history is not None)
@@ -164,6 +167,7 @@ class Node(DeprecatedNodeMembers):
         self._finished = threading.Event()
         self.plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
+
         self.registry = ModelRegistry(cache_directory(config.node))
         if device is None and config.emulated is not None:
             device = EmulatedDevice(config.emulated)
@@ -179,6 +183,7 @@ class Node(DeprecatedNodeMembers):
         )
         self._has_fixed_threads = config.node.threads is not None
         loader = open_sessions(self.registry, config.node, parallel=self._parallel())
+
         self.inference = InferenceService(
             self.name,
             loader,
@@ -193,6 +198,7 @@ class Node(DeprecatedNodeMembers):
         )
         self.executor_pool = self.inference.executor_pool
         self.model_manager = self.inference.model_manager
+
         self.pipeline_manager = PipelineManager(
             self.inference,
             self.ledger,
@@ -202,6 +208,7 @@ class Node(DeprecatedNodeMembers):
             frames=frames,
             standing=standing,
         )
+
         self.ladder_control = LadderControl(
             lambda: self.feeds.values(), self._exchange_pressure, self.executor_pool.utilisation
         )
@@ -226,11 +233,13 @@ class Node(DeprecatedNodeMembers):
         )
 
     def _parallel(self) -> int:
-        """Returns the number of concurrent inferences: one for the lowest latency, unless only
-        throughput matters, as when all sources are files read at full speed.
+        """Returns the number of concurrent inferences.
+
+        It is one, for the lowest latency, unless only throughput matters: when all sources are
+        files that are read at full speed.
         """
-        files = self.spec.sources.values()
-        if self._standing or not files or not all(source.lossless for source in files):
+        sources = self.spec.sources.values()
+        if self._standing or not sources or not all(source.lossless for source in sources):
             return 1
         return min(MAX_PARALLEL, self.config.node.threads or cores())
 
@@ -247,7 +256,9 @@ class Node(DeprecatedNodeMembers):
         has_files = any(source.lossless for source in self.spec.sources.values())
         if self.config.serve is not None or is_exact or has_files:
             deadline_ns = 0
-        cost_ns = max((m.costs_ns[0] for m in self.model_manager.adjustable_models), default=0)
+        cost_ns = max(
+            (model.costs_ns[0] for model in self.model_manager.adjustable_models), default=0
+        )
         return cost_ns, deadline_ns, self.executor_pool.utilisation()
 
     @property
@@ -273,8 +284,9 @@ class Node(DeprecatedNodeMembers):
     def start(
         self, progress: Progress = no_progress, cancel: threading.Event | None = None
     ) -> None:
-        """Compiles the applications, loads and warms up every model, opens the sinks, then starts
-        the cameras.
+        """Compiles the applications, loads the models, opens the sinks, then starts the cameras.
+
+        Every model is warmed up first.
 
         Args:
             progress: Receives progress reports (see
@@ -282,17 +294,20 @@ class Node(DeprecatedNodeMembers):
             cancel: Set it from another thread to make this method raise Cancelled.
         """
         cancel = cancel or threading.Event()
-        member, spec = self.inference.member, self.spec
+        member = self.inference.member
+        spec = self.spec
         try:
             spec.check()
             plan, self.fallbacks["applications"] = self._plans.compile(spec, {}, progress, cancel)
             self.plan = plan
             self.model_manager.check(plan.models)
+
             if member is not None:
                 member.join(self)
                 self._joined = True
             models = self._plans.load_models(spec, plan, progress, cancel)
             self.model_manager.keep(models.keys())
+
             remove_stale()
             history = self.inference.history
             self.result_store.start(
@@ -304,6 +319,7 @@ class Node(DeprecatedNodeMembers):
                 standing=self._standing,
             )
             self.ledger.journal = self.result_store.journal
+
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
             offered_plans = self._plans.offered_plans(spec, plan)
@@ -313,6 +329,7 @@ class Node(DeprecatedNodeMembers):
             self._reloader.current = PreparedPlan(
                 models, sinks, self.result_store.shared_sinks, offered_plans, operator_ids, diff
             )
+
             if member is not None:
                 member.attach()
             self._started_ns = time.monotonic_ns()
@@ -334,7 +351,7 @@ class Node(DeprecatedNodeMembers):
         awaiting: Mapping[str, int] | None = None,
         keep_quarantine: bool = False,
     ) -> Changes:
-        """Switches a running *standing* node to *config* without disturbing unchanged streams.
+        """Switches a running standing node to *config* without disturbing unchanged streams.
 
         Models are loaded first, while the node keeps running. The method returns the changes once
         removed streams have finished, which takes at most two seconds unless an operator hangs.
@@ -357,15 +374,15 @@ class Node(DeprecatedNodeMembers):
             if not self.ready:
                 raise UsageError("start the node before reconfiguring it")
             cancel = cancel or self._stopping
-            lift = False
+            lifts_quarantine = False
             try:
-                after = self._resolve(config)
+                spec = self._resolve(config)
                 changes = self._reloader.reload(
-                    after, progress, cancel, states or {}, awaiting or {}
+                    spec, progress, cancel, states or {}, awaiting or {}
                 )
-                lift = not keep_quarantine
+                lifts_quarantine = not keep_quarantine
             finally:
-                self._workers.keep(self.spec.applications, lift=lift)
+                self._workers.keep(self.spec.applications, lift=lifts_quarantine)
             return changes
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
@@ -377,7 +394,7 @@ class Node(DeprecatedNodeMembers):
             self._reloader.switch_cameras(opening, closing)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Waits until every camera has ended (or reached *frames*) and all results are emitted.
+        """Waits until every camera has ended (or reached ``frames``) and all results are emitted.
 
         Returns False if *timeout* seconds pass first. Raises EdgeError if the node itself has
         failed.
@@ -408,40 +425,47 @@ class Node(DeprecatedNodeMembers):
         self.model_manager.interrupt()
         start_s = time.monotonic()
 
-        def remaining(end: float) -> float:
-            return max(0.0, start_s + end - time.monotonic())
+        def remaining(step_end_s: float) -> float:
+            return max(0.0, start_s + step_end_s - time.monotonic())
 
-        closing = threading.Thread(target=self.supervisor.close, daemon=True)
+        capture_closer = threading.Thread(target=self.supervisor.close, daemon=True)
         if self.dispatcher.running:
             self._finished.clear()
-            self.dispatcher.post([self.pipeline_manager.finish, closing.start])
+            self.dispatcher.post([self.pipeline_manager.finish, capture_closer.start])
             self._finished.wait(_FINISH_S)
         else:
-            closing.start()
+            capture_closer.start()
+
         if self._joined:
             self.inference.close_member()
         executors = self.executor_pool.executors.values()
-        busy = [executor for executor in executors if not executor.stop(remaining(_EXECUTORS_S))]
+        busy_executors = [
+            executor for executor in executors if not executor.stop(remaining(_EXECUTORS_S))
+        ]
         self.inference.operator_registry.stop()
         self.inference.operator_runner.drop_queued()
         self.dispatcher.post([self.pipeline_manager.abandon])
         self.dispatcher.stop(remaining(_DISPATCHER_S))
-        if closing.ident is not None:
-            closing.join(remaining(_DISPATCHER_S))
+        if capture_closer.ident is not None:
+            capture_closer.join(remaining(_DISPATCHER_S))
+
         self.pipeline_manager.identities.close()
         history = self.inference.history
         # In parallel: with a hung disk, each would wait for its full timeout.
-        storing = threading.Thread(target=None if history is None else history.close, daemon=True)
-        storing.start()
+        history_closer = threading.Thread(
+            target=None if history is None else history.close, daemon=True
+        )
+        history_closer.start()
         self.result_store.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
         self.pipeline_manager.totals.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
         self.pipeline_manager.operators.keep(())
         self.inference.operator_runner.stop()
         self._workers.close()  # after the sinks and operators, whose code may run there
-        storing.join()
+        history_closer.join()
         self.previews.close()
-        if busy:
-            atexit.register(lambda: [executor.stop(EXIT_S) for executor in busy])
+
+        if busy_executors:
+            atexit.register(lambda: [executor.stop(EXIT_S) for executor in busy_executors])
         else:
             # Unloading a model waits for its inference, and a hung one has already timed out.
             self.model_manager.close()
@@ -467,8 +491,9 @@ class Node(DeprecatedNodeMembers):
         return summarise(self)
 
     def preview(self, camera: str, *, small: bool = False) -> Preview:
-        """Opens a live preview of *camera*; close it when done. A *small* one may show the camera's
-        sub-stream. Raises KeyError for an unknown camera.
+        """Opens a live preview of *camera*; close it when done.
+
+        A *small* one may show the camera's sub-stream. Raises KeyError for an unknown camera.
         """
         if camera not in self.spec.cameras:
             raise KeyError(camera)
@@ -476,8 +501,10 @@ class Node(DeprecatedNodeMembers):
         return self.previews.open(camera, small=small, recorded_frame=recorded_frame)
 
     def observe(self, observer: Observer, *, every_frame: bool = False) -> None:
-        """Calls *observer* with each passed frame, its pixels and its results. With *every_frame*,
-        the node's observers also receive skipped and held frames, without results.
+        """Calls *observer* with each passed frame, its pixels and its results.
+
+        With *every_frame*, the node's observers also receive skipped and held frames, without
+        results.
 
         Register it before :meth:`start`. It runs on the dispatcher thread, so it must return
         quickly and copy any data that it keeps.
@@ -492,7 +519,9 @@ class Node(DeprecatedNodeMembers):
 
     def _needs_event_images(self, camera: str) -> bool:
         rules = self.config.notifications.values()
-        is_attached = any(r.image and not r.problems and r.covers(camera) for r in rules)
+        is_attached = any(
+            rule.image and not rule.problems and rule.covers(camera) for rule in rules
+        )
         return self.publishes_images(camera) or (is_attached and self.privacy.allows(camera, None))
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
@@ -542,9 +571,10 @@ class Node(DeprecatedNodeMembers):
 
     def model_cards(self) -> list[ModelCard]:
         """Returns the cards of the applications' models, also of those without a camera here."""
-        operators = (
-            o for plan in (self.plan, self._plans.idle_plan) if plan for o in plan.operators
-        )
+        operators: list[PlannedOperator] = []
+        for plan in (self.plan, self._plans.idle_plan):
+            if plan:
+                operators += plan.operators
         return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
 
     def fallback_warnings(self) -> tuple[str, ...]:
@@ -567,7 +597,8 @@ class Node(DeprecatedNodeMembers):
         self.result_store.rotate(diff.spec.config.results)
         self.inference.note_sources(diff.spec.sources, diff.begin)
         self.pipeline_manager.switch(diff, awaiting)
-        self.spec, self.plan = diff.spec, diff.plan
+        self.spec = diff.spec
+        self.plan = diff.plan
         self.previews.resume(self.feeds)
 
     def _sweep(self, now_ns: int) -> None:

@@ -104,6 +104,7 @@ def _applications(
     camera_list = ", ".join(cameras)
     if not camera_list and not standing:
         raise UsageError("no camera: add one with --camera NAME=URI, or [cameras.NAME] in a file")
+
     requested: list[tuple[Application[Any], Sequence[str] | None]] = [
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
@@ -113,20 +114,20 @@ def _applications(
     may_idle = standing or bool(_recorded_cameras(config))
     if not requested and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
+
     placements = []
     for app, named_cameras in requested:
-        app_cameras = (
-            tuple(camera for camera in cameras if app.wants(camera))
-            if named_cameras is None
-            else named_cameras
-        )
+        if named_cameras is None:
+            app_cameras = tuple(camera for camera in cameras if app.wants(camera))
+        else:
+            app_cameras = tuple(named_cameras)
         if named_cameras is None and not app_cameras and not standing:
             patterns = ", ".join(app.cameras or ())
             raise UsageError(
                 f"application {app.name!r} requires cameras {patterns}; configured cameras: "
                 f"{camera_list}"
             )
-        placements.append(ApplicationCameras(app, tuple(app_cameras)))
+        placements.append(ApplicationCameras(app, app_cameras))
     if not may_idle and not any(placement.cameras for placement in placements):
         raise UsageError("no application has a camera: see cameras and where under [apps.NAME]")
     return placements
@@ -134,13 +135,16 @@ def _applications(
 
 def _recorded_cameras(config: Config) -> set[str]:
     """Returns the cameras that *config* records."""
-    return {name for name, c in config.cameras.items() if c.keep and config.history is not None}
+    if config.history is None:
+        return set()
+    return {name for name, camera in config.cameras.items() if camera.keep}
 
 
 @dataclass(frozen=True, eq=False)
 class NodeSpec:
-    """Describes what a node runs: its configuration and extra arguments, with sources parsed and
-    applications loaded.
+    """Describes what a node runs: its configuration and extra arguments.
+
+    The sources are parsed, and the applications are loaded.
     """
 
     config: Config
@@ -160,12 +164,18 @@ class NodeSpec:
 
     def compile(self, resolve: Callable[[str], Card], since: Pairs) -> ExecutionPlan:
         """Returns the plan of all applications on their cameras. Raises GraphError."""
-        pairs = [(p.application, camera) for p in self.placements for camera in p.cameras]
-        return compile_applications(pairs, resolve, since)
+        return compile_applications(self._applications_on_cameras(), resolve, since)
+
+    def _applications_on_cameras(self) -> list[tuple[Application[Any], str]]:
+        pairs: list[tuple[Application[Any], str]] = []
+        for placement in self.placements:
+            pairs += [(placement.application, camera) for camera in placement.cameras]
+        return pairs
 
     def idle(self, resolve: Callable[[str], Card]) -> ExecutionPlan:
-        """Returns a plan of the applications that have no local camera, so that their operators can
-        run for peers. Applications that do not compile on this node are omitted.
+        """Returns a plan of the applications without a local camera, whose operators serve peers.
+
+        Applications that do not compile on this node are omitted.
         """
         pairs: list[tuple[Application[Any], str]] = []
         for placement in self.placements:
@@ -186,29 +196,37 @@ class NodeSpec:
     @property
     def pairs(self) -> list[tuple[str, str]]:
         """Returns applications and the cameras that they run on, by name."""
-        return [(p.application.name, camera) for p in self.placements for camera in p.cameras]
+        return [(app.name, camera) for app, camera in self._applications_on_cameras()]
 
     def since(self, before: NodeSpec, previous: Pairs, now: int) -> Pairs:
         """Returns each pair's start: from *previous* if it continues, otherwise *now*."""
         moved = {camera for camera in self.cameras if self.moved(before, camera)}
-        return {pair: now if pair[1] in moved else previous.get(pair, now) for pair in self.pairs}
+        return {
+            (app, camera): now if camera in moved else previous.get((app, camera), now)
+            for app, camera in self.pairs
+        }
 
     def moved(self, before: NodeSpec, camera: str) -> bool:
-        """Returns whether *camera* has another source, or another ring, than in *before*; or begins
-        or ceases to be recorded."""
+        """Returns whether *camera* must be reopened after *before*.
+
+        That is the case if it has another source or ring, or begins or ceases to be recorded.
+        """
         if camera not in before.cameras:
             return True
-        old, now = before.cameras[camera], self.cameras[camera]
-        if (old.keep is None) != (now.keep is None) and before.config.history is not None:
+        old = before.cameras[camera]
+        new = self.cameras[camera]
+        if (old.keep is None) != (new.keep is None) and before.config.history is not None:
             return True
         # Two ways to write one URI give the same source.
-        effects = changed_keys(msgspec.structs.replace(old, uri=now.uri), now).values()
+        effects = changed_keys(msgspec.structs.replace(old, uri=new.uri), new).values()
         return OnReload.REOPENS in effects or before.sources[camera] != self.sources[camera]
 
 
 def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:
-    """Returns the cameras of *config*, and those with *uris* by name. One that replaces a
-    configured camera keeps its ``frames`` setting."""
+    """Returns the cameras of *config*, and those with *uris* by name.
+
+    One that replaces a configured camera keeps its ``frames`` setting.
+    """
     cameras = dict(config.cameras)
     for name, uri in uris.items():
         frames = cameras[name].frames if name in cameras else "cluster"
@@ -242,14 +260,16 @@ def resolve(
     standing: bool = False,
     workers: ApplicationWorkers | None = None,
 ) -> NodeSpec:
-    """Returns the specification of a node with *config* plus *apps*, *cameras* (URI by name) and
-    *out*. Isolated applications are loaded into *workers*; without them, into this process.
+    """Returns the specification of a node with *config*, *apps*, *cameras* and *out*.
+
+    *cameras* holds URIs by name. Isolated applications are loaded into *workers*; without them,
+    into this process.
 
     Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
     application without any of its cameras, unless the node is *standing*.
     """
-    full_config = with_sources(config, cameras or {})
-    sources = {name: _source_of(name, camera, config.node) for name, camera in full_config.items()}
+    all_cameras = with_sources(config, cameras or {})
+    sources = {name: _source_of(name, camera, config.node) for name, camera in all_cameras.items()}
     for name, source in sources.items():
         if source.kind is Kind.CLIENT and config.cluster is None:
             raise UsageError(
@@ -258,8 +278,8 @@ def resolve(
             )
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
-    placements = _applications(apps, config, full_config, standing, workers)
-    return NodeSpec(config, full_config, sources, placements, out)
+    placements = _applications(apps, config, all_cameras, standing, workers)
+    return NodeSpec(config, all_cameras, sources, placements, out)
 
 
 def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
@@ -274,10 +294,14 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
         "[notifications]": bool(config.notifications),
         "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
-        **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},
-        **{f"cameras.{name}.nodes": bool(c.nodes) for name, c in config.cameras.items()},
-        **{f"apps.{name}.where": app.where is not None for name, app in config.apps.items()},
     }
+    for name, camera in config.cameras.items():
+        is_ignored[f"cameras.{name}.keep"] = bool(camera.keep) and not history
+    for name, camera in config.cameras.items():
+        is_ignored[f"cameras.{name}.nodes"] = bool(camera.nodes)
+    for name, app in config.apps.items():
+        is_ignored[f"apps.{name}.where"] = app.where is not None
+
     if ignored := [key for key, is_set in is_ignored.items() if is_set]:
         log.warning(
             "Node does not apply %s; use edgesdk.start_node to apply the whole configuration",
@@ -289,32 +313,36 @@ def compare(
     before: NodeSpec,
     after: NodeSpec,
     old_plan: ExecutionPlan,
-    now: ExecutionPlan,
+    new_plan: ExecutionPlan,
     *,
     first_config: Config,
 ) -> Changes:
-    """Returns the differences between two specifications and their plans. Settings that are read
-    only at start-up are compared with the node's initial ones.
+    """Returns the differences between two specifications and their plans.
+
+    Settings that are read only at start-up are compared with the node's *first_config*.
     """
-    cameras, apps = set(old_plan.cameras), {app for app, _ in old_plan.outputs}
-    new_cameras, later = set(now.cameras), {app for app, _ in now.outputs}
-    cameras, new_cameras = (
-        cameras | _recorded_cameras(before.config),
-        new_cameras | _recorded_cameras(after.config),
-    )
-    terms = {pair: terms_on(old_plan, pair[1])[pair[0]] for pair in old_plan.outputs}
-    new_terms = {pair: terms_on(now, pair[1])[pair[0]] for pair in now.outputs}
-    pairs = {pair for pair in terms | new_terms if terms.get(pair) != new_terms.get(pair)}
+    old_cameras = set(old_plan.cameras) | _recorded_cameras(before.config)
+    new_cameras = set(new_plan.cameras) | _recorded_cameras(after.config)
+    kept_cameras = old_cameras & new_cameras
+    old_apps = {app for app, _ in old_plan.outputs}
+    new_apps = {app for app, _ in new_plan.outputs}
+
+    old_terms = {(app, camera): terms_on(old_plan, camera)[app] for app, camera in old_plan.outputs}
+    new_terms = {(app, camera): terms_on(new_plan, camera)[app] for app, camera in new_plan.outputs}
+    changed_pairs = {
+        pair for pair in old_terms | new_terms if old_terms.get(pair) != new_terms.get(pair)
+    }
+
     changes = Changes(
-        cameras_added=sorted(new_cameras - cameras),
-        cameras_removed=sorted(cameras - new_cameras),
+        cameras_added=sorted(new_cameras - old_cameras),
+        cameras_removed=sorted(old_cameras - new_cameras),
         cameras_changed=sorted(
-            c for c in cameras & new_cameras if before.cameras[c] != after.cameras[c]
+            name for name in kept_cameras if before.cameras[name] != after.cameras[name]
         ),
-        cameras_moved=sorted(c for c in cameras & new_cameras if after.moved(before, c)),
-        apps_added=sorted(later - apps),
-        apps_removed=sorted(apps - later),
-        apps_changed=sorted(apps & later & {app for app, _ in pairs}),
+        cameras_moved=sorted(name for name in kept_cameras if after.moved(before, name)),
+        apps_added=sorted(new_apps - old_apps),
+        apps_removed=sorted(old_apps - new_apps),
+        apps_changed=sorted(old_apps & new_apps & {app for app, _ in changed_pairs}),
         restart_needed=restart_needed(first_config, after.config),
     )
 
@@ -335,36 +363,42 @@ def compare(
 
 
 def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
-    """Returns everything that each application's results on *camera* depend on: deadline, operators
-    and sinks.
+    """Returns everything that each application's results on *camera* depend on, for comparison.
+
+    That is its settings, worker, outputs, selectors, sinks and ladders.
     """
     terms: dict[str, object] = {}
     for app in plan.applications_on(camera):
         application = plan.applications[app]
         outputs = plan.outputs[app, camera]
-        needs = plan.selectors[app, camera]
+        selectors = plan.selectors[app, camera]
         terms[app] = (
             (application.deadline_ns, application.weight, application.exact),
             _worker_of(plan, app, camera),
             {name: plan.operators[i].key for name, i in outputs.items()},
             {
                 name: sorted(plan.operators[i].id for i in indices)
-                for name, indices in needs.items()
+                for name, indices in selectors.items()
             },
             [
                 (sink.kind, dict(sink.params), sink.output, plan.operators[sink.operator].key)
                 for sink in plan.sinks
                 if (sink.application, sink.camera) == (app, camera)
             ],
-            [
-                (rung.accuracy, rung.frames, plan.operators[rung.operator].id)
-                for index, ladder in plan.ladders.items()
-                for rung in ladder.rungs
-                if plan.operators[index].camera == camera
-                and app in plan.operators[index].applications
-            ],
+            _rungs_of(plan, app, camera),
         )
     return terms
+
+
+def _rungs_of(plan: ExecutionPlan, app: str, camera: str) -> list[object]:
+    """Describes the rungs of all ladders of *app* on *camera*."""
+    rungs: list[object] = []
+    for index, ladder in plan.ladders.items():
+        operator = plan.operators[index]
+        if operator.camera == camera and app in operator.applications:
+            for rung in ladder.rungs:
+                rungs.append((rung.accuracy, rung.frames, plan.operators[rung.operator].id))
+    return rungs
 
 
 def _worker_of(plan: ExecutionPlan, app: str, camera: str) -> object:
@@ -373,8 +407,6 @@ def _worker_of(plan: ExecutionPlan, app: str, camera: str) -> object:
     has_code = any(
         operator.owner == app and operator.camera == camera for operator in plan.operators
     )
-    return (
-        application.supervisor
-        if has_code and isinstance(application, IsolatedApplication)
-        else None
-    )
+    if has_code and isinstance(application, IsolatedApplication):
+        return application.supervisor
+    return None

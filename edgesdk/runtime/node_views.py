@@ -43,18 +43,17 @@ def take_snapshot(node: Node) -> NodeSnapshot:
     }
     for app, executor in node.inference.operator_registry.executors.items():
         queues[f"own/{app}"] = executor.waiting()
-    latency = {}
     for camera, feed in node.feeds.items():
         queues[f"open/{camera}"] = feed.pipeline.open_tasks
-    for (app, camera), stream in node.result_streams.items():
-        latency[app, camera] = stream.latency.view()
-    waiting = node.not_ready() if node.ready else tuple(sorted(node.spec.cameras))
+
+    latency = {key: stream.latency.view() for key, stream in node.result_streams.items()}
+    not_ready = node.not_ready() if node.ready else tuple(sorted(node.spec.cameras))
     return NodeSnapshot(
         name=node.name,
         version=__version__,
         seconds=node.seconds,
-        ready=node.ready and not waiting,
-        not_ready=waiting,
+        ready=node.ready and not not_ready,
+        not_ready=not_ready,
         cameras={name: _camera_view(node, name) for name in node.spec.cameras},
         applications=_applications(node),
         latency=latency,
@@ -104,8 +103,8 @@ def summarise(node: Node) -> RunSummary:
 
 
 def _placement_counts(node: Node) -> Placed:
-    operator_registry = node.inference.operator_registry.executors
-    executors = [*node.executor_pool.executors.values(), *operator_registry.values()]
+    operator_executors = node.inference.operator_registry.executors
+    executors = [*node.executor_pool.executors.values(), *operator_executors.values()]
     return Placed(
         executed=sum(executor.executed for executor in executors),
         received=sum(executor.received for executor in executors),
@@ -125,7 +124,8 @@ def _applications(node: Node) -> dict[str, ApplicationSummary]:
 def _operators(node: Node) -> dict[str, OperatorTiming]:
     timings: dict[str, OperatorTiming] = {}
     for clock in node.clocks.values():
-        p50, p99 = clock.latency.ms(0.5), clock.latency.ms(0.99)
+        p50 = clock.latency.ms(0.5)
+        p99 = clock.latency.ms(0.99)
         if p50 is None or p99 is None:
             continue
         # Equal operators on two cameras share an id, so the busier one's figures are shown.
@@ -137,8 +137,9 @@ def _operators(node: Node) -> dict[str, OperatorTiming]:
 
 
 def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, dict[str, Any]]:
-    """Returns the fields of *camera* that the snapshot and the summary share."""
-    feed, status = node.feeds.get(camera), node.pipeline_manager.status(camera)
+    """Returns the feed and status of *camera*, and the fields that snapshot and summary share."""
+    feed = node.feeds.get(camera)
+    status = node.pipeline_manager.status(camera)
     error = feed.error if feed else ""
     state: str = status.state.value
     reason = status.reason or error or status.disk_error
@@ -149,19 +150,17 @@ def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, d
     elif camera in node.pipeline_manager.standby:
         state = "standby"
         reason = f"it runs on {shared.owner}" if shared.owner else None
-    return (
-        feed,
-        status,
-        {
-            "state": state,
-            "uri": node.spec.sources[camera].redacted,
-            "reason": reason,
-            "frames": feed.frames if feed else status.frames,
-            "restarts": status.restarts,
-            "damaged": status.damaged,
-            "unrecorded": status.unrecorded,
-        },
-    )
+
+    fields = {
+        "state": state,
+        "uri": node.spec.sources[camera].redacted,
+        "reason": reason,
+        "frames": feed.frames if feed else status.frames,
+        "restarts": status.restarts,
+        "damaged": status.damaged,
+        "unrecorded": status.unrecorded,
+    }
+    return feed, status, fields
 
 
 def _camera_view(node: Node, camera: str) -> CameraView:
@@ -209,21 +208,24 @@ def _camera_summary(node: Node, camera: str) -> CameraSummary:
 def _frames(stream: ResultStream, slow: SlowAnalysis | None) -> CameraFrames:
     counts = asdict(stream.channel.counts.snapshot())
     del counts["open"]
-    outputs = {name: value for name, value in stream.last_outputs.items() if _counts(value)}
+    outputs = {
+        name: value for name, value in stream.last_outputs.items() if _is_running_count(value)
+    }
+    rung, accuracy = stream.last_rung
     return CameraFrames(
         frames=FrameCounts(**counts),
         dropped_by_reason=dict(stream.channel.dropped_by_reason),
         outputs=map_images(outputs, lambda name, image: None),
         latency_ms=LatencyMs(p50=stream.latency.ms(0.5), p99=stream.latency.ms(0.99)),
-        rung=stream.last_rung[0],
-        accuracy=stream.last_rung[1],
+        rung=rung,
+        accuracy=accuracy,
         counts_unreliable=stream.count_rates.problem,
         counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
         slow=slow,
     )
 
 
-def _counts(value: object) -> bool:
+def _is_running_count(value: object) -> bool:
     """Returns whether an output is a running count of the graph, not a value of a single frame."""
-    frames = ("detections", "classification", "embedding", "raw")
-    return not isinstance(value, dict) or value.get("type") not in frames
+    per_frame_types = ("detections", "classification", "embedding", "raw")
+    return not isinstance(value, dict) or value.get("type") not in per_frame_types

@@ -41,13 +41,12 @@ _DEFAULT_SLOTS = CameraConfig(uri="").slots
 # The time that replaced or removed pipelines get to finish their frames.
 _LEAVE_NS = 1_500_000_000
 # These sources deliver raw frames, so there is no encoded stream to record.
-_UNCODED = (Kind.RING, Kind.GST, Kind.SYNTHETIC)
+_RAW_SOURCES = (Kind.RING, Kind.GST, Kind.SYNTHETIC)
 
 
 @runtime_checkable
 class ReloadableHistory(FrameHistory, Protocol):
-    """A :class:`~edgesdk.runtime.pipeline.camera_pipeline.FrameHistory` that follows the
-    configuration.
+    """A :class:`~edgesdk.runtime.pipeline.camera_pipeline.FrameHistory` that follows reloads.
 
     ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
     ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable
@@ -131,9 +130,9 @@ class PipelineManager:
         self._frames = frames
         self._standing = standing
         self._running: tuple[NodeSpec, ExecutionPlan] | None = None
-        self._copied: frozenset[str] = frozenset()
-        self._recorded: Mapping[str, str] = {}
-        # the incarnation, which the store cannot learn from a result
+        self._copied: frozenset[str] = frozenset()  # cameras that are recorded, but not analysed
+        self._recorded: Mapping[str, str] = {}  # folders by camera
+        # The incarnation of each copied camera, which the store cannot learn from a result.
         self._copied_as: dict[str, int] = {}
         self._last_status: dict[str, CameraStatus] = {}
         self._finishing = False
@@ -149,8 +148,7 @@ class PipelineManager:
         opening: Collection[str] = (),
         closing: Collection[str] = (),
     ) -> PipelineDiff:
-        """Builds the pipelines of *plan* that are not yet running, without affecting the running
-        ones.
+        """Builds the pipelines of *plan* that are not yet running. Running ones are unaffected.
 
         *models* is keyed by card digest, *sinks* are the plan's in order, and *states* are imported
         into new operators. Shared cameras stay open or closed, except those in *opening* and
@@ -158,7 +156,7 @@ class PipelineManager:
         operators that it has constructed.
         """
         self._ledger.add(plan.outputs)
-        feeds, running = self.feeds, self._running
+        feeds = self.feeds
         recorded = self._folders(spec)
         open_cameras = {*self.open_cameras, *opening}.difference(closing)
         in_use = (*plan.cameras, *recorded) if self.shares_cameras else ()
@@ -166,74 +164,92 @@ class PipelineManager:
         standby = frozenset(shared.keys() - open_cameras)
         if shared:
             self.totals.open()  # a standby keeps a copy of the owner's
+
         analysed = [camera for camera in plan.cameras if camera not in standby]
-        stay = {c for c in feeds if c in analysed and running and not spec.moved(running[0], c)}
-        # A worker's recording is configured when it starts.
-        stay = {c for c in stay if recorded.get(c) == self._recorded.get(c)}
+        already_open = [camera for camera in feeds if camera in analysed]
+        kept_open = {camera for camera in already_open if self._stays_open(camera, spec, recorded)}
         diff = PipelineDiff(
             spec,
             plan,
-            begin=[camera for camera in analysed if camera not in stay],
-            end=[camera for camera in feeds if camera not in stay],
+            begin=[camera for camera in analysed if camera not in kept_open],
+            end=[camera for camera in feeds if camera not in kept_open],
             recorded=recorded,
             shared=shared,
             standby=standby,
         )
+
         try:
             for camera in analysed:
-                if camera not in stay or self._differs(camera, spec, plan):
+                if camera not in kept_open or self._differs(camera, spec, plan):
+                    previous = feeds[camera].pipeline if camera in kept_open else None
                     graph = StageGraph(plan, camera, sinks=sinks)
-                    live = spec.sources[camera].live
-                    state = state_directory(spec.config.node) if live else None
-                    self.identities.connect(graph, state)
-                    before = feeds[camera].pipeline if camera in stay else None
-                    old_graph = None if before is None else before.graph
-                    self.operators.start(graph, old_graph)
-                    restore(graph, states, old_graph)
-                    diff.pipelines[camera] = CameraPipeline(
-                        graph,
-                        {
-                            app: self._result_stream(app, camera, before)
-                            for app in graph.deadlines_ns
-                        },
-                        self._inference.executor_pool.connect(plan, graph, models, spec),
-                        self._clocks_of(graph),
-                        self._inference,
-                        lossless=spec.sources[camera].lossless,
-                        queue=spec.cameras[camera].queue,
-                        totals=self.totals if live and self._standing else None,
-                        may_pause=spec.sources[camera].kind is Kind.CLIENT,
-                    )
+                    diff.pipelines[camera] = self._build(diff, graph, previous, models, states)
         except BaseException:
             self.disconnect(diff.pipelines.values())
             raise
         return diff
 
+    def _stays_open(self, camera: str, spec: NodeSpec, recorded: Mapping[str, str]) -> bool:
+        """Returns whether the capture worker of the open *camera* can continue under *spec*."""
+        if self._has_moved(spec, camera):
+            return False
+        # A worker's recording is configured when it starts.
+        return recorded.get(camera) == self._recorded.get(camera)
+
+    def _build(
+        self,
+        diff: PipelineDiff,
+        graph: StageGraph,
+        previous: CameraPipeline | None,
+        models: Mapping[str, KnownModel],
+        states: States,
+    ) -> CameraPipeline:
+        """Starts the operators of *graph*, and returns its pipeline, which succeeds *previous*."""
+        spec = diff.spec
+        camera = graph.camera
+        source = spec.sources[camera]
+        state = state_directory(spec.config.node) if source.live else None
+        self.identities.connect(graph, state)
+
+        old_graph = None if previous is None else previous.graph
+        self.operators.start(graph, old_graph)
+        restore(graph, states, old_graph)
+        return CameraPipeline(
+            graph,
+            {app: self._result_stream(app, camera, previous) for app in graph.deadlines_ns},
+            self._inference.executor_pool.connect(diff.plan, graph, models, spec),
+            self._clocks_of(graph),
+            self._inference,
+            lossless=source.lossless,
+            queue=spec.cameras[camera].queue,
+            totals=self.totals if source.live and self._standing else None,
+            may_pause=source.kind is Kind.CLIENT,
+        )
+
     def switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
-        """Applies *diff*: closes the cameras that end, opens new ones, and switches the others to
-        their new pipelines.
+        """Applies *diff*: closes and opens cameras, and switches the others to new pipelines.
 
         Cameras in *awaiting* skip frames until their operator states arrive, or until the time
         given there.
         """
         until_ns = time.monotonic_ns() + _LEAVE_NS
-        history, self._recorded = self._inference.history, diff.recorded
+        history = self._inference.history
+        self._recorded = diff.recorded
         if isinstance(history, ReloadableHistory):
             history.apply(diff.spec.config, diff.recorded)
+
         copied = self._to_copy(diff)
         # A camera is reopened if its source changed, or if it is no longer only recorded.
         to_restart = {
-            name for name in self._copied if name not in copied or self._has_moved(diff, name)
+            name for name in self._copied if name not in copied or self._has_moved(diff.spec, name)
         }
         self._running = diff.spec, diff.plan
-        self.result_streams = {
-            **self.result_streams,
-            **{
-                (app, camera): stream
-                for camera, pipeline in diff.pipelines.items()
-                for app, stream in pipeline.result_streams.items()
-            },
-        }
+        result_streams = dict(self.result_streams)
+        for camera, pipeline in diff.pipelines.items():
+            for app, stream in pipeline.result_streams.items():
+                result_streams[app, camera] = stream
+        self.result_streams = result_streams
+
         leaving = [self.feeds[camera] for camera in diff.end]
         for feed in leaving:
             diff.replaced.append(feed.pipeline)
@@ -244,6 +260,7 @@ class PipelineManager:
             if camera in diff.pipelines:
                 diff.replaced.append(feed.pipeline)
                 feed.replace(diff.pipelines[camera], until_ns)
+
         for camera in (*diff.end, *to_restart):
             self._supervisor.remove(camera, timeout=0)
         for camera in diff.begin:
@@ -253,11 +270,13 @@ class PipelineManager:
                 self.unopened[camera] = diff.pipelines[camera]
         for camera in copied - (self._copied - to_restart):
             self._copied_as[camera] = self._capture(diff.spec, camera, copy=True) + 1
+
         for camera, feed in feeds.items():
             if camera not in diff.shared:
                 self._leases[camera] = CameraLease()
             feed.lease = self.lease(camera)
-        self.feeds, self._copied = feeds, copied
+        self.feeds = feeds
+        self._copied = copied
         self.standby = diff.standby
         self.shared = diff.shared
         self.polled = (*feeds.values(), *leaving)
@@ -267,7 +286,8 @@ class PipelineManager:
         return self._leases.setdefault(camera, CameraLease(until_ns=0))
 
     def _begin(self, diff: PipelineDiff, camera: str, waits_until_ns: int) -> CameraFeed:
-        source, pipeline = diff.spec.sources[camera], diff.pipelines[camera]
+        source = diff.spec.sources[camera]
+        pipeline = diff.pipelines[camera]
         pipeline.keep_pixels = bool(self._inference.observers)
         config = diff.spec.cameras[camera]
         slots = slots_needed(
@@ -277,6 +297,7 @@ class PipelineManager:
             keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.has_ui,
             spare=_SPARE_SLOTS if self._standing else 0,
         )
+
         watched = self._inference.observes_every_frame
         full_frames = bool(self._inference.observers)
         demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
@@ -309,24 +330,27 @@ class PipelineManager:
         demand: FrameDemand | None = None,
     ) -> int:
         """Starts capturing *camera*, and returns its last earlier incarnation."""
-        history, before = self._inference.history, self._store.incarnations.get(camera, 0)
+        history = self._inference.history
+        last_incarnation = self._store.incarnations.get(camera, 0)
         if history is not None:  # the disk may hold incarnations that the journal lacks
-            before = max(before, history.incarnation(camera), self._copied_as.get(camera, 0))
+            last_incarnation = max(
+                last_incarnation, history.incarnation(camera), self._copied_as.get(camera, 0)
+            )
         if camera in self._leases:
-            before = max(before, self._leases[camera].incarnation)
-        configured = spec.cameras[camera].slots
+            last_incarnation = max(last_incarnation, self._leases[camera].incarnation)
+        configured_slots = spec.cameras[camera].slots
         self._supervisor.add(
             camera,
             spec.sources[camera],
             ring=shm_name(),
             slots=slots,
             record=self._recorded.get(camera, ""),
-            incarnations_before=before,
+            incarnations_before=last_incarnation,
             copy=copy,
             demand=demand,
-            min_slots=configured if configured > _DEFAULT_SLOTS else 0,
+            min_slots=configured_slots if configured_slots > _DEFAULT_SLOTS else 0,
         )
-        return before
+        return last_incarnation
 
     def _folders(self, spec: NodeSpec) -> Mapping[str, str]:
         """Returns the folders of the cameras of *spec* that are recorded."""
@@ -344,11 +368,14 @@ class PipelineManager:
             if name in diff.recorded
             and name not in diff.plan.cameras
             and name not in diff.standby
-            and source.kind not in _UNCODED
+            and source.kind not in _RAW_SOURCES
         )
 
-    def _has_moved(self, diff: PipelineDiff, camera: str) -> bool:
-        return self._running is None or diff.spec.moved(self._running[0], camera)
+    def _has_moved(self, spec: NodeSpec, camera: str) -> bool:
+        if self._running is None:
+            return True
+        running_spec, _ = self._running
+        return spec.moved(running_spec, camera)
 
     def status(self, camera: str) -> CameraStatus:
         """Returns the status of *camera*, even if it is only recorded. Any thread."""
@@ -394,17 +421,16 @@ class PipelineManager:
 
     def settled(self) -> bool:
         """Returns whether all frames of earlier plans have completed. Any thread."""
-        stay = len(self.feeds)
-        return all(feed.replaced for feed in self.polled[:stay]) and all(
-            feed.ended for feed in self.polled[stay:]
-        )
+        open_count = len(self.feeds)  # the cameras that are ending follow the open ones
+        are_replaced = all(feed.replaced for feed in self.polled[:open_count])
+        return are_replaced and all(feed.ended for feed in self.polled[open_count:])
 
     def forget(self, diff: PipelineDiff) -> None:
         """Discards the pipelines that only earlier plans had, finished or not."""
         for feed in self.polled[len(self.feeds) :]:
             feed.pipeline.abandon()
         self.polled = tuple(self.feeds.values())
-        used = {(p.camera, p.id) for p in diff.plan.operators}
+        used = {(operator.camera, operator.id) for operator in diff.plan.operators}
         self.clocks = {key: clock for key, clock in self.clocks.items() if key in used}
 
     def close_ended(self) -> bool:
@@ -415,8 +441,7 @@ class PipelineManager:
         return self.operators.poll()
 
     def close_unused(self, starting: Iterable[CameraPipeline] = ()) -> None:
-        """Closes the operators that neither the running nor the *starting* pipelines have. It may
-        block."""
+        """Closes the operators that no running or *starting* pipeline has. It may block."""
         pipelines = (*starting, *(feed.pipeline for feed in self.feeds.values()))
         self.operators.keep([pipeline.graph for pipeline in pipelines])
 
@@ -455,9 +480,9 @@ class PipelineManager:
     def _differs(self, camera: str, spec: NodeSpec, plan: ExecutionPlan) -> bool:
         """Returns whether the results on *camera* depend on anything that has changed."""
         assert self._running is not None
-        old_spec, old = self._running
-        same = old_spec.cameras[camera] == spec.cameras[camera]
-        return not same or terms_on(old, camera) != terms_on(plan, camera)
+        old_spec, old_plan = self._running
+        is_same_config = old_spec.cameras[camera] == spec.cameras[camera]
+        return not is_same_config or terms_on(old_plan, camera) != terms_on(plan, camera)
 
     def _result_stream(self, app: str, camera: str, before: CameraPipeline | None) -> ResultStream:
         if before is not None and app in before.result_streams:
@@ -465,7 +490,8 @@ class PipelineManager:
         return ResultStream(self._ledger.channel(app, camera), self._store.deliver)
 
     def _clocks_of(self, graph: StageGraph) -> dict[int, StageClock]:
-        camera_clocks, clocks = {}, dict(self.clocks)
+        camera_clocks = {}
+        clocks = dict(self.clocks)
         for stage in graph.stages.values():
             if stage.planned.role not in ("source", "selector"):
                 key = graph.camera, stage.planned.id

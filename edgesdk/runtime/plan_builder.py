@@ -75,8 +75,9 @@ class PlanBuilder:
         return prepare_models(plan, manager, self._registry, progress, cancel, standing=standing)
 
     def offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
-        """Returns the plans whose custom operators can run for any camera in the cluster, given
-        *spec* compiled as *plan*.
+        """Returns the plans whose custom operators can run for any camera in the cluster.
+
+        *plan* is the compiled *spec*.
         """
         if self._inference.member is None:
             return []
@@ -90,11 +91,11 @@ class PlanBuilder:
 
         def adopt(requirement: str) -> str:
             self._join()  # only if needed, so that an invalid application never joins
-            stays = any(application.exact for application in spec.applications) or any(
+            must_run_here = any(application.exact for application in spec.applications) or any(
                 spec.cameras[camera].frames == "node" or spec.sources[camera].lossless
                 for _, camera in spec.pairs
             )
-            return member.adopt_model(requirement, cancel, must_run_here=stays)
+            return member.adopt_model(requirement, cancel, must_run_here=must_run_here)
 
         manager = self._inference.model_manager
         return ClusterChoice(adopt, manager.has_runtime, manager.must_download)

@@ -42,9 +42,10 @@ _DATE = (1980, 1, 1, 0, 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class PackedProgram:
-    """Holds a program packed for transfer. *address* is the application's address in an
-    assignment. *files* has the size of each file in bytes, and *left_out* the reason for each
-    path that was not packed.
+    """Holds a program packed for transfer.
+
+    *address* is the application's address in an assignment. *files* has the size of each file in
+    bytes, and *left_out* the reason for each path that was not packed.
     """
 
     sha256: str
@@ -61,19 +62,20 @@ def pack_program(address: str, models: Collection[Path] = ()) -> PackedProgram |
     private key. Equal files produce identical bytes. *models* are the resolved paths of files that
     the nodes receive anyway; they are left out if they are large. Raises ProgramError.
     """
-    where, _, name = address.rpartition(":")
-    if not where.endswith(".py"):
+    location, _, name = address.rpartition(":")
+    if not location.endswith(".py"):
         return None
-    file = Path(where).resolve()
+    file = Path(location).resolve()
     try:
         # Small ones stay, so that a program keeps its version and its code can open them.
-        inside = {path for path in models if path.is_relative_to(file.parent)}
-        are_large = sum(path.stat().st_size for path in inside) > MAX_ZIP_BYTES // 2
+        models_inside = {path for path in models if path.is_relative_to(file.parent)}
+        are_large = sum(path.stat().st_size for path in models_inside) > MAX_ZIP_BYTES // 2
         contents, left_out = select_files(
             file, is_script=name == "script", models=models if are_large else ()
         )
     except OSError as error:
-        raise ProgramError(f"{error.filename or where}: {error.strerror}") from None
+        raise ProgramError(f"{error.filename or location}: {error.strerror}") from None
+
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
         for path, content in contents.items():
@@ -81,7 +83,7 @@ def pack_program(address: str, models: Collection[Path] = ()) -> PackedProgram |
     data = packed.getvalue()
     if len(data) > MAX_ZIP_BYTES:
         raise ProgramError(
-            f"{where}: the program is {len(data) >> 20} MB; the transfer limit is "
+            f"{location}: the program is {len(data) >> 20} MB; the transfer limit is "
             f"{MAX_ZIP_BYTES >> 20} MB"
         )
     digest = hashlib.sha256(data).hexdigest()
@@ -105,8 +107,10 @@ def version_of_address(address: str) -> str:
 
 
 def unpack_program(data: bytes, folder: Path) -> None:
-    """Unpacks the zip *data* into the new *folder*, regular files only, bounded. Raises
-    ProgramError, and leaves nothing then."""
+    """Unpacks the regular files of the zip *data* into the new *folder*, within the size limits.
+
+    Raises ProgramError, and then leaves nothing behind.
+    """
     temporary = folder.with_name(f".{folder.name}.new")
     shutil.rmtree(temporary, ignore_errors=True)
     try:
@@ -148,7 +152,8 @@ def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePo
 
 def _secrets_in_zip(data: bytes) -> list[str]:
     """Returns the files with secrets among those that :func:`unpack_program` would write."""
-    names, remaining_bytes = [], MAX_PROGRAM_BYTES
+    names = []
+    remaining_bytes = MAX_PROGRAM_BYTES
     with suppress(*_BAD_ZIP, OSError), zipfile.ZipFile(io.BytesIO(data)) as archive:
         for entry in archive.infolist():
             remaining_bytes -= entry.file_size
@@ -171,16 +176,17 @@ class ProgramStore:
     """
 
     def __init__(self, folder: Path, needed: Callable[[], Collection[str]] = tuple) -> None:
-        self._folder, self._needed = folder, needed
+        self._folder = folder
+        self._needed = needed
         self._lock = threading.Lock()
         self._secrets: dict[str, list[str]] = {}
 
     def put(self, document: Any) -> int:
-        """Accepts a chunk of a zip: ``sha256`` and ``size`` of the whole file, ``offset`` and
-        ``data``.
+        """Accepts a chunk of a zip, and returns the number of bytes received so far.
 
-        Returns the number of bytes received so far, which is the offset to resume at. For a program
-        that is already stored, that is its size. Raises ProgramError.
+        *document* has the ``sha256`` and ``size`` of the whole file, and ``offset`` and ``data``.
+        The result is the offset to resume at. For a program that is already stored, that is its
+        size. Raises ProgramError.
         """
         try:
             piece = msgspec.convert(document, _Piece)
@@ -188,6 +194,7 @@ class ProgramStore:
             raise ProgramError(f"malformed program.put: {error}") from None
         folder = self._folder / piece.sha256
         part = self._folder / f".{piece.sha256}.part"
+
         with self._lock:
             check_folder(self._folder, _FORMAT, ProgramError)
             if folder.is_dir():
@@ -219,8 +226,10 @@ class ProgramStore:
                 self._add(digest, data)
 
     def read(self, digest: str, offset: int) -> bytes:
-        """Returns a chunk of the zip of a stored program. Raises ProgramError, also if the program
-        contains secrets."""
+        """Returns a chunk of the zip of a stored program.
+
+        Raises ProgramError, also if the program contains secrets.
+        """
         try:
             if self._secret_files(digest):
                 raise ProgramError(
@@ -234,8 +243,10 @@ class ProgramStore:
             raise ProgramError(f"the program {digest[:12]}: {error.strerror}") from None
 
     def exposed(self) -> dict[Path, list[str]]:
-        """Returns, by the folder of a stored program, its files with private keys or other
-        credentials. Releases up to 0.3 uploaded them. The first call reads every program."""
+        """Returns the files with private keys or other credentials, by their program's folder.
+
+        Releases up to 0.3 uploaded them. The first call reads every program.
+        """
         secrets = {}
         for folder in sorted(self._folder.glob("[0-9a-f]" * 64)):
             with suppress(OSError):  # it was evicted meanwhile
@@ -244,15 +255,20 @@ class ProgramStore:
         return secrets
 
     def _secret_files(self, digest: str) -> list[str]:
-        """Reads the zip where there is one: that is what peers get, and it outlives a file that
-        was deleted from the folder. Raises OSError."""
+        """Returns the files of a program that hold secrets. Raises OSError.
+
+        It reads the zip if there is one: that is what peers get, and it outlives a file that was
+        deleted from the folder.
+        """
         if digest not in self._secrets:
-            archive, folder = self._archive(digest), self._folder / digest
+            archive = self._archive(digest)
+            folder = self._folder / digest
             if archive.exists() or not folder.is_dir():
                 self._secrets[digest] = _secrets_in_zip(archive.read_bytes())
             else:
-                files = {str(p.relative_to(folder)): p for p in folder.rglob("*") if p.is_file()}
-                names = [name for name, p in files.items() if is_secret(name, p.read_bytes())]
+                paths = filter(Path.is_file, folder.rglob("*"))
+                files = {str(path.relative_to(folder)): path for path in paths}
+                names = [name for name, path in files.items() if is_secret(name, path.read_bytes())]
                 self._secrets[digest] = sorted(names)
         return self._secrets[digest]
 
@@ -287,8 +303,9 @@ class ProgramStore:
         self._discard_oldest()
 
     def address(self, app: str) -> str:
-        """Resolves ``program/SHA256/FILE:NAME`` to the application's file, and returns other
-        addresses unchanged. Raises ConfigError if the program is not stored.
+        """Resolves ``program/SHA256/FILE:NAME`` to the application's file.
+
+        Other addresses are returned unchanged. Raises ConfigError if the program is not stored.
         """
         if not re.match(rf"{_PREFIX}[0-9a-f]{{64}}/", app):
             return app
@@ -301,7 +318,8 @@ class ProgramStore:
     def _discard_oldest(self) -> None:
         """Evicts the least recently used programs beyond 64, not counting needed ones."""
         needed = self._needed()
-        evictable = [p for p in self._folder.iterdir() if p.name[0] != "." and p.name not in needed]
+        programs = [path for path in self._folder.iterdir() if not path.name.startswith(".")]
+        evictable = [path for path in programs if path.name not in needed]
         evictable.sort(key=lambda path: path.stat().st_mtime, reverse=True)
         for path in evictable[_MAX_PROGRAMS:]:
             with suppress(OSError):

@@ -86,7 +86,8 @@ class Reloader:
     ) -> Changes:
         """Implements :meth:`Node.apply <edgesdk.runtime.Node.apply>`."""
         node = self._node
-        old_spec, old_plan = node.spec, node.plan
+        old_spec = node.spec
+        old_plan = node.plan
         assert old_plan is not None
         spec.check(old_spec)
         self._reloads += 1
@@ -95,8 +96,10 @@ class Reloader:
         plan, fallbacks = self._plans.compile(spec, since, progress, cancel)
         node.model_manager.check(plan.models)
 
-        operators, sinks = node.inference.operator_registry, node.result_store.sinks
-        old_models, old_operator_ids = set(node.model_manager.models), operators.ids
+        operators = node.inference.operator_registry
+        sinks = node.result_store.sinks
+        old_models = set(node.model_manager.models)
+        old_operator_ids = operators.ids
         old_sinks = sinks.opened()
         prepared: PreparedPlan | None = None
         try:
@@ -123,7 +126,8 @@ class Reloader:
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         """Implements :meth:`Node.switch_cameras <edgesdk.runtime.Node.switch_cameras>`."""
-        current, pipelines = self.current, self._node.pipeline_manager
+        current = self.current
+        pipelines = self._node.pipeline_manager
         assert current is not None
         plan = current.diff.plan
         diff: PipelineDiff | None = None
@@ -169,7 +173,11 @@ class Reloader:
         if after.out == before.out:
             return store.shared_sinks
         old_file = None if before.out is None else str(before.out)
-        sinks = [s for s in store.shared_sinks if not (s.writes_file and s.target == old_file)]
+        sinks = [
+            sink
+            for sink in store.shared_sinks
+            if not (sink.writes_file and sink.target == old_file)
+        ]
         if after.out is not None:
             sinks.append(store.sinks.open("jsonl", {"path": after.out}))
         return sinks
@@ -204,11 +212,14 @@ class Reloader:
 
     def _release_unused(self, prepared: PreparedPlan, plan: ExecutionPlan) -> None:
         """Waits for the previous plan's frames, then closes its pipelines, sinks and operators."""
-        node, diff = self._node, prepared.diff
-        pipelines, store = node.pipeline_manager, node.result_store
+        node = self._node
+        diff = prepared.diff
+        pipelines = node.pipeline_manager
+        store = node.result_store
         operators = node.inference.operator_registry
         operators.rebind(prepared.offered_plans)
         node.model_manager.keep(prepared.models.keys())
+
         deadline = time.monotonic() + _SETTLE_S
         while not pipelines.settled() and time.monotonic() < deadline:
             if self._stopping.wait(_POLL_S):
@@ -223,6 +234,7 @@ class Reloader:
         pipelines.close_unused(diff.pipelines.values())
         pipelines.hand_over(diff)
         node.executor_pool.weigh(plan)
+
         used = {*prepared.shared_sinks, *prepared.declared_sinks, *store.service_sinks}
         unused = set(store.sinks.opened()) - used
         if unused:

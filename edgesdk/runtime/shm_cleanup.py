@@ -17,7 +17,7 @@ from edgesdk.core.ring import Bell, unlink
 from edgesdk.errors import RingError
 
 _DIRECTORY = Path("/dev/shm")  # noqa: S108
-_NAME = re.compile(r"edgesdk\.(ring|bell)\.(agent-(\d+)-[a-z0-9._-]*)")
+_NAME = re.compile(r"edgesdk\.(?P<kind>ring|bell)\.(?P<name>agent-(?P<pid>\d+)-[a-z0-9._-]*)")
 
 
 _numbers = itertools.count(1)
@@ -29,14 +29,13 @@ def shm_name() -> str:
 
 
 def remove_stale() -> list[str]:
-    """Removes the rings and bells of agents that died; returns their names. Leaves those of other
-    users."""
+    """Removes this user's rings and bells of agents that died, and returns their names."""
     removed = []
     with contextlib.suppress(OSError):
         for path in _DIRECTORY.iterdir():
             match = _NAME.fullmatch(path.name)
-            if match and not _is_alive(int(match[3])) and _remove(match[1], match[2]):
-                removed.append(match[2])
+            if match and not _is_alive(int(match["pid"])) and _remove(match["kind"], match["name"]):
+                removed.append(match["name"])
     return removed
 
 
@@ -45,7 +44,7 @@ def remove_own() -> None:
     with contextlib.suppress(OSError):
         for path in _DIRECTORY.iterdir():
             match = _NAME.fullmatch(path.name)
-            if match and int(match[3]) == os.getpid():
+            if match and int(match["pid"]) == os.getpid():
                 path.unlink(missing_ok=True)
 
 

@@ -70,7 +70,9 @@ class RemoteOperator:
         """Runs the code of *planned*, which has the same id, if its worker is another one."""
         assert planned.custom is not None
         if _supervisor(planned.custom) is not _supervisor(self._custom):
-            self._step, self._custom, self.owner = planned.start(), planned.custom, planned.owner
+            self._step = planned.start()
+            self._custom = planned.custom
+            self.owner = planned.owner
 
     @property
     def instances(self) -> Sequence[RemoteOperator]:
@@ -96,7 +98,9 @@ class RemoteOperator:
         values = [self._run(partial(self._step.step, *call.values, call.info)) for call in inputs]
         if not self._has_known_output:
             # It has no return annotation, so the first values decide.
-            self._has_known_output, self.travels = True, all(map(travels, values))
+            can_travel = all(map(travels, values))
+            self._has_known_output = True
+            self.travels = can_travel
         return values
 
     def decode(
@@ -139,7 +143,7 @@ def execution_of(operator: Operator[Any, Any]) -> Execution:
 def _python() -> str:
     """Describes the interpreter, and the libraries that process an operator's arrays."""
     names = "numpy", "opencv-contrib-python-headless"
-    return ", ".join((platform.python_version(), *(f"{n} {version_of(n)}" for n in names)))
+    return ", ".join((platform.python_version(), *(f"{name} {version_of(name)}" for name in names)))
 
 
 def _detached(view: FrameView, takes_view: bool, copy: bool) -> FrameView:
@@ -150,13 +154,14 @@ def _detached(view: FrameView, takes_view: bool, copy: bool) -> FrameView:
     """
     image, box = view.image, view.box
     if box is not None:
-        part = np.array(view.pixels(), order="C")
+        region = np.array(view.pixels(), order="C")
         if takes_view:
             x1, y1, x2, y2 = box
             image = np.zeros(image.shape, np.uint8)
-            image[y1:y2, x1:x2] = part
+            image[y1:y2, x1:x2] = region
         else:
-            image, box = part, None
+            image = region
+            box = None
     elif copy and not image.flags.owndata:
         image = np.array(image, order="C")
     elif not copy:
@@ -170,9 +175,17 @@ def placeable(operator: PlannedOperator) -> bool:
     return operator.custom is not None and operator.role == "value"
 
 
+def _operators_by_id(
+    plans: Iterable[ExecutionPlan], is_selected: Callable[[PlannedOperator], bool]
+) -> dict[str, PlannedOperator]:
+    by_id: dict[str, PlannedOperator] = {}
+    for plan in plans:
+        by_id |= {planned.id: planned for planned in filter(is_selected, plan.operators)}
+    return by_id
+
+
 class OperatorRegistry:
-    """Holds the stateless custom operators that this node can run, with one executor per
-    application.
+    """Holds the stateless custom operators that this node can run, on one executor per app.
 
     ``executors``, by application, is replaced, never mutated. One thread at a time may change the
     registry; any may read it. *report* is passed to the executors.
@@ -195,30 +208,32 @@ class OperatorRegistry:
 
     def add(self, plans: Iterable[ExecutionPlan]) -> frozenset[str]:
         """Adds the operators of *plans*, and returns their ids."""
-        by_id = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
+        by_id = _operators_by_id(plans, placeable)
         for planned in by_id.values():
             if planned.id not in self._operators:
-                if planned.unhashed:
-                    reads = "; ".join(planned.unhashed)
-                    log.info("%s runs on this node only, because it reads %s", planned.name, reads)
-                app = thread_of(planned)
-                operator = RemoteOperator(planned, app, partial(self._operator_runner.run, app))
-                try:
-                    self._executor(app).add_model(operator)
-                except SchedulerFull:
-                    log.warning(
-                        "%s of %s runs on this node only: the limit of offloadable operators is "
-                        "reached",
-                        planned.name,
-                        app,
-                    )
-                    continue
-                self._operators = {**self._operators, planned.id: operator}
+                self._add(planned)
         return frozenset(by_id)
+
+    def _add(self, planned: PlannedOperator) -> None:
+        if planned.unhashed:
+            reads = "; ".join(planned.unhashed)
+            log.info("%s runs on this node only, because it reads %s", planned.name, reads)
+        app = thread_of(planned)
+        operator = RemoteOperator(planned, app, partial(self._operator_runner.run, app))
+        try:
+            self._executor(app).add_model(operator)
+        except SchedulerFull:
+            log.warning(
+                "%s of %s runs on this node only: the limit of offloadable operators is reached",
+                planned.name,
+                app,
+            )
+            return
+        self._operators = {**self._operators, planned.id: operator}
 
     def rebind(self, plans: Iterable[ExecutionPlan]) -> None:
         """Points the operators of *plans*, which now run, to their applications' workers."""
-        by_id = {o.id: o for plan in plans for o in plan.operators if o.id in self._operators}
+        by_id = _operators_by_id(plans, lambda planned: planned.id in self._operators)
         for planned in by_id.values():
             self._operators[planned.id].rebind(planned)
 
@@ -230,17 +245,22 @@ class OperatorRegistry:
         if not removed:
             return
         self._operators = {
-            k: operator for k, operator in self._operators.items() if k in operator_ids
+            key: operator for key, operator in self._operators.items() if key in operator_ids
         }
-        used = {operator.runs_on for operator in self._operators.values()}
-        unused = [executor for app, executor in self.executors.items() if app not in used]
-        before = self.executors
-        self.executors = {app: executor for app, executor in before.items() if app in used}
-        for executor in unused:
+
+        used_apps = {operator.runs_on for operator in self._operators.values()}
+        unused_executors = [
+            executor for app, executor in self.executors.items() if app not in used_apps
+        ]
+        previous_executors = self.executors
+        self.executors = {
+            app: executor for app, executor in previous_executors.items() if app in used_apps
+        }
+        for executor in unused_executors:
             executor.stop(0.0)
         for operator in removed.values():
-            executor = before[operator.runs_on]
-            if operator.runs_on in used and not executor.remove_model(operator, _LEAVE_S):
+            executor = previous_executors[operator.runs_on]
+            if operator.runs_on in used_apps and not executor.remove_model(operator, _LEAVE_S):
                 log.warning(
                     "%s of %s was removed while running and has not returned",
                     operator.name,

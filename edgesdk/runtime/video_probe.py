@@ -19,9 +19,11 @@ _TIMEOUT_S = 10.0
 _POLL_S = 0.05
 _MAX_CONCURRENT = 8
 # A rate is measured over this long, or over this many frames of a fast camera.
-_MEASURE_S, _MEASURE_FRAMES = 3.0, 50
+_MEASURE_S = 3.0
+_MEASURE_FRAMES = 50
 # Smaller changes of a measured rate are jitter, which must not change a selection.
 _JITTER = 0.15
+_WHOLE_FPS_FROM = 2.75  # lower rates keep one decimal
 
 
 class VideoProperties(NamedTuple):
@@ -55,15 +57,15 @@ class VideoProbe:
         minutes. One that is offline keeps its last known properties.
         """
         with self._lock:
-            closed = []
+            to_measure = []
             for name, uri in uris.items():
                 status = self._status_of(name, uri)
                 if status is not None and (status.frames >= _MEASURE_FRAMES or uri in self._cache):
                     self._note(uri, status)
                 elif time.monotonic() >= self._valid_until.get(uri, 0.0):
-                    closed.append((name, uri))
-            for start in range(0, len(closed), _MAX_CONCURRENT):
-                self._measure(dict(closed[start : start + _MAX_CONCURRENT]))
+                    to_measure.append((name, uri))
+            for start in range(0, len(to_measure), _MAX_CONCURRENT):
+                self._measure(dict(to_measure[start : start + _MAX_CONCURRENT]))
             return {name: self._cache.get(uri, VideoProperties()) for name, uri in uris.items()}
 
     def close(self) -> None:
@@ -73,8 +75,9 @@ class VideoProbe:
     def _measure(self, uris: Mapping[str, str]) -> None:
         supervisor = CaptureSupervisor()
         opened: set[str] = set()
-        waiting, first_frame = dict(uris), dict[str, float]()
-        end = time.monotonic() + _TIMEOUT_S
+        waiting = dict(uris)
+        first_frame_s: dict[str, float] = {}
+        deadline = time.monotonic() + _TIMEOUT_S
         try:
             for name, uri in uris.items():
                 self._valid_until[uri] = time.monotonic() + _RETRY_S
@@ -85,6 +88,7 @@ class VideoProbe:
                     )
                     supervisor.acknowledge(name, 1)  # or a file would pause after its first frame
                     opened.add(name)
+
             while waiting and not self._closed.wait(_POLL_S):
                 now = time.monotonic()
                 for name, uri in list(waiting.items()):
@@ -92,8 +96,8 @@ class VideoProbe:
                         supervisor.status(name) if name in opened else self._status_of(name, uri)
                     )
                     status = status or CameraStatus(state=CameraState.ENDED)
-                    seconds = now - first_frame.setdefault(name, now) if status.width else 0.0
-                    if now >= end or _is_measured(parse_source(uri), status, seconds):
+                    seconds = now - first_frame_s.setdefault(name, now) if status.width else 0.0
+                    if now >= deadline or _is_measured(parse_source(uri), status, seconds):
                         self._note(waiting.pop(name), status)
         finally:
             supervisor.close()
@@ -101,11 +105,13 @@ class VideoProbe:
     def _note(self, uri: str, status: CameraStatus) -> None:
         if not status.width:
             return
-        before = self._cache.get(uri, VideoProperties()).fps
-        measured = float(round(status.fps, 0 if status.fps >= 2.75 else 1)) or before
-        if before and measured and abs(measured - before) <= _JITTER * before:
-            measured = before
-        fps = parse_source(uri).fps or measured
+        previous_fps = self._cache.get(uri, VideoProperties()).fps
+        decimals = 0 if status.fps >= _WHOLE_FPS_FROM else 1
+        measured_fps = float(round(status.fps, decimals)) or previous_fps
+        if previous_fps and measured_fps:
+            is_jitter = abs(measured_fps - previous_fps) <= _JITTER * previous_fps
+            measured_fps = previous_fps if is_jitter else measured_fps
+        fps = parse_source(uri).fps or measured_fps
         self._cache[uri] = VideoProperties(status.width, status.height, fps, status.codec or None)
         self._valid_until[uri] = time.monotonic() + _VALID_S
 

@@ -150,13 +150,13 @@ class AnalysisRates:
             return window
 
         totals = feed.pipeline.result_streams[app].channel.outcomes()
-        following = _Window(now_ns, totals, feed.status.frames, feed.status.damaged)
-        if window is None or following.frames < window.frames:  # a reload has reopened the camera
-            return following
+        next_window = _Window(now_ns, totals, feed.status.frames, feed.status.damaged)
+        if window is None or next_window.frames < window.frames:  # a reload has reopened the camera
+            return next_window
 
-        damaged = following.damaged - window.damaged
-        sent = following.frames - window.frames + damaged
-        camera_fps = sent * SECOND / (now_ns - window.start_ns)
+        damaged = next_window.damaged - window.damaged
+        camera_frames = next_window.frames - window.frames + damaged
+        camera_fps = camera_frames * SECOND / (now_ns - window.start_ns)
         configured_fps = min(camera_fps, feed.pipeline.graph.sampled_fps[app])
         outcomes = totals - window.outcomes
         if damaged > 0:
@@ -164,8 +164,8 @@ class AnalysisRates:
         if outcomes.total() < _MIN_FRAMES:
             return window
 
-        following.problem = judge(outcomes, configured_fps, was_slow=window.problem is not None)
-        return following
+        next_window.problem = judge(outcomes, configured_fps, was_slow=window.problem is not None)
+        return next_window
 
     def _log(self, stream: tuple[str, str], problem: SlowAnalysis, now_ns: int) -> None:
         if now_ns >= self._next_log_ns.get(stream, 0):

@@ -32,8 +32,9 @@ class _Window:
 
 
 class CountRates:
-    """Measures the rate of analysed frames at each counting operator of one application on one
-    camera, in capture time. Time in which a gate holds frames is left out, because nothing moves.
+    """Measures the rate of analysed frames at the counting operators of one application and camera.
+
+    Rates are in capture time. Time in which a gate holds frames is left out, because nothing moves.
 
     Attributes:
         unreliable_ns: The capture time for which the counts have been unreliable.
@@ -76,8 +77,10 @@ class CountRates:
         self._moving_ns = None
 
     def offer(self, counter: PlannedOperator, info: FrameInfo, *, may_pause: bool = False) -> None:
-        """Records a frame on its way to *counter*. :meth:`finish` must follow. A camera that
-        *may_pause* sends nothing while nothing moves."""
+        """Records a frame on its way to *counter*. :meth:`finish` must follow.
+
+        A camera that *may_pause* sends nothing while nothing moves.
+        """
         span_ns = self._advance(counter, info)
         window = self._windows[counter.id]
         needed_fps = OPERATORS[counter.kind].needed_fps(counter.params)
@@ -93,22 +96,29 @@ class CountRates:
         window = self._windows[counter.id]
         span_ns = window.spans_ns.popleft()
         window.covered_ns += span_ns
-        window.analysed += analysed and span_ns > 0
+        if analysed and span_ns > 0:
+            window.analysed += 1
         if window.covered_ns < _WINDOW_NS:
             return
+
         fps = float(f"{window.analysed * 1e9 / window.covered_ns:.2g}")
-        needed = OPERATORS[counter.kind].needed_fps(counter.params)
-        if is_too_slow(fps, needed):
+        needed_fps = OPERATORS[counter.kind].needed_fps(counter.params)
+        if is_too_slow(fps, needed_fps):
             if not self.unreliable_ns:
                 source = f"camera {counter.camera!r}, after sampling and dropped frames,"
-                warn_too_slow(counter.kind, source, fps, needed)
+                warn_too_slow(counter.kind, source, fps, needed_fps)
             if self._slowest in ("", counter.id):
-                self._rate_problem = f"{fps:g} FPS are analysed, and {counter.kind} needs {needed}"
+                self._rate_problem = (
+                    f"{fps:g} FPS are analysed, and {counter.kind} needs {needed_fps}"
+                )
                 self.unreliable_ns += window.covered_ns
-                self._slowest, self._problem_ns = counter.id, window.last.capture_mono_ns
+                self._slowest = counter.id
+                self._problem_ns = window.last.capture_mono_ns
         elif self._slowest == counter.id:
-            self._rate_problem = self._slowest = ""
-        window.covered_ns = window.analysed = 0
+            self._rate_problem = ""
+            self._slowest = ""
+        window.covered_ns = 0
+        window.analysed = 0
 
     def _advance(self, counter: PlannedOperator, info: FrameInfo) -> int:
         """Returns the time since the last frame that was held or offered."""
@@ -117,7 +127,8 @@ class CountRates:
         window = self._windows[counter.id]
         last, window.last = window.last, info
         if last.capture_mono_ns - self._problem_ns > _EXPIRY_NS:
-            self._rate_problem = self._slowest = ""
+            self._rate_problem = ""
+            self._slowest = ""
         if info.incarnation != last.incarnation:
             return 0
         return max(0, info.capture_mono_ns - last.capture_mono_ns)

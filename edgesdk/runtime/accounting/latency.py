@@ -11,8 +11,8 @@ from bisect import bisect_left
 from edgesdk.support.snapshot import LATENCY_BOUNDS, HistogramView
 
 _SUB_BITS = 4
-_SUB = 1 << _SUB_BITS
-_BUCKETS = (64 - _SUB_BITS + 1) * _SUB
+_SUB_BUCKETS = 1 << _SUB_BITS  # per power of two
+_BUCKETS = (64 - _SUB_BITS + 1) * _SUB_BUCKETS
 _LONGEST_NS = (1 << 63) - 1
 _BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS)
 
@@ -24,7 +24,7 @@ class LatencyHistogram:
 
     def __init__(self) -> None:
         self._buckets = [0] * _BUCKETS
-        self._bounded = [0] * (len(LATENCY_BOUNDS) + 1)
+        self._bounded = [0] * (len(LATENCY_BOUNDS) + 1)  # coarser counts, for :meth:`view`
         self.count = 0
         self.total_ns = 0
         self.maximum = 0
@@ -34,7 +34,8 @@ class LatencyHistogram:
         if not 0 <= ns <= _LONGEST_NS:
             ns = 0 if ns < 0 else _LONGEST_NS
         shift = ns.bit_length() - _SUB_BITS - 1
-        self._buckets[ns if ns < _SUB else shift * _SUB + (ns >> shift)] += 1
+        index = ns if ns < _SUB_BUCKETS else shift * _SUB_BUCKETS + (ns >> shift)
+        self._buckets[index] += 1
         self._bounded[bisect_left(_BOUNDS_NS, ns)] += 1
         self.count += 1
         self.total_ns += ns
@@ -52,8 +53,8 @@ class LatencyHistogram:
         if self.count == 0:
             return None
         remaining = max(1, round(q * self.count))
-        for index, n in enumerate(self._buckets):
-            remaining -= n
+        for index, count in enumerate(self._buckets):
+            remaining -= count
             if remaining <= 0:
                 return min(_bucket_upper_bound(index), self.maximum)
         return self.maximum
@@ -64,7 +65,7 @@ class LatencyHistogram:
 
 
 def _bucket_upper_bound(index: int) -> int:
-    if index < _SUB:
+    if index < _SUB_BUCKETS:
         return index
-    shift, offset = divmod(index, _SUB)
-    return ((_SUB + offset + 1) << (shift - 1)) - 1
+    shift, offset = divmod(index, _SUB_BUCKETS)
+    return ((_SUB_BUCKETS + offset + 1) << (shift - 1)) - 1

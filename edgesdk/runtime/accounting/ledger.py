@@ -45,6 +45,7 @@ _ANY_MAGIC = re.compile(rb"EDGEJRN(\d{1,9})")
 _HEADER = 4096
 _SLOT = 64
 _FIELDS = struct.Struct("<IIQQQII")  # channel + 1, incarnation, sequence, utc, mono, width, height
+_CHECKSUM_BYTES = 4  # a CRC-32 follows the fields
 _SLOTS = 8192
 _FILE_BYTES = _HEADER + _SLOTS * _SLOT
 _RETRY_S = 10.0
@@ -59,9 +60,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Describes an entry's outcome. Only ``dropped`` and ``failed`` have a *reason*,
-    and they must.
-    """
+    """Describes an entry's outcome. ``dropped`` and ``failed``, and only they, have a *reason*."""
 
     state: FrameState
     reason: str | None = None
@@ -119,8 +118,9 @@ class Channel:
         self.camera = camera
         self.counts = LedgerCounts()
         self.dropped_by_reason: Counter[str] = Counter()
-        self._left_out = 0.0
-        self._unseen = 0
+        self._skip_remainder = 0.0  # the fraction of a frame that lose() carries over
+        # Frames that were skipped, or dropped, before they reached the ring.
+        self._unseen_skips = 0
         self._unseen_drops = 0
         self._index = index
         self._journal = journal
@@ -135,7 +135,7 @@ class Channel:
 
     def skip_unseen(self, frames: int) -> None:
         """Counts *frames* that were skipped before they reached the ring."""
-        self._unseen += frames
+        self._unseen_skips += frames
         self.counts.captured += frames
         self.counts.skipped_sample += frames
 
@@ -148,8 +148,7 @@ class Channel:
         self.dropped_by_reason[reason] += frames
 
     def outcomes(self) -> Counter[str]:
-        """Returns how many frames were ``held``, ``ok``, ``late``, ``failed``, and dropped for each
-        reason."""
+        """Returns the counts of ``held``, ``ok``, ``late``, ``failed`` and each drop reason."""
         counts = self.counts
         ended = Counter(held=counts.held, ok=counts.ok, late=counts.late, failed=counts.failed)
         return ended + self.dropped_by_reason
@@ -175,10 +174,12 @@ class Channel:
         and the rest as dropped.
         """
         counts = self.counts
-        observed = counts.captured - self._unseen - self._unseen_drops
-        self._left_out += frames * (counts.skipped_sample - self._unseen) / (observed or 1)
-        skipped = int(self._left_out)
-        self._left_out -= skipped
+        observed = counts.captured - self._unseen_skips - self._unseen_drops
+        self._skip_remainder += (
+            frames * (counts.skipped_sample - self._unseen_skips) / (observed or 1)
+        )
+        skipped = int(self._skip_remainder)
+        self._skip_remainder -= skipped
         counts.captured += frames
         counts.skipped_sample += skipped
         counts.passed += frames - skipped
@@ -186,8 +187,7 @@ class Channel:
         self.dropped_by_reason[reason] += frames - skipped
 
     def close(self, info: FrameInfo, end: End) -> bool:
-        """Closes an open entry with *end*. Returns False and counts a ``duplicate`` if it is not
-        open.
+        """Closes an entry with *end*. If it is not open, counts a duplicate and returns False.
 
         The journal keeps the entry until :meth:`delivered`, so that a crash before its record is
         written is reported as a failure.
@@ -292,14 +292,16 @@ class Journal:
         self._fd = -1
         self._map = mmap.mmap(-1, _FILE_BYTES)
         self._map[: len(_MAGIC)] = _MAGIC
-        self._is_mapped = self._has_names = self._has_own_names = False
+        self._is_mapped = False
+        self._has_names = False  # whether the names file is up to date
+        self._has_own_names = False  # whether this run has ever written it
         self._retry_at = 0.0
         self._free = list(range(_SLOTS - 1, -1, -1))
         try:
-            before = self._open_file()
+            previous_slots = self._open_file()
             saved = self._read_names()
             self.incarnations = dict(saved.incarnations)
-            self.unfinished = tuple(_read_unfinished(before, saved.channels))
+            self.unfinished = tuple(_read_unfinished(previous_slots, saved.channels))
             recover(self.unfinished)
             self._map_file()
             self._write_names()
@@ -360,7 +362,8 @@ class Journal:
             return
         mapped[:] = self._map[:]
         self._map.close()
-        self._map, self._is_mapped = mapped, True
+        self._map = mapped
+        self._is_mapped = True
 
     @staticmethod
     def _raise_unless_full(path: Path, error: OSError) -> None:
@@ -374,9 +377,7 @@ class Journal:
             self._write_names()
 
     def opened(self, channel: int, info: FrameInfo) -> int:
-        """Writes an entry and returns its slot. If all slots are in use, writes nothing and returns
-        -1.
-        """
+        """Writes an entry and returns its slot, or returns -1 if all slots are in use."""
         if not self._free:
             return -1
         slot = self._free.pop()
@@ -390,21 +391,18 @@ class Journal:
             info.height,
         )
         offset = _HEADER + slot * _SLOT
-        self._map[offset : offset + len(fields) + 4] = fields + zlib.crc32(fields).to_bytes(
-            4, "little"
-        )
+        entry = fields + zlib.crc32(fields).to_bytes(_CHECKSUM_BYTES, "little")
+        self._map[offset : offset + len(entry)] = entry
         return slot
 
     def closed(self, slot: int) -> None:
         """Clears the *slot* of an entry."""
         offset = _HEADER + slot * _SLOT
-        self._map[offset : offset + 4] = b"\0\0\0\0"
+        self._map[offset : offset + 4] = b"\0\0\0\0"  # the channel field
         self._free.append(slot)
 
     def note_incarnation(self, camera: str, incarnation: int) -> None:
-        """Records that *camera* reached *incarnation*. This is rare, so it rewrites the
-        names file.
-        """
+        """Records that *camera* reached *incarnation*. That is rare, so it rewrites the names."""
         with self._lock:
             self.incarnations[camera] = incarnation
             self._write_names()
@@ -448,22 +446,24 @@ def _read_unfinished(data: bytes, channels: Sequence[tuple[str, str]]) -> list[U
     if not data.startswith(_MAGIC):
         return entries
     for offset in range(_HEADER, len(data) - _SLOT + 1, _SLOT):
-        fields = data[offset : offset + _FIELDS.size]
-        checksum = int.from_bytes(data[offset + _FIELDS.size : offset + _FIELDS.size + 4], "little")
-        channel, incarnation, sequence, utc, mono, *size = _FIELDS.unpack(fields)
+        checksum_at = offset + _FIELDS.size
+        fields = data[offset:checksum_at]
+        checksum = int.from_bytes(data[checksum_at : checksum_at + _CHECKSUM_BYTES], "little")
+        channel, incarnation, sequence, utc_ns, mono_ns, width, height = _FIELDS.unpack(fields)
         if 0 < channel <= len(channels) and zlib.crc32(fields) == checksum:
             app, camera = channels[channel - 1]
-            entries.append(
-                UnfinishedEntry(app, camera, FrameInfo(sequence, incarnation, mono, utc, *size))
-            )
-    entries.sort(key=lambda o: (o.app, o.camera, o.info.incarnation, o.info.sequence))
+            info = FrameInfo(sequence, incarnation, mono_ns, utc_ns, width, height)
+            entries.append(UnfinishedEntry(app, camera, info))
+
+    entries.sort(
+        key=lambda entry: (entry.app, entry.camera, entry.info.incarnation, entry.info.sequence)
+    )
     return entries
 
 
 @dataclass(slots=True)
 class Written:
-    """Holds the keys of the records at the end of results files, and each camera's last
-    incarnation."""
+    """Holds the keys of the last records in results files, and each camera's last incarnation."""
 
     keys: set[tuple[str, str, int, int, int]] = field(default_factory=set)
     incarnations: dict[str, int] = field(default_factory=dict)
@@ -486,8 +486,8 @@ def read_tail(paths: Iterable[str]) -> Written:
             except (ValueError, KeyError, TypeError):
                 continue
             written.keys.add(key)
-            last = written.incarnations.get(key[1], 0)
-            written.incarnations[key[1]] = max(last, key[2])
+            _, camera, incarnation, _, _ = key
+            written.incarnations[camera] = max(written.incarnations.get(camera, 0), incarnation)
     return written
 
 

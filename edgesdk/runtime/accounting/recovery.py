@@ -37,6 +37,7 @@ class CrashRecovery:
                 with suppress(KeyError, msgspec.DecodeError):
                     self.records[index] = msgspec.json.decode(lines[record.id], type=ResultRecord)
                     break
+
         for record in self.records:
             # A callback keeps nothing, and has probably had the real record.
             was_written = any(record.id in lines for lines in stored.values())
@@ -48,31 +49,39 @@ class CrashRecovery:
         self, plan: ExecutionPlan, sinks: Sequence[Sink], done: Sequence[Sink]
     ) -> None:
         """Brings the *sinks* that *plan* declares, in its order, up to date, except those *done*.
+
         Applications that are deployed or assigned start later, so their records wait for their
-        plan."""
+        plan.
+        """
         due = [record for record in self.records if (record.app, record.camera) in plan.outputs]
         self.records = [
             record for record in self.records if (record.app, record.camera) not in plan.outputs
         ]
-        for sink in dict.fromkeys(
-            candidate for candidate in sinks if due and candidate not in done
-        ):
-            stored = _stored_in(sink, due)
-            streams = [
-                planned_sink
-                for planned_sink, opened in zip(plan.sinks, sinks, strict=True)
-                if opened is sink
-            ]
-            for record in due:
-                if record.id in stored or (record.outputs is not None and not sink.is_durable):
-                    continue
-                own = (_record_for(stream, plan, record, stored) for stream in streams)
-                for output_record in {
-                    output_record.id: output_record
-                    for output_record in own
-                    if output_record is not None
-                }.values():
-                    sink.put(output_record)
+        if not due:
+            return
+
+        for sink in dict.fromkeys(sinks):
+            if sink not in done:
+                pairs = zip(plan.sinks, sinks, strict=True)
+                streams = [planned_sink for planned_sink, opened in pairs if opened is sink]
+                _complete_sink(sink, streams, plan, due)
+
+
+def _complete_sink(
+    sink: Sink, streams: Sequence[PlannedSink], plan: ExecutionPlan, records: Sequence[ResultRecord]
+) -> None:
+    """Gives *sink*, which receives *streams*, what it lacks of *records*."""
+    stored = _stored_in(sink, records)
+    for record in records:
+        if record.id in stored or (record.outputs is not None and not sink.is_durable):
+            continue
+        missing_by_id = {}
+        for stream in streams:
+            missing = _record_for(stream, plan, record, stored)
+            if missing is not None:
+                missing_by_id[missing.id] = missing
+        for missing in missing_by_id.values():
+            sink.put(missing)
 
 
 def _record_for(

@@ -26,7 +26,7 @@ from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.stores import DamagedDocument, read_document
 
 log = logging.getLogger(__name__)
-_seldom = ThrottledLogger(log)
+_throttled_log = ThrottledLogger(log)
 
 _FORMAT = 1
 _FOLDER = "totals"
@@ -169,12 +169,12 @@ class TotalsStore:
             if total is not None and total.now == now and not any(increments.values()):
                 return total.counts
 
-            before = {} if total is None else total.counts
-            counts = {field: before.get(field, 0) + more for field, more in increments.items()}
+            previous = {} if total is None else total.counts
+            counts = _incremented(previous, increments)
             total = total or Total(name=name, since=time.time(), counts={})
             if at_s is not None and any(increments.values()):
                 day = start_of_day(at_s)
-                day_counts = {f: total.on_day(day).get(f, 0) + n for f, n in increments.items()}
+                day_counts = _incremented(total.on_day(day), increments)
                 total = msgspec.structs.replace(total, day=day, day_counts=day_counts)
             self._totals[name] = msgspec.structs.replace(total, counts=counts, now=now)
         self._changed.set()
@@ -228,17 +228,19 @@ class TotalsStore:
             while not self._closing.is_set():
                 self._changed.wait(_REQUEST_POLL_S)
                 self._changed.clear()
-                before = saved
+                previously_saved = saved
                 saved = self._update(saved)
-                if saved is not before:
+                if saved is not previously_saved:
                     self._closing.wait(_WRITE_INTERVAL_S)
             self._update(saved)
         finally:
             os.close(descriptor)
 
     def _update(self, saved: list[Total]) -> list[Total]:
-        """Carries out resets, and writes the totals unless they equal the *saved* ones. Returns
-        those that are on disk."""
+        """Carries out resets, and writes the totals unless they equal the *saved* ones.
+
+        Returns the totals that are on disk.
+        """
         try:
             requests = _requests(self._folder)
             for request, selection in requests.items():
@@ -254,12 +256,14 @@ class TotalsStore:
             for request in requests:
                 request.unlink(missing_ok=True)
         except OSError as error:
-            _seldom.warn("totals cannot be saved", error, time.monotonic_ns())
+            _throttled_log.warn("totals cannot be saved", error, time.monotonic_ns())
         return saved
 
     def _reset(self, selection: TotalSelection) -> None:
         with self._lock:
-            totals = [_zeroed(t) for t in self._totals.values() if selection.includes(t.name)]
+            totals = [
+                _zeroed(total) for total in self._totals.values() if selection.includes(total.name)
+            ]
             self._totals.update((total.name, total) for total in totals)
 
         for total in totals:
@@ -271,6 +275,11 @@ def start_of_day(unix_s: float) -> int:
     """Returns the Unix time at which the local day of *unix_s* began."""
     day = date.fromtimestamp(unix_s)
     return round(datetime(day.year, day.month, day.day).timestamp())
+
+
+def _incremented(counts: Mapping[str, int], increments: Mapping[str, int]) -> dict[str, int]:
+    """Returns the fields of *increments*, each added to its value in *counts*."""
+    return {field: counts.get(field, 0) + increment for field, increment in increments.items()}
 
 
 def _zeroed(total: Total) -> Total:
@@ -300,7 +309,9 @@ def saved_totals(state: Path) -> list[Total]:
     try:
         totals = _read_totals(file)
         for selection in _requests(file.parent).values():
-            totals = [_zeroed(t) if selection.includes(t.name) else t for t in totals]
+            totals = [
+                _zeroed(total) if selection.includes(total.name) else total for total in totals
+            ]
     except (DamagedDocument, OSError) as error:
         raise EdgeError(f"{file} cannot be read: {error}") from None
     return totals

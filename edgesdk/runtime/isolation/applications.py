@@ -28,7 +28,7 @@ _START = (
     "from edgesdk.runtime.isolation.server import main;"
     "from edgesdk.capture.fork_server import serve_forks; serve_forks(); main()"
 )
-_END_S = 0.5
+_EXIT_TIMEOUT_S = 0.5
 
 
 def is_isolated(entry: ApplicationConfig) -> bool:
@@ -58,7 +58,8 @@ class IsolatedApplication(Application[Any]):
         self._callbacks: dict[CodeAddress, WorkerCallback] = {}
 
     def build(self, camera: str = "camera") -> BuiltApplication:
-        supervisor, request = self.supervisor, BuildRequest(camera, self.rate, self.keyframes)
+        supervisor = self.supervisor
+        request = BuildRequest(camera, self.rate, self.keyframes)
         try:
             return rebuild_graph(
                 supervisor.graph(request),
@@ -99,16 +100,17 @@ class ApplicationWorkers:
         self._writers: dict[tuple[str, str], dict[WorkerSupervisor, CodeAddress]] = {}
 
     def load(self, name: str, entry: ApplicationConfig) -> IsolatedApplication:
-        """Returns the application of *entry* under *name*, with the settings in its code. Copy it
-        before changing it. It keeps its worker while its sources, parameters and limits are
+        """Returns the application of *entry* under *name*, with the settings in its code.
+
+        Copy it before changing it. It keeps its worker while its sources, parameters and limits are
         unchanged.
 
         Raises GraphError if its import fails, crashes or exceeds a limit, and ConfigError.
         """
         limits = entry.memory, entry.timeout, entry.start_timeout, entry.deadline
         settings = name, entry.app, repr(entry.params), limits
-        for (its_settings, supervisor), application in self._loaded.items():
-            if its_settings == settings and is_current(supervisor.described.sources):
+        for (loaded_settings, supervisor), application in self._loaded.items():
+            if loaded_settings == settings and is_current(supervisor.described.sources):
                 return application
 
         # A new worker learns of some of these files only by importing them.
@@ -126,36 +128,38 @@ class ApplicationWorkers:
         return application
 
     def keep(self, applications: Iterable[Application[Any]], *, lift: bool = False) -> None:
-        """Marks *applications* as running, and stops the workers of all others. *lift* ends their
-        quarantine."""
+        """Marks *applications* as running, and stops the workers of all others.
+
+        *lift* ends the quarantine of *applications*.
+        """
         in_use = {
             application.supervisor
             for application in applications
             if isinstance(application, IsolatedApplication)
         }
         with self._lock:
-            before = self._loaded
+            previously_loaded = self._loaded
             self._loaded = {
                 key: application
-                for key, application in before.items()
+                for key, application in previously_loaded.items()
                 if application.supervisor in in_use
             }
-            for declared in self._writers.values():
-                for supervisor in declared.keys() - in_use:
-                    del declared[supervisor]
-        unused = [
-            application.supervisor
-            for application in before.values()
-            if application.supervisor not in in_use
-        ]
-        stopping = [worker for supervisor in unused for worker in supervisor.close()]
+            for addresses in self._writers.values():
+                for supervisor in addresses.keys() - in_use:
+                    del addresses[supervisor]
+
+        stopping_workers = []
+        for application in previously_loaded.values():
+            if application.supervisor not in in_use:
+                stopping_workers += application.supervisor.close()
         for supervisor in in_use:
             supervisor.install()
             if lift:
                 supervisor.lift_quarantine()
-        until = time.monotonic() + _END_S
-        for worker in stopping:
-            worker.wait(max(0.0, until - time.monotonic()))
+
+        deadline = time.monotonic() + _EXIT_TIMEOUT_S
+        for worker in stopping_workers:
+            worker.wait(max(0.0, deadline - time.monotonic()))
         if not any(supervisor.has_workers for supervisor in in_use):
             self._forks.close()
 
@@ -180,8 +184,12 @@ class ApplicationWorkers:
         self.close()
 
     def _writer_of(self, key: tuple[str, str]) -> tuple[WorkerSupervisor, CodeAddress]:
+        """Returns an application that declares the writer, if possible one not in quarantine."""
         with self._lock:
-            declared = list(self._writers[key].items())
-        if not declared:
+            candidates = list(self._writers[key].items())
+        if not candidates:
             raise ApplicationFailed("its application is no longer isolated; restart the node")
-        return min(declared, key=lambda application: application[0].health().state == "quarantined")
+        for supervisor, address in candidates:
+            if supervisor.health().state != "quarantined":
+                return supervisor, address
+        return candidates[0]

@@ -19,7 +19,11 @@ from edgesdk.graph.frames import FrameView
 from edgesdk.support.files import memory_file
 
 # From linux/fcntl.h; conda-forge's Python lacks them.
-_F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 2, 4
+_F_ADD_SEALS = 1033
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
+
+_PLANE_ALIGNMENT = 64  # bytes
 
 
 class WorkerChannel:
@@ -30,28 +34,30 @@ class WorkerChannel:
         self._seconds: float | None = None
         connection.setblocking(True)
         self._buffer: mmap.mmap | None = None
-        self._holds: object = None
+        self._contents: object = None  # the layout of each frame in the buffer, by token
         self._was_retained = False
         weakref.finalize(self, connection.close)
 
     def limit(self, seconds: float | None) -> None:
-        """Limits each wait of the socket, which then raises BlockingIOError. Unlike ``settimeout``,
-        this costs no system calls while the limit stays the same."""
-        if seconds != self._seconds:
-            self._seconds = seconds
-            whole_seconds, part = divmod(
-                0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000
-            )
-            for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                self.socket.setsockopt(
-                    socket.SOL_SOCKET, option, struct.pack("ll", whole_seconds, part)
-                )
+        """Limits each wait of the socket, which then raises BlockingIOError.
+
+        Unlike ``settimeout``, this costs no system calls while the limit stays the same.
+        """
+        if seconds == self._seconds:
+            return
+        self._seconds = seconds
+        microseconds = 0 if seconds is None else max(1, round(seconds * 1e6))  # 0 means no limit
+        timeval = struct.pack("ll", *divmod(microseconds, 1_000_000))
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            self.socket.setsockopt(socket.SOL_SOCKET, option, timeval)
 
     def share(
         self, arguments: list[Any], frames: dict[int, tuple[Any, ...]], *, convert: bool
     ) -> int | None:
-        """Writes the frames among *arguments* to the buffer, and moves them to *frames* as the
-        fields of a SharedFrame, by position.
+        """Writes the frames among *arguments* to the buffer.
+
+        Each is replaced by None, and described in *frames*, by position, with the fields of a
+        SharedFrame.
 
         *convert*: only this call reads the frame, and as BGR, so converting it into the buffer
         saves a copy. Returns the descriptor of a new buffer, which the caller sends and closes.
@@ -61,12 +67,15 @@ class WorkerChannel:
         ]
         if not views:
             return None
+
         layouts: dict[int, tuple[tuple[int, tuple[int, ...]], ...]] = {}
-        copies, size = [], 0
+        copies = []
+        size = 0
         for position, view in views:
             source = view.source
-            token = view.serial or -id(source)
-            planes, yuv = [source], (0, 0)
+            token = view.serial or -id(source)  # negative if the frame has no serial
+            planes = [source]
+            yuv = (0, 0)
             if isinstance(source, YuvImage) and (self._was_retained or not convert):
                 planes = [source.luma, source.u, source.v]
                 yuv = int(source.colour_space), int(source.colour_range)
@@ -75,23 +84,30 @@ class WorkerChannel:
                 for plane in planes:
                     layouts[token] += ((size, plane.shape),)
                     copies.append((size, plane))
-                    size += -(-math.prod(plane.shape) // 64) * 64
+                    block_count = math.ceil(math.prod(plane.shape) / _PLANE_ALIGNMENT)
+                    size += block_count * _PLANE_ALIGNMENT
             arguments[position] = None
             frames[position] = token, layouts[token], yuv, view.colour, view.box
+
         descriptor = None
         if self._buffer is None or len(self._buffer) < size:
             descriptor = self._allocate(max(size, 1))
         # The previous operator may have had the same frame. An array's id does not prove that.
-        if descriptor is not None or min(layouts) < 0 or self._holds != layouts:
+        has_unnumbered_frame = min(layouts) < 0
+        if descriptor is not None or has_unnumbered_frame or self._contents != layouts:
             for offset, plane in copies:
                 _write(plane, np.ndarray(plane.shape, np.uint8, self._buffer, offset))
-            self._holds = layouts
+            self._contents = layouts
         return descriptor
 
     def abandon_buffer(self) -> None:
-        """Leaves the buffer to the application, which has retained a frame. A new buffer per frame
-        is expensive, so from now on YUV frames are converted by the worker, into its own memory."""
-        self._buffer, self._was_retained = None, True
+        """Leaves the buffer to the application, which has retained a frame.
+
+        A new buffer per frame is expensive, so from now on YUV frames are converted by the worker,
+        into its own memory.
+        """
+        self._buffer = None
+        self._was_retained = True
 
     def _allocate(self, size: int) -> int:
         descriptor = memory_file("edgesdk-frame")
@@ -108,9 +124,9 @@ class WorkerChannel:
 
 def _write(source: Plane | YuvImage, out: Plane) -> None:
     if isinstance(source, YuvImage):
-        full_rectangle = 0, 0, out.shape[1], out.shape[0]
-        TensorFormat(*full_rectangle[2:], "BGR").fill(
-            out[None], [(source.planes(), full_rectangle, full_rectangle)]
-        )
+        height, width = out.shape[:2]
+        full_rectangle = 0, 0, width, height
+        tensor_format = TensorFormat(width, height, "BGR")
+        tensor_format.fill(out[None], [(source.planes(), full_rectangle, full_rectangle)])
     else:
         out[...] = source

@@ -31,8 +31,10 @@ class BuildRequest(NamedTuple):
 
 
 class CodeAddress(NamedTuple):
-    """Locates a custom operator or sink in any worker: the *index* of its node or sink in the
-    graph of *build*."""
+    """Locates a custom operator or sink in any worker.
+
+    *position* is that of its node or sink in the graph of *build*.
+    """
 
     build: BuildRequest
     position: _Index
@@ -53,8 +55,11 @@ class DescribedApplication(msgspec.Struct, frozen=True):
 
 
 class DescribedOperator(msgspec.Struct, frozen=True):
-    """Holds what the agent must know of a custom operator. *views* tells for each input whether it
-    is passed as a FrameView; *announced* names the value class of its return annotation."""
+    """Holds what the agent must know of a custom operator.
+
+    *views* tells for each input whether it is passed as a FrameView. *announced* names the value
+    class of its return annotation.
+    """
 
     name: str
     version: int
@@ -118,13 +123,17 @@ class DescribedGraph(msgspec.Struct, frozen=True):
     @property
     def frame_readers(self) -> int:
         """Returns how many custom operators read frames."""
-        custom = [node for node in self.nodes if node.custom is not None]
-        return sum(any(self.nodes[i].gives == "frames" for i in node.inputs) for node in custom)
+        count = 0
+        for node in self.nodes:
+            input_kinds = (self.nodes[index].gives for index in node.inputs)
+            if node.custom is not None and "frames" in input_kinds:
+                count += 1
+        return count
 
     @property
     def has_code(self) -> bool:
         """Returns whether running the graph needs a worker."""
-        return any(n.custom for n in self.nodes) or any(sink.code for sink in self.sinks)
+        return any(node.custom for node in self.nodes) or any(sink.code for sink in self.sinks)
 
 
 def describe_application(
@@ -152,8 +161,12 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
 
     nodes = [
         _Node(
-            *(node.kind, node.role, node.place, node.output_kind),
-            *(indices(node.inputs), indices(node.selectors)),
+            kind=node.kind,
+            role=node.role,
+            place=node.place,
+            gives=node.output_kind,
+            inputs=indices(node.inputs),
+            selectors=indices(node.selectors),
             params=pack_data(dict(node.params)),
             model=node.model,
             custom=None if node.custom is None else _operator(node, node.custom),
@@ -162,13 +175,18 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
         )
         for node in index
     ]
+
     sinks = []
     for sink, address in zip(built.sinks, addresses, strict=True):
         code = _writer(sink, address)
         params = None if code else pack_data(dict(sink.params))
-        where = index[sink.node], indices(sink.selectors)
-        sinks.append(_Sink(sink.kind, params, code, *where, sink.name, sink.place))
-    outputs = {name: (index[o.node], indices(o.selectors)) for name, o in built.outputs.items()}
+        source = index[sink.node], indices(sink.selectors)
+        sinks.append(_Sink(sink.kind, params, code, *source, sink.name, sink.place))
+
+    outputs = {
+        name: (index[output.node], indices(output.selectors))
+        for name, output in built.outputs.items()
+    }
     return DescribedGraph(nodes, outputs, sinks)
 
 
@@ -218,8 +236,11 @@ def rebuild_graph(
     operator: Callable[[DescribedOperator, int], Operator[Any, Any]],
     sink_params: Callable[[DescribedWriter], Mapping[str, Any]],
 ) -> BuiltApplication:
-    """Returns the graph that *graph* describes, with the proxies that *operator* (given the node's
-    position) and *sink_params* create. Raises ValueError and LookupError if it is malformed."""
+    """Returns the graph that *graph* describes.
+
+    *operator*, which is given the node's position, and *sink_params* create the proxies. Raises
+    ValueError and LookupError if the description is malformed.
+    """
     build = Build(application.name, camera, application.place)
     nodes: list[GraphNode] = []
 
@@ -229,8 +250,13 @@ def rebuild_graph(
     for position, described in enumerate(graph.nodes):
         nodes.append(
             GraphNode(
-                *(described.kind, described.role, build, described.place, described.gives),
-                *(nodes_at(described.inputs), nodes_at(described.selectors)),
+                described.kind,
+                described.role,
+                build,
+                described.place,
+                described.gives,
+                nodes_at(described.inputs),
+                nodes_at(described.selectors),
                 params=unpack_data(described.params),
                 model=described.model,
                 custom=None if described.custom is None else operator(described.custom, position),
@@ -238,11 +264,14 @@ def rebuild_graph(
                 overrides=described.overrides,
             )
         )
+
     for sink in graph.sinks:
         params = unpack_data(sink.params) if sink.code is None else sink_params(sink.code)
-        where = nodes[sink.node], nodes_at(sink.selectors)
-        build.sinks.append(DeclaredSink(sink.kind, params, *where, sink.name, sink.place))
+        source = nodes[sink.node], nodes_at(sink.selectors)
+        build.sinks.append(DeclaredSink(sink.kind, params, *source, sink.name, sink.place))
+
     outputs = {
-        name: DeclaredOutput(nodes[i], nodes_at(s)) for name, (i, s) in graph.outputs.items()
+        name: DeclaredOutput(nodes[position], nodes_at(selectors))
+        for name, (position, selectors) in graph.outputs.items()
     }
     return BuiltApplication(application, camera, outputs, tuple(build.sinks))

@@ -68,17 +68,19 @@ def _keep(worker: int, control: socket.socket, settings: WorkerSettings) -> NoRe
 
 def _watch(worker: int, control: socket.socket, settings: WorkerSettings) -> str:
     """Returns why the worker has ended or must end."""
-    awake, wake = os.pipe2(os.O_NONBLOCK)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+    wakeup_reader, wakeup_writer = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     events = select.poll()
-    events.register(awake, select.POLLIN)
+    events.register(wakeup_reader, select.POLLIN)
     events.register(control, select.POLLRDHUP)
-    stop_at, next_check = float("inf"), 0.0
+
+    stop_at = float("inf")
+    next_check = 0.0
     while (now := time.monotonic()) < stop_at:
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == worker:
-                return _describe_exit(os.waitstatus_to_exitcode(ended[1]))
+        exit_code = _reap_children(worker)
+        if exit_code is not None:
+            return _describe_exit(exit_code)
         if now >= next_check:
             next_check = now + _POLL_S
             if excess := _excess(settings.memory):
@@ -86,12 +88,22 @@ def _watch(worker: int, control: socket.socket, settings: WorkerSettings) -> str
             if not os.path.exists(f"/proc/{settings.agent}"):
                 break  # a child of the agent may keep its end of the socket open
         for descriptor, _ in events.poll((min(next_check, stop_at) - now) * 1000):
-            if descriptor == awake:
-                os.read(awake, 4096)
+            if descriptor == wakeup_reader:
+                os.read(wakeup_reader, 4096)
             else:
                 events.unregister(control)
                 stop_at = time.monotonic() + _GRACE_S
     return "was stopped"
+
+
+def _reap_children(worker: int) -> int | None:
+    """Reaps the children that have ended, and returns the exit code if *worker* is among them."""
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if not pid:
+            return None
+        if pid == worker:
+            return os.waitstatus_to_exitcode(status)
 
 
 def _describe_exit(code: int) -> str:
@@ -109,8 +121,8 @@ def _excess(memory: int) -> str:
     # The resident size is cheap to read, but counts pages that are shared after a fork repeatedly.
     if sum(map(_resident_bytes, processes)) <= memory:
         return ""
-    used = sum(proportional_bytes(pid) or _resident_bytes(pid) for pid in processes)
-    if used <= memory:
+    used_bytes = sum(proportional_bytes(pid) or _resident_bytes(pid) for pid in processes)
+    if used_bytes <= memory:
         return ""
     return f"exceeded its memory limit of {format_size(memory)} (the setting memory)"
 
@@ -121,10 +133,11 @@ def _resident_bytes(pid: int) -> int:
 
 
 def _descendants() -> list[int]:
-    own = os.getpid()
-    parents = None if os.path.exists(f"/proc/{own}/task/{own}/children") else _children_by_parent()
-    tree = [own]
-    for pid in tree:
+    own_pid = os.getpid()
+    has_children_file = os.path.exists(f"/proc/{own_pid}/task/{own_pid}/children")
+    parents = None if has_children_file else _children_by_parent()
+    tree = [own_pid]
+    for pid in tree:  # which grows meanwhile
         tree += _children(pid) if parents is None else parents.get(pid, ())
     return tree[1:]
 
@@ -134,15 +147,17 @@ def _children(pid: int) -> list[int]:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
         return []
-    return [
-        int(child) for t in threads for child in _read(f"/proc/{pid}/task/{t}/children").split()
-    ]
+    children: list[int] = []
+    for thread in threads:
+        children += map(int, _read(f"/proc/{pid}/task/{thread}/children").split())
+    return children
 
 
 def _children_by_parent() -> dict[int, list[int]]:
     """Reads all processes, for kernels without CONFIG_PROC_CHILDREN."""
     children: dict[int, list[int]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
+        # The state and the parent's pid follow the command, which is in parentheses.
         if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():
             children.setdefault(int(fields[1]), []).append(int(name))
     return children

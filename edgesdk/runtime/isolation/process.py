@@ -37,7 +37,7 @@ from edgesdk.runtime.isolation.protocol import (
 )
 from edgesdk.runtime.isolation.values import PackedValue, WorkerObject, unpack_value
 
-_END_S = 2.0
+_EXIT_TIMEOUT_S = 2.0
 # Each log record is followed by this pause, so that a flood slows the worker and not the agent.
 _LOG_PAUSE_S = 0.0005
 _PASSED_ERRORS = ("ProgramError", "SinkError", "UsageError", "ConfigError")
@@ -51,6 +51,7 @@ class ApplicationFailed(EdgeError):
 
 class ApplicationProcess:
     """Starts a worker for the application *name*, and sends it the request ``load`` with *load*.
+
     Thread-safe; calls from different threads run concurrently. Raises OSError.
 
     *on_end* is called on a thread of its own once the worker and its children are gone.
@@ -81,10 +82,11 @@ class ApplicationProcess:
         )
         self._released: deque[int] = deque()
         self._handles: dict[int, int] = {}  # by the id of the object that stands in
+
         self._control, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with child_end, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._control)
-            self._control.settimeout(_END_S)
+            self._control.settimeout(_EXIT_TIMEOUT_S)
             self._control.send(msgspec.msgpack.encode(WorkerSettings(memory, os.getpid())))
             self._loading = self._connect()
             send_message(self._loading.socket, pickle.dumps(("load", list(load), {}, ())))
@@ -117,6 +119,7 @@ class ApplicationProcess:
         if self.reason:
             raise self.failure()
         self.suspect = subject or self.suspect
+
         thread = threading.current_thread()
         try:
             channel = self._channels.get(thread)
@@ -125,6 +128,7 @@ class ApplicationProcess:
         except OSError as error:
             self.stop(f"does not accept calls ({error})")
             raise self.failure() from None
+
         request = method, [self._reference(argument) for argument in arguments], convert
         return self._exchange(channel, request, subject, seconds, setting)
 
@@ -149,7 +153,8 @@ class ApplicationProcess:
         """Ends the worker and its children, without waiting. Only the first reason counts."""
         with self._lock:
             if not self.reason:
-                self.reason, self.suspect = reason, suspect or self.suspect
+                self.reason = reason
+                self.suspect = suspect or self.suspect
                 self._stopped_at = time.monotonic()
             with contextlib.suppress(OSError):
                 self._control.shutdown(socket.SHUT_WR)
@@ -204,10 +209,12 @@ class ApplicationProcess:
             data = receive_message(channel.socket, limit=MAX_REPLY_BYTES, until=until)
             reply = _replies.decode(data)
         except (TimeoutError, BlockingIOError):
-            limit = f"{seconds:.3g} s" + (f" (the setting {setting})" if setting else "")
+            limit = f"{seconds:.3g} s"
+            if setting:
+                limit += f" (the setting {setting})"
             self.stop(f"did not return within {limit} and was killed", subject)
         except (OSError, EOFError):
-            if not self._ended.wait(_END_S):  # otherwise its keeper has reported the cause
+            if not self._ended.wait(_EXIT_TIMEOUT_S):  # otherwise its keeper has reported the cause
                 self.stop("closed its connection", subject)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             self.stop(f"sent a malformed reply ({error!s:.100})", subject)
@@ -217,7 +224,8 @@ class ApplicationProcess:
             if reply.error is None:
                 return reply.value
             kind, text = reply.error
-            raise (getattr(errors, kind) if kind in _PASSED_ERRORS else GraphError)(text[:MAX_TEXT])
+            error_class = getattr(errors, kind) if kind in _PASSED_ERRORS else GraphError
+            raise error_class(text[:MAX_TEXT])
         raise self.failure()
 
     def failure(self) -> ApplicationFailed:
@@ -225,8 +233,13 @@ class ApplicationProcess:
         return ApplicationFailed(f"the application's worker {self.reason}")
 
     def _listen(self) -> None:
+        """Handles the worker's events until it ends, and then cleans up."""
+        self._clean_up(self._read_events())
+
+    def _read_events(self) -> str:
+        """Returns why the worker ended, or an empty string if its keeper did not report that."""
         reason = ""
-        while not reason and time.monotonic() < self._stopped_at + _END_S:
+        while not reason and time.monotonic() < self._stopped_at + _EXIT_TIMEOUT_S:
             try:
                 data = self._control.recv(MAX_EVENT_BYTES)
                 if not data:
@@ -239,6 +252,7 @@ class ApplicationProcess:
             except (msgspec.MsgspecError, ValueError):
                 self.stop("sent a malformed event")
                 continue
+
             if isinstance(event, WorkerEnded):
                 reason = event.reason[:200] or "ended"
             elif isinstance(event, WorkerLog):
@@ -247,6 +261,9 @@ class ApplicationProcess:
             elif not self.pid:
                 self.pid = event.pid
                 helpers.add(self.pid)
+        return reason
+
+    def _clean_up(self, reason: str) -> None:
         if not reason:  # the keeper itself was killed or stopped
             self._keeper.kill()
             with contextlib.suppress(OSError):
@@ -254,6 +271,7 @@ class ApplicationProcess:
                     os.killpg(self.pid, signal.SIGKILL)
         self.stop(reason or "was killed")
         helpers.discard(self.pid)
+
         with self._lock:
             self._control.close()
         self._keeper.close()

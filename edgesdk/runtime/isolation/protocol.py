@@ -102,7 +102,8 @@ def receive_message(
     Raises TimeoutError if it is still arriving at *until* (``time.monotonic``), ValueError unless
     there is exactly one message of at most *limit* bytes, EOFError and OSError.
     """
-    data, size = bytearray(first), None
+    data = bytearray(first)
+    size = None
     while True:
         if size is None and len(data) >= _LENGTH.size:
             size = _LENGTH.size + _LENGTH.unpack_from(data)[0]

@@ -9,7 +9,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -30,9 +29,10 @@ log = logging.getLogger(__name__)
 
 _HAND_OVER_S = 4.0
 _ABORT_S = 0.2
+_FIRST_CALL_MARGIN = 3  # times the longest first call so far
 _Report = tuple[list[int], dict[int, str], tuple[str, float] | None]
-_fields = attrgetter(*(field.name for field in dataclasses.fields(FrameInfo)))
-_numbers = itertools.count(-1, -1)
+_frame_info_fields = attrgetter(*(field.name for field in dataclasses.fields(FrameInfo)))
+_step_numbers = itertools.count(-1, -1)  # negative, unlike the handles of values
 
 
 class WorkerOperator(OperatorProxy):
@@ -70,8 +70,9 @@ class WorkerOperator(OperatorProxy):
 
 
 class WorkerStep:
-    """Runs a custom operator on one stream, in whichever worker is active. After a restart, its
-    state starts afresh. Methods raise ApplicationFailed and GraphError.
+    """Runs a custom operator on one stream, in whichever worker is active.
+
+    After a restart, its state starts afresh. Methods raise ApplicationFailed and GraphError.
 
     *closes* is whether the operator has ``close()``, once it has been constructed. If it is known
     in advance, the constructor waits for the first call; see :func:`successor_of`.
@@ -85,12 +86,13 @@ class WorkerStep:
         self._operator = operator
         self._params = dict(params)
         self._where = f"{operator.name} ({operator.place})"
-        self._number = next(_numbers)
+        self._number = next(_step_numbers)
         self._lock = threading.Lock()
         self._worker: ApplicationProcess | None = None
         self._is_first = True
         self._predecessor: WorkerStep | None = None
-        self._has_successor = self._is_retired = False
+        self._has_successor = False
+        self._is_retired = False
         self._final_state: bytes | str | None = None  # for the successor, or why there is none
         if not self.supervisor.is_installed and not closes:
             # An exception in a constructor rejects the application. A crash fails only its frames.
@@ -99,12 +101,13 @@ class WorkerStep:
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
-        before = self._worker
+        worker = self._worker
         try:
             # A worker may end between calls, as at its memory limit. The results must show that.
-            is_affected = before and (self._operator.stateful or before.suspect == self._where)
-            if before is not None and before.reason and is_affected:
-                raise before.failure()
+            if worker is not None:
+                is_affected = self._operator.stateful or worker.suspect == self._where
+                if worker.reason and is_affected:
+                    raise worker.failure()
             return self._step(values, info)
         except ApplicationFailed:
             if self._worker is not None and self._worker.reason:
@@ -112,23 +115,40 @@ class WorkerStep:
             raise
 
     def _step(self, values: Sequence[Any], info: FrameInfo) -> Any:
-        worker, limits, start_s = self._running_worker(), self.supervisor.limits, time.monotonic()
-        seconds, setting = limits.call_s, "timeout"
-        firsts, source = self.supervisor.first_calls, self._operator.source
+        worker = self._running_worker()
+        start_s = time.monotonic()
+        seconds = self.supervisor.limits.call_s
+        setting = "timeout"
         is_first, self._is_first = self._is_first, False
         if is_first:
-            # After a restart its duration is known, so a hang need not take start_timeout to find.
-            first_frame = firsts.get(source) if self.supervisor.health().restarts else None
-            allowed = (
-                limits.start_s if first_frame is None else min(limits.start_s, 3 * first_frame)
-            )
-            if allowed > seconds:
-                seconds, setting = allowed, "start_timeout"
-        call = partial(worker.call, self._where, "step", self._number, _fields(info), *values)
-        result = call(seconds=seconds, setting=setting, convert=self._operator.is_only_reader)
+            first_call_s = self._first_call_limit_s()
+            if first_call_s > seconds:
+                seconds = first_call_s
+                setting = "start_timeout"
+
+        result = worker.call(
+            self._where,
+            "step",
+            self._number,
+            _frame_info_fields(info),
+            *values,
+            seconds=seconds,
+            setting=setting,
+            convert=self._operator.is_only_reader,
+        )
         if is_first:
-            firsts[source] = max(firsts.get(source, 0.0), time.monotonic() - start_s)
+            durations = self.supervisor.first_calls
+            source = self._operator.source
+            durations[source] = max(durations.get(source, 0.0), time.monotonic() - start_s)
         return worker.value_of(result)
+
+    def _first_call_limit_s(self) -> float:
+        # After a restart its duration is known, so a hang need not take start_timeout to find.
+        limit_s = self.supervisor.limits.start_s
+        if not self.supervisor.health().restarts:
+            return limit_s
+        known_s = self.supervisor.first_calls.get(self._operator.source)
+        return limit_s if known_s is None else min(limit_s, _FIRST_CALL_MARGIN * known_s)
 
     def export_state(self) -> Any:
         try:
@@ -141,9 +161,12 @@ class WorkerStep:
 
     def succeed(self, before: WorkerStep) -> None:
         """Continues with the state of *before*, in the worker of an earlier version of the file.
-        Does not block: the state moves at the first call, or at :meth:`finish_succession`."""
+
+        Does not block: the state moves at the first call, or at :meth:`finish_succession`.
+        """
         if self._operator.stateful:
-            self._predecessor, before._has_successor = before._predecessor or before, True
+            self._predecessor = before._predecessor or before
+            before._has_successor = True
 
     def finish_succession(self) -> None:
         """Fetches the predecessor's state, because its worker is about to end."""
@@ -152,8 +175,10 @@ class WorkerStep:
                 self._running_worker()
 
     def retire(self) -> bool:
-        """Constructs no further instance, and returns whether :meth:`close` must be called. Does
-        not block."""
+        """Prevents further instances, and returns whether :meth:`close` must be called.
+
+        Does not block.
+        """
         self._is_retired = True
         return self.closes or self._lock.locked()  # a constructor may be running
 
@@ -195,9 +220,11 @@ class WorkerStep:
                 code = operator.address, operator.source, operator.file_digest
                 self.closes = bool(self._call(worker, "start", *code, self._params))
                 worker.release_with(self, self._number)
-                self._worker, self._is_first = worker, True
-            before, self._predecessor = self._predecessor, None
-            state = None if before is None else before._hand_over()
+                self._worker = worker
+                self._is_first = True
+
+            predecessor, self._predecessor = self._predecessor, None
+            state = None if predecessor is None else predecessor._hand_over()
             if isinstance(state, bytes):
                 try:
                     self._call(worker, "take_over", state)
@@ -209,8 +236,9 @@ class WorkerStep:
 
 
 def successor_of(old: Step | None, planned: PlannedOperator) -> WorkerStep | None:
-    """Returns a step for *planned*, the same operator as *old*, if a reload has given it another
-    worker; None if *old* goes on.
+    """Returns a new step for *planned* if a reload has moved it to another worker, or else None.
+
+    *old* is the current step of the same operator.
 
     An operator with ``close()`` is constructed only at its first frame, when *old* is closed,
     because both instances would open the same files.
@@ -224,8 +252,10 @@ def successor_of(old: Step | None, planned: PlannedOperator) -> WorkerStep | Non
 
 
 def continued(new: Step | None, old: Step | None) -> Step | None:
-    """Returns the step that continues *old* after a reload, which has created *new* for the same
-    operator. Does not block."""
+    """Returns the step that continues *old* after a reload. Does not block.
+
+    The reload has created *new* for the same operator.
+    """
     if not isinstance(new, WorkerStep) or not isinstance(old, WorkerStep):
         return old
     if new.supervisor is old.supervisor:
@@ -235,12 +265,15 @@ def continued(new: Step | None, old: Step | None) -> Step | None:
 
 
 class WorkerCallback:
-    """Calls the function of ``to_callback`` in the worker. It may take any time, as in the agent:
-    only its own sink waits for it."""
+    """Calls the function of ``to_callback`` in the worker.
+
+    It may take any time, as in the agent: only its own sink waits for it.
+    """
 
     def __init__(self, supervisor: WorkerSupervisor, described: DescribedWriter) -> None:
         self.__qualname__ = described.target
-        self._supervisor, self._address = supervisor, described.address
+        self._supervisor = supervisor
+        self._address = described.address
 
     def __call__(self, record: dict[str, Any]) -> None:
         subject = f"callback {self.__qualname__}"
@@ -258,9 +291,12 @@ class WorkerWriter(RecordWriter):
     def __init__(
         self, described: DescribedWriter, find: Callable[[], tuple[WorkerSupervisor, CodeAddress]]
     ) -> None:
-        self.kind, self.target = described.kind, described.target
-        self.writes_file, self.secrets = described.writes_file, described.secrets
-        self.batch_records, self.batch_bytes = described.batch_records, described.batch_bytes
+        self.kind = described.kind
+        self.target = described.target
+        self.writes_file = described.writes_file
+        self.secrets = described.secrets
+        self.batch_records = described.batch_records
+        self.batch_bytes = described.batch_bytes
         self.longest_pause_s = described.longest_pause_s
         self._route = UNENCODED if described.encodes else ""
         self._find = find
@@ -289,7 +325,8 @@ class WorkerWriter(RecordWriter):
         except EdgeError as error:
             raise WriterUnavailable(str(error)) from None
         done, refused, unavailable = msgspec.convert(reply, _Report)
-        return DeliveryReport(done, refused, unavailable and WriterUnavailable(*unavailable))
+        outage = None if unavailable is None else WriterUnavailable(*unavailable)
+        return DeliveryReport(done, refused, outage)
 
     def abort(self) -> None:
         # On a thread, because a worker that hangs must not delay the caller.

@@ -50,6 +50,7 @@ from edgesdk.support.records import ResultRecord
 UNENCODED = "(not encoded)"
 """The route of an outbox entry that has yet to pass its writer's ``route`` and ``encode``."""
 _CHANGED = "the application's code has changed since it was loaded; reload the node"
+_REPLY_OVERHEAD_BYTES = 64
 _RECENT_FRAMES = 4
 
 
@@ -113,21 +114,22 @@ class _Code:
 
     def build(self, request: BuildRequest) -> graphs.DescribedGraph:
         with self._lock:
-            built, addresses = self._graph(request), []
+            built = self._graph(request)
+            addresses = []
             for position, sink in enumerate(built.sinks):
-                address, function = CodeAddress(request, position), sink.params.get("function")
+                address = CodeAddress(request, position)
+                function = sink.params.get("function")
                 if function is not None:  # one function is one sink, also on several cameras
                     self._callbacks.append((function, address))
-                    address = next(
-                        callback_address
-                        for callback, callback_address in self._callbacks
-                        if callback == function
-                    )
+                    address = self._first_address_of(function)
                 addresses.append(address)
             described = graphs.describe_graph(built, addresses)
             self.shares_frames |= described.frame_readers > 1
             self._described.add(request)
             return described
+
+    def _first_address_of(self, function: Any) -> CodeAddress:
+        return next(address for callback, address in self._callbacks if callback == function)
 
     def start(
         self, step: int, address: CodeAddress, source: str, file_digest: str, params: dict[str, Any]
@@ -136,7 +138,8 @@ class _Code:
         nodes = self._graph(address.build).nodes()[address.position :]
         if not nodes or nodes[0].custom is None:
             raise GraphError(_CHANGED)
-        node, custom = nodes[0], nodes[0].custom
+        node = nodes[0]
+        custom = nodes[0].custom
         # An unchanged file may compute other data in a restarted worker, such as random colours.
         is_same = custom.source == source and node.params == params
         if not is_same and graphs.file_digest(node) != file_digest:
@@ -170,9 +173,8 @@ class _Code:
         except TypeError:
             # The attributes only: an operator's class cannot be pickled by its name.
             keeper = custom_step._keeper
-            return pickle.dumps(
-                (False, keeper if isinstance(keeper, (set, deque)) else vars(keeper))
-            )
+            attributes = keeper if isinstance(keeper, (set, deque)) else vars(keeper)
+            return pickle.dumps((False, attributes))
 
     def take_over(self, step: int, data: bytes) -> None:
         is_exported, state = pickle.loads(data)  # noqa: S301  # from the same application
@@ -196,19 +198,24 @@ class _Code:
             self._writers[address] = writer
 
     def deliver(self, address: CodeAddress, entries: list[OutboxEntry]) -> tuple[Any, ...]:
-        """Returns the fields of a DeliveryReport, with the message and delay of *away*."""
+        """Returns the fields of a DeliveryReport, with an outage as its message and delay."""
         self.open_writer(address)
-        writer, encoded, refused = self._writers[address], [], {}
+        writer = self._writers[address]
+        encoded = []
+        refused = {}
         for entry in entries:
             try:
                 encoded.append(_encode_entry(writer, entry) if entry.route == UNENCODED else entry)
             except Exception as error:  # noqa: PERF203  # one record must not fail the others
                 refused[entry.sequence] = f"it cannot be serialized: {format_user_error(error)}"
+
         try:
             report = _report_of(writer.deliver(encoded) if encoded else None, encoded)
         except WriterUnavailable as outage:
             return [], refused, (str(outage), float(outage.retry_after))
-        unavailable = report.away and (str(report.away), float(report.away.retry_after))
+        unavailable = None
+        if report.away is not None:
+            unavailable = str(report.away), float(report.away.retry_after)
         return list(report.done), {**refused, **report.refused}, unavailable
 
     def abort_writer(self, address: CodeAddress) -> None:
@@ -230,7 +237,8 @@ class _Code:
             if request not in self._built:
                 application = self._application
                 assert application is not None
-                application.rate, application.keyframes = request.rate, request.keyframes
+                application.rate = request.rate
+                application.keyframes = request.keyframes
                 self._built[request] = application.build(request.camera)
             return self._built[request]
 
@@ -238,7 +246,10 @@ class _Code:
 def _encode_entry(writer: RecordWriter, entry: OutboxEntry) -> OutboxEntry:
     record = msgspec.json.decode(entry.payload, type=ResultRecord)
     outputs = [value for value in (record.outputs or {}).values() if isinstance(value, dict)]
-    for value in (*outputs, *(field for output in outputs for field in output.values())):
+    candidates = list(outputs)  # a picture is an output, or a field of one
+    for output in outputs:
+        candidates += output.values()
+    for value in candidates:
         if isinstance(value, dict) and value.get("type") == "picture" and "jpeg" in value:
             value["jpeg"] = base64.b64decode(value["jpeg"])
     encode = getattr(writer, "encode", None)
@@ -270,16 +281,20 @@ class _Channel:
             self._buffer = mmap.mmap(descriptor, 0, flags, mmap.PROT_READ)
             self._pixels = lambda: None
             os.close(descriptor)
+
         request = receive_message(self._socket, first)
-        value = failure = None
+        value = None
+        failure = None
         try:
             value = msgspec.Raw(msgspec.msgpack.encode(self._run(request)))
-            if len(value) > MAX_REPLY_BYTES - 64:
+            if len(value) > MAX_REPLY_BYTES - _REPLY_OVERHEAD_BYTES:
                 raise GraphError(f"its result has {len(value)} bytes; at most {MAX_REPLY_BYTES}")
         except BaseException as error:
             text = str(error) if isinstance(error, EdgeError) else format_user_error(error)
             text = text[:MAX_TEXT].encode(errors="replace").decode()
-            value, failure = None, (type(error).__name__, text)
+            value = None
+            failure = (type(error).__name__, text)
+
         if os.getpid() != self._pid:
             os._exit(0)  # a forked child has returned from the application's code
         retained = self._pixels() is not None
@@ -308,8 +323,8 @@ class _Channel:
         ]
         if len(planes) == 1:
             return FrameView(planes[0], frame.colour, frame.box)
-        kind = _SharedPlanes if self._code.shares_frames else YuvImage
-        image = kind(planes[0], planes[1], planes[2], *frame.yuv)
+        image_class = _SharedPlanes if self._code.shares_frames else YuvImage
+        image = image_class(planes[0], planes[1], planes[2], *frame.yuv)
         if isinstance(image, _SharedPlanes):
             image.token = frame.token
         return FrameView.of_planes(image).with_box(frame.box)
@@ -347,12 +362,14 @@ def main() -> None:
     control = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as null_device:
         os.dup2(null_device.fileno(), 0)
+
     fork_worker(control)
     _sockets.add(control)
     os.register_at_fork(after_in_child=_close_sockets)
     faulthandler.enable()
     sys.stdout = open(1, "w", buffering=1, errors="backslashreplace", closefd=False)  # noqa: SIM115
     logging.getLogger().addHandler(_ForwardedLog(control))
+
     code = _Code()
     for number in itertools.count():
         level, descriptors, _, _ = socket.recv_fds(control, 16, 1)

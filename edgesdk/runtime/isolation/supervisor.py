@@ -29,9 +29,10 @@ T = TypeVar("T")
 QUARANTINE_FAILURES = 5
 QUARANTINE_WINDOW_S = 600.0
 _BACKOFF_S = 0.1
-_MEMORY = 2_000_000_000
-_CALL_S = 10.0
-_START_S = 60.0
+_DEFAULT_MEMORY_BYTES = 2_000_000_000
+_DEFAULT_CALL_S = 10.0
+_DEFAULT_START_S = 60.0
+_DEADLINES_PER_CALL = 3  # by default, a call may take at least this many deadlines
 
 
 @dataclass(frozen=True)
@@ -45,14 +46,20 @@ class WorkerLimits:
     @classmethod
     def of(cls, name: str, entry: ApplicationConfig, deadline_ns: int = 0) -> WorkerLimits:
         """Returns the limits of *entry*, or the defaults for its deadline. Raises ConfigError."""
-        memory = min(_MEMORY, memory_bytes() // 2)
+        memory = min(_DEFAULT_MEMORY_BYTES, memory_bytes() // 2)
         try:
             memory = memory if entry.memory is None else parse_size(entry.memory)
         except ValueError as error:
             raise ConfigError(f"apps.{name}.memory = {entry.memory!r}: {error}") from None
-        call_s = max(_CALL_S, 3 * (entry.deadline or deadline_ns) / 1e9)
-        call_s = call_s if entry.timeout is None else entry.timeout / 1e9
-        start_s = max(_START_S, call_s) if not entry.start_timeout else entry.start_timeout / 1e9
+
+        if entry.timeout is None:
+            deadline_ns = entry.deadline or deadline_ns
+            call_s = max(_DEFAULT_CALL_S, _DEADLINES_PER_CALL * deadline_ns / 1e9)
+        else:
+            call_s = entry.timeout / 1e9
+        start_s = (
+            entry.start_timeout / 1e9 if entry.start_timeout else max(_DEFAULT_START_S, call_s)
+        )
         return cls(memory, call_s, start_s)
 
 
@@ -91,7 +98,8 @@ class WorkerSupervisor:
         self.limits = WorkerLimits.of(name, entry)
         self.is_installed = False
         self.first_calls: dict[str, float] = {}
-        self._entry, self._address = entry, entry.app
+        self._entry = entry
+        self._address = entry.app
         self._forks = forks
         self._lock = threading.Lock()
         self._starting = threading.Lock()
@@ -100,12 +108,13 @@ class WorkerSupervisor:
         self._workers: set[ApplicationProcess] = set()
         self._active: ApplicationProcess | None = None
         self._spare: ApplicationProcess | None = None
-        self._builder: ApplicationProcess | None = None
+        self._builder: ApplicationProcess | None = None  # a worker that only builds graphs
         self._policy = RestartPolicy()
         self._restart_at = 0.0
         self._state: ApplicationState = "running"
         self._restarts = 0
-        self._operator = self._error = ""
+        self._operator = ""
+        self._error = ""
 
     def load(self) -> None:
         """Imports the application in a first worker. Raises GraphError, and is then closed."""
@@ -149,7 +158,8 @@ class WorkerSupervisor:
         """Returns the application's graph, which is built once. Raises GraphError."""
         if request not in self._graphs:
             # A running worker may hang or be quarantined, and a failed build must not disturb it.
-            worker = (None if self.is_installed else self.active) or self._builder
+            worker = None if self.is_installed else self.active
+            worker = worker or self._builder
             try:
                 if worker is None or worker.reason:
                     worker = self._builder = self._load(self._spawn())[0]
@@ -185,17 +195,20 @@ class WorkerSupervisor:
         """Marks it as running on a node. Without custom code it needs no worker from now on."""
         self.is_installed = True
         with self._lock:
-            idle, self._builder = [self._builder], None
+            idle_workers = [self._builder]
+            self._builder = None
             if not any(graph.has_code for graph in self._graphs.values()):
-                idle, self._active = [*idle, self._active], None
-        for worker in filter(None, idle):
+                idle_workers.append(self._active)
+                self._active = None
+        for worker in filter(None, idle_workers):
             worker.stop()
             worker.wait(1.0)
 
     def lift_quarantine(self) -> None:
         with self._lock:
             if self._state == "quarantined":
-                self._state, self._policy = "running", RestartPolicy()
+                self._state = "running"
+                self._policy = RestartPolicy()
                 log.warning("application %s: its quarantine is lifted", self.name)
 
     def close(self) -> list[ApplicationProcess]:
@@ -205,7 +218,9 @@ class WorkerSupervisor:
 
     def _stop_all(self) -> list[ApplicationProcess]:
         with self._lock:
-            workers, self._active, self._spare = list(self._workers), None, None
+            workers = list(self._workers)
+            self._active = None
+            self._spare = None
         for worker in workers:
             worker.stop()
         return workers
@@ -242,7 +257,8 @@ class WorkerSupervisor:
             ) from None
 
     def _restart(self) -> None:
-        worker, spare, self._spare = None, self._spare, None
+        worker = None
+        spare, self._spare = self._spare, None
         if spare is not None and not spare.reason:
             # Its import may have needed something that the active worker held, such as a port.
             with contextlib.suppress(EdgeError):
@@ -253,8 +269,10 @@ class WorkerSupervisor:
             self._record_failure("", f"cannot be imported: {error}")
             return
         with self._lock:
-            self._restarts += self._state == "restarting"
-            self._active, self._state = worker, "running"
+            if self._state == "restarting":
+                self._restarts += 1
+            self._active = worker
+            self._state = "running"
 
     def _on_worker_exit(self, worker: ApplicationProcess) -> None:
         with self._lock:
@@ -273,10 +291,12 @@ class WorkerSupervisor:
             return
         now = time.monotonic()
         pause = self._policy.failed(now)
-        self._operator, self._error = operator, error[:500]
+        self._operator = operator
+        self._error = error[:500]
         subject = ": ".join(filter(None, (self.name, operator, self._error)))
         if pause is not None:
-            self._state, self._restart_at = "restarting", now + pause
+            self._state = "restarting"
+            self._restart_at = now + pause
             log.warning("application %s; restarting it", subject)
             return
         self._stop_all()

@@ -27,10 +27,13 @@ _BUILT_IN_CLASSES = tuple(VALUE_CLASSES.values())
 _FIELDS = {kind: [field.name for field in dataclasses.fields(kind)] for kind in _BUILT_IN_CLASSES}
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _DTYPES = "biufcSU"
+# A tree is a scalar, or a list that starts with one of these tags.
 _LIST, _TUPLE, _DICT, _ARRAY, _SCALAR, _VALUE = range(6)
 _MAX_ITEMS = 200_000
 _MAX_DEPTH = 32
 _MAX_BYTES = MAX_REPLY_BYTES - 4096
+_ITEM_OVERHEAD_BYTES = 10
+_ARRAY_OVERHEAD_BYTES = 256
 # Only custom operators read a bare array, so a large one need not leave the worker.
 _MAX_BARE_ARRAY_BYTES = 1 << 20
 
@@ -48,8 +51,11 @@ class _WithJson(WorkerObject):
 
 
 class PackedValue(msgspec.Struct, frozen=True, array_like=True):
-    """Holds an operator's value. With a *handle*, the original stayed in the worker: *kind* names
-    its class, and *tree* approximates it if it *has_form*."""
+    """Holds an operator's value.
+
+    With a *handle*, the original stayed in the worker: *kind* names its class, and *tree*
+    approximates it if *has_form* is true.
+    """
 
     tree: Any = None
     handle: int = 0
@@ -61,16 +67,19 @@ class _Budget:
     """Bounds the work on one value."""
 
     def __init__(self) -> None:
-        self._items, self._bytes = _MAX_ITEMS, _MAX_BYTES
+        self._items = _MAX_ITEMS
+        self._bytes = _MAX_BYTES
 
     def spend(self, depth: int, items: int = 0, size: int = 0) -> None:
         self._items -= items
-        self._bytes -= size + 10 * items
+        self._bytes -= size + _ITEM_OVERHEAD_BYTES * items
         if depth > _MAX_DEPTH or self._items < 0 or self._bytes < 0:
             raise ValueError("the value is too large or nested too deeply")
 
 
 class _Packer(_Budget):
+    """Converts a value to a tree. *is_exact* stays true while the tree restores it exactly."""
+
     is_exact = True
 
     def pack(self, value: Any, depth: int = 0) -> Any:
@@ -82,6 +91,7 @@ class _Packer(_Budget):
                 self.is_exact = False
                 return float(value)
             return value
+
         if isinstance(value, _BUILT_IN_CLASSES):
             value_class = next(
                 candidate for candidate in _BUILT_IN_CLASSES if isinstance(value, candidate)
@@ -89,9 +99,11 @@ class _Packer(_Budget):
             self.is_exact &= kind is value_class
             fields = [getattr(value, name) for name in _FIELDS[value_class]]
             return [_VALUE, value_class.__name__, self._pack_all(fields, depth)]
+
         if isinstance(value, (list, tuple)):
             self.is_exact &= kind in (list, tuple)
             return [_LIST if isinstance(value, list) else _TUPLE, self._pack_all(value, depth)]
+
         if isinstance(value, Mapping):
             self.is_exact &= kind is dict
             return [
@@ -99,12 +111,14 @@ class _Packer(_Budget):
                 self._pack_all(value.keys(), depth),
                 self._pack_all(value.values(), depth),
             ]
+
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in _DTYPES:
-            self.spend(depth, size=value.nbytes + 256)
+            self.spend(depth, size=value.nbytes + _ARRAY_OVERHEAD_BYTES)
             is_array = isinstance(value, np.ndarray)
             self.is_exact &= kind is np.ndarray or not is_array
             data = np.asarray(value).tobytes()
             return [_ARRAY if is_array else _SCALAR, value.dtype.str, value.shape, data]
+
         self.is_exact = False
         self.spend(depth)
         if isinstance(value, np.ndarray):
@@ -125,21 +139,21 @@ class _Unpacker(_Budget):
             items = self._unpack_all(parts[0], depth)
             return items if tag == _LIST else tuple(items)
         if tag == _DICT:
-            return dict(
-                zip(
-                    self._unpack_all(parts[0], depth),
-                    self._unpack_all(parts[1], depth),
-                    strict=True,
-                )
-            )
+            keys = self._unpack_all(parts[0], depth)
+            values = self._unpack_all(parts[1], depth)
+            return dict(zip(keys, values, strict=True))
         if tag == _VALUE:
             return VALUE_CLASSES[parts[0]](*self._unpack_all(parts[1], depth))
-        name, shape, data = parts
-        if tag not in (_ARRAY, _SCALAR) or name[1] not in _DTYPES or "," in name:
+
+        dtype, shape, data = parts
+        if tag not in (_ARRAY, _SCALAR) or dtype[1] not in _DTYPES or "," in dtype:
             raise ValueError("an unknown type")
-        array = np.frombuffer(data, np.dtype(name)).reshape(shape)
+        array = np.frombuffer(data, np.dtype(dtype)).reshape(shape)
         # An empty array may have a huge shape, which a record would expand into lists.
-        self.spend(depth, 0 if array.size else int(np.prod([n or 1 for n in shape], dtype=float)))
+        item_count = 0
+        if not array.size:
+            item_count = int(np.prod([length or 1 for length in shape], dtype=float))
+        self.spend(depth, item_count)
         return array.copy() if tag == _ARRAY else array[()]
 
     def _unpack_all(self, trees: Any, depth: int) -> list[Any]:
@@ -174,13 +188,14 @@ def pack_value(value: Any, handle: int) -> PackedValue:
         return PackedValue(None, handle, kind, has_form=False)
     packer = _Packer()
     try:
-        custom = getattr(type(value), "to_json", None) is not None and not isinstance(
-            value, _BUILT_IN_CLASSES
-        )
-        tree = packer.pack(value.to_json() if custom else value)
+        has_to_json = getattr(type(value), "to_json", None) is not None
+        uses_json = has_to_json and not isinstance(value, _BUILT_IN_CLASSES)
+        tree = packer.pack(value.to_json() if uses_json else value)
     except Exception:  # also from the object's own methods
         return PackedValue(None, handle, kind, has_form=False)
-    return PackedValue(tree) if packer.is_exact and not custom else PackedValue(tree, handle, kind)
+    if packer.is_exact and not uses_json:
+        return PackedValue(tree)
+    return PackedValue(tree, handle, kind)
 
 
 def unpack_value(packed: PackedValue) -> Any:

@@ -24,7 +24,7 @@ from edgesdk.runtime.node_spec import NodeSpec, Pairs
 log = logging.getLogger(__name__)
 
 # In the history's folder, so that the choices move with the values that depend on them.
-_COPY = "model-choices.json"
+_CHOICES_FILE = "model-choices.json"
 _DISK_S = 2.0
 _Result = TypeVar("_Result")
 
@@ -40,35 +40,37 @@ def compile_with_choices(
     warn: Callable[[str], object] = lambda warning: None,
     cluster: ClusterChoice | None = None,
 ) -> ExecutionPlan:
-    """Compiles *spec*, and records the models of its requirements: see
-    :meth:`ModelRegistry.choosing`, which may download them.
+    """Compiles *spec*, and records which model each of its requirements uses.
+
+    Choosing a model may download it; see :meth:`ModelRegistry.choosing`.
 
     archive: a history that is only read, in place of the one that *spec* records to.
     warn: receives a warning for each requirement that uses a fallback model.
     Raises as :meth:`NodeSpec.compile`; also NetworkUnavailable and Cancelled.
     """
-    own = spec.config.history
-    history = archive or (Path(own.path) if own else None)
+    history_config = spec.config.history
+    history = archive or (Path(history_config.path) if history_config else None)
     pinned = _pinned_models(spec)
-    used: dict[str, str] = {}  # model names by reference
+    used_models: dict[str, str] = {}  # model names by reference
 
     @cache
     def stored() -> Mapping[str, str] | None:
         return {} if history is None else _unless_hung(partial(_read_copy, history))
 
-    downloading = download_progress(progress, cancel or threading.Event())
-    with registry.choosing(downloading, stored=stored, pinned=pinned, cluster=cluster) as choose:
+    on_download = download_progress(progress, cancel or threading.Event())
+    with registry.choosing(on_download, stored=stored, pinned=pinned, cluster=cluster) as choose:
 
         def resolve(reference: str) -> ModelCard:
             card = choose(reference)
-            used[reference.partition("@")[0]] = card.name.partition("@")[0]
+            used_models[reference.partition("@")[0]] = card.name.partition("@")[0]
             return card
 
         # Applications without cameras here run operators for peers, whose ids depend on the model.
         with suppress(ModelError, NetworkUnavailable):
             spec.idle(resolve)
         plan = spec.compile(resolve, since)
-    for reference, name in used.items():
+
+    for reference, name in used_models.items():
         warning = fallback_warning(registry, reference, name, is_pinned=reference in pinned)
         if pinned.get(reference, name) != name:
             warning = (
@@ -78,9 +80,10 @@ def compile_with_choices(
             log.warning("%s", warning)
         if warning:
             warn(warning)
+
     if history is not None and archive is None:
         try:
-            chosen = {key: name for key, name in registry.choices().items() if key in used}
+            chosen = {key: name for key, name in registry.choices().items() if key in used_models}
             if chosen:
                 _unless_hung(partial(_update_copy, history, chosen))
         except ModelError as error:
@@ -91,8 +94,10 @@ def compile_with_choices(
 def fallback_warning(
     registry: ModelRegistry, requirement: str, model: str, *, is_pinned: bool = False
 ) -> str:
-    """Returns a warning with its remedy if *requirement* uses *model* as a fallback, else an empty
-    text. is_pinned: the application's ``models`` key names the model."""
+    """Returns a warning with its remedy if *requirement* uses *model* as a fallback, or else "".
+
+    *is_pinned* is whether the application's ``models`` key names the model.
+    """
     preferred = registry.preferred_to_fallback(requirement, model)
     if not preferred:
         return ""
@@ -124,22 +129,25 @@ def _pinned_models(spec: NodeSpec) -> dict[str, str]:
 def _read_copy(history: Path) -> Mapping[str, str] | None:
     """See :data:`~edgesdk.models.choices.StoredChoices`."""
     try:
-        if (copy := read_choices(history / _COPY)) is not None:
+        if (copy := read_choices(history / _CHOICES_FILE)) is not None:
             return copy.chosen
-        return None if any(history.glob("*/????-??-??")) else {}
+        has_recordings = any(history.glob("*/????-??-??"))
+        return None if has_recordings else {}
     except (ModelError, OSError) as error:
         log.warning("the history's copy of the model choices is not used: %s", error)
         return None
 
 
 def _update_copy(history: Path, chosen: dict[str, str]) -> None:
-    before = (read_choices(history / _COPY) or ModelChoices()).chosen
-    if not chosen.items() <= before.items():
-        write_choices(history / _COPY, ModelChoices(chosen=before | chosen))
+    recorded = (read_choices(history / _CHOICES_FILE) or ModelChoices()).chosen
+    if not chosen.items() <= recorded.items():
+        write_choices(history / _CHOICES_FILE, ModelChoices(chosen=recorded | chosen))
 
 
 def _unless_hung(work: Callable[[], _Result]) -> _Result | None:
-    """Returns the result of *work*, or None if the disk does not respond: analysis goes on without
-    the history."""
-    ended = in_daemon_thread(work, "model-choices")
-    return ended.result() if wait([ended], _DISK_S).done else None
+    """Returns the result of *work*, or None if the disk does not respond.
+
+    Analysis then goes on without the history.
+    """
+    future = in_daemon_thread(work, "model-choices")
+    return future.result() if wait([future], _DISK_S).done else None

@@ -62,8 +62,10 @@ def warm_up(session: Session) -> dict[int, int]:
 
 
 def costs_under_load(session: Session, single_ns: int, check: Callable[[], None]) -> dict[int, int]:
-    """Returns the duration that each batch size has on an idle device, where one image takes
-    *single_ns*. *check* is called between inferences, and may raise.
+    """Returns the duration of each batch size on an idle device, measured on a busy one.
+
+    *single_ns* is the duration of one image on the idle device. *check* is called between
+    inferences, and may raise.
 
     Each batch is timed against as many single inferences, so that other work disturbs both alike.
     """
@@ -98,8 +100,10 @@ def worthwhile_sizes(costs: Mapping[int, int]) -> tuple[int, ...]:
 
 
 def equal_sizes(session: Session, spec: IOSpec, sizes: Sequence[int]) -> tuple[int, ...]:
-    """Returns those of *sizes* whose results are bit-identical to single inferences: a runtime may
-    use other kernels for a batch."""
+    """Returns those of *sizes* whose results are bit-identical to single inferences.
+
+    A runtime may use other kernels for a batch.
+    """
     run = session.infer
     return tuple(
         size
@@ -113,7 +117,6 @@ def cost_by_items(
 ) -> tuple[int, ...]:
     """Returns the non-decreasing costs of 1, 2, ... items.
 
-    Each is the cost of the smallest batch that holds the items. Beyond the largest batch, it is the
     Each is the cost of the smallest batch of *sizes* that holds the items. More items than the
     largest batch holds run as consecutive batches. The result covers those up to *max_items*, as
     long as all their batches together take at most *serial_ns*.

@@ -27,11 +27,13 @@ from edgesdk.models.validation.probe import ProbeBox, same_object
 from edgesdk.models.validation.verify import GoldenDocument, GoldenOutput, VerifyResult
 
 # Quantisation does not move a score from above the first to below the second.
-_CONFIDENT, _TRACE = 0.5, 0.05
+_CONFIDENT_SCORE = 0.5
+_TRACE_SCORE = 0.05
 # Nor does it round a score above this to zero.
-_VISIBLE = 0.25
+_VISIBLE_SCORE = 0.25
 # The limits of the RMS error, as fractions of the reference's standard deviation and of its range.
-_OF_DEVIATION, _OF_RANGE = 0.7, 0.1
+_MAX_ERROR_OF_DEVIATION = 0.7
+_MAX_ERROR_OF_RANGE = 0.1
 _TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
 _DISTANCES = (3, 6)
 
@@ -49,16 +51,20 @@ def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str)
     The outcome is ``disagrees`` for results that nodes refuse, and ``runs``, with the reason and
     the remedy, if the comparison proves nothing. Raises CardError if the golden file is wrong.
     """
-    variant = next(v for v in card.variants if card.model_file(v).path == file)
+    variant = next(
+        candidate for candidate in card.variants if card.model_file(candidate).path == file
+    )
     reference, distance = _reference(card, backend.name)
     verdict = verify.run_variant(card, variant, backend, device, distance=distance)
     verdict = replace(verdict, device=device)
+
     if verdict.outcome != "runs":
         return verdict
     if reference is None:
         return replace(verdict, detail="add a variant for the CPU to its card")
     if fault := gross_fault(card, reference, verdict):
         return replace(verdict, outcome="disagrees", detail=fault)
+
     if any(box.score >= verify.EVIDENT for box in reference.detections or ()):
         # Quantisation may move the many rows without an object by any amount.
         reference = msgspec.structs.replace(reference, outputs={})
@@ -76,8 +82,11 @@ class CpuComparison:
     """
 
     def __init__(self) -> None:
+        # The fault by card digest, variant file, backend and device.
         self._refused: dict[tuple[str, str, str, str], str] = {}
-        self._latest: tuple[tuple[str, str], _Reference] = ("", ""), _Reference(None)
+        # The last reference, and its card digest and backend: the cores of one NPU share it.
+        self._reference_key = "", ""
+        self._last_reference = _Reference(None)
 
     def require_correct(
         self,
@@ -87,8 +96,10 @@ class CpuComparison:
         device: Device,
         session: Session | None = None,
     ) -> None:
-        """Raises DeviceUnavailable if *variant* gave wrong results on *device*, earlier or now in
-        *session*. Devices with a self-test, and cards without a reference, are not compared.
+        """Raises DeviceUnavailable if *variant* gives wrong results on *device*.
+
+        It is tested in *session*; without one, only earlier refusals count. Devices with a
+        self-test, and cards without a reference, are not compared.
         """
         key = card.digest, variant.file, backend.name, device.name
         is_local = device.kind not in ("cpu", "other")
@@ -107,31 +118,32 @@ class CpuComparison:
             )
 
     def _fault(self, card: ModelCard, variant: Variant, backend: str, session: Session) -> str:
-        if self._latest[0] != (card.digest, backend):  # the cores of one NPU share a reference
-            self._latest = (card.digest, backend), _reference(card, backend)
-        reference, distance = self._latest[1]
+        if self._reference_key != (card.digest, backend):
+            self._last_reference = _reference(card, backend)
+            self._reference_key = card.digest, backend
+        reference, distance = self._last_reference
         if reference is None:
             return ""
         return gross_fault(card, reference, verify.measure(card, variant, session, distance))
 
 
 def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResult) -> str:
-    """Describes how *verdict* differs from *reference* by more than quantisation can explain;
-    empty if it does not.
-    """
-    expected, actual = reference.detections, verdict.detections
+    """Describes how *verdict* differs from *reference* beyond quantisation; "" if it does not."""
+    expected = reference.detections
+    actual = verdict.detections
     if expected is None or actual is None:
         for role, output in reference.outputs.items():
             if _is_unrelated(output, verdict.outputs.get(role), isinstance(card.decode, Classify)):
                 return f"its output {role!r} is far from that of {reference.made_by}"
         return ""
+
     # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
     has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
-    missed = _best_unconfirmed_box(
-        expected, actual, _VISIBLE if has_raw_scores and not actual else _CONFIDENT
-    )
-    invented = _best_unconfirmed_box(actual, expected, _CONFIDENT)
-    if not (differing := missed or invented):
+    min_score = _VISIBLE_SCORE if has_raw_scores and not actual else _CONFIDENT_SCORE
+    missed = _best_unconfirmed_box(expected, actual, min_score)
+    invented = _best_unconfirmed_box(actual, expected, _CONFIDENT_SCORE)
+    differing = missed or invented
+    if not differing:
         return ""
     name = card.labels.get(differing.label_id) or f"class {differing.label_id}"
     if missed:
@@ -147,15 +159,17 @@ def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResul
 def _best_unconfirmed_box(
     boxes: Sequence[ProbeBox], others: Sequence[ProbeBox], min_score: float
 ) -> ProbeBox | None:
-    """Returns the best of *boxes* from the score *min_score*, if *others* has no trace of any
-    such."""
-    confident = [box for box in boxes if box.score >= min_score]
-    is_confirmed = any(
-        other.label_id == box.label_id and other.score >= _TRACE and same_object(box.box, other.box)
-        for box in confident
-        for other in others
-    )
-    return confident[0] if confident and not is_confirmed else None
+    """Returns the best of the *boxes* that reach *min_score*, unless *others* confirms any of them.
+
+    *boxes* are sorted best first.
+    """
+    confident_boxes = [box for box in boxes if box.score >= min_score]
+    traces = [other for other in others if other.score >= _TRACE_SCORE]
+    for box in confident_boxes:
+        for trace in traces:
+            if trace.label_id == box.label_id and same_object(box.box, trace.box):
+                return None
+    return confident_boxes[0] if confident_boxes else None
 
 
 def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores: bool) -> bool:
@@ -163,20 +177,24 @@ def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores
         return False  # a variant may lay out its outputs differently
     if len(actual.samples) != len(expected.samples) or not expected.high > expected.low:
         return False
+
     error = np.subtract(actual.samples, expected.samples)
     if not np.isfinite(error).all():
         return True
-    if is_scores and np.abs(error).max() <= _CONFIDENT:  # uncertain classes may swap places
-        return actual.high == actual.low and expected.high - expected.low > _VISIBLE
+    if is_scores and np.abs(error).max() <= _CONFIDENT_SCORE:  # uncertain classes may swap places
+        return actual.high == actual.low and expected.high - expected.low > _VISIBLE_SCORE
+
     limit = max(
-        _OF_DEVIATION * np.std(expected.samples), _OF_RANGE * (expected.high - expected.low)
+        _MAX_ERROR_OF_DEVIATION * np.std(expected.samples),
+        _MAX_ERROR_OF_RANGE * (expected.high - expected.low),
     )
     return bool(actual.high == actual.low or np.sqrt(np.mean(error**2)) > limit)
 
 
 def _reference(card: ModelCard, backend: str) -> _Reference:
-    """Returns the result of a variant on the CPU; without one, golden outputs that a backend other
-    than *backend* recorded. Raises CardError if the golden file is wrong.
+    """Returns the result of a variant on the CPU, or else the card's golden outputs.
+
+    Neither may come from *backend* itself. Raises CardError if the golden file is wrong.
     """
     for variant in filter(card.is_present, card.variants):
         for entry in discover():
@@ -185,8 +203,11 @@ def _reference(card: ModelCard, backend: str) -> _Reference:
             if entry.backend is not None and entry.probe().available:
                 with suppress(EdgeError):
                     return _on_cpu(card, variant, entry.backend)
+
     golden = verify.load_golden(card)
-    return _Reference(None if golden is None or golden.made_by.split(" ")[0] == backend else golden)
+    if golden is None or golden.made_by.split(" ")[0] == backend:
+        return _Reference(None)
+    return _Reference(golden)
 
 
 def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
@@ -203,8 +224,10 @@ def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
             }
     finally:
         session.unload()
-    best = max(
-        results,
-        key=lambda distance: max([0, *(b.score for b in results[distance].detections or ())]),
-    )
-    return _Reference(verify.golden_of(replace(results[best], backend_version="on the CPU")), best)
+
+    def best_score(distance: int) -> float:
+        return max([0, *(box.score for box in results[distance].detections or ())])
+
+    best_distance = max(results, key=best_score)
+    best_result = replace(results[best_distance], backend_version="on the CPU")
+    return _Reference(verify.golden_of(best_result), best_distance)

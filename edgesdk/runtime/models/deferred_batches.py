@@ -35,7 +35,9 @@ class DeferredBatches:
         stop: threading.Event,
         exit_s: float,
     ) -> None:
-        self._install, self._stop, self._exit_s = install, stop, exit_s
+        self._install = install
+        self._stop = stop
+        self._exit_s = exit_s
         self._backlogs: dict[Runnable, tuple[int, int]] = {}  # the sum, and when it last grew
         self._one_at_a_time = threading.Lock()
 
@@ -48,15 +50,18 @@ class DeferredBatches:
         self._backlogs.pop(model, None)
 
     def note_backlog(self, model: Runnable, duration_ns: int) -> None:
-        """Counts a batch of *model* that left others of it waiting. Called under the executor's
-        lock, so it does not block."""
+        """Counts a batch of *model* that left other requests for it waiting.
+
+        It is called under the executor's lock, so it does not block.
+        """
         backlog = self._backlogs.pop(model, None)
         if backlog is None or not isinstance(model, LoadedModel):
             return
 
         total_ns, grown_ns = backlog
         now_ns = time.monotonic_ns()
-        total_ns = max(0, total_ns - round(_HARMLESS_SHARE * (now_ns - grown_ns))) + duration_ns
+        forgotten_ns = round(_HARMLESS_SHARE * (now_ns - grown_ns))
+        total_ns = max(0, total_ns - forgotten_ns) + duration_ns
         if total_ns < max(BACKLOG_NS, BACKLOG_INFERENCES * model.costs_ns[0]):
             self._backlogs[model] = total_ns, now_ns
             return

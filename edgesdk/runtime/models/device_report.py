@@ -55,42 +55,32 @@ class DeviceReport:
         """
         if failures and time.monotonic() >= self._due_s and self._listing.acquire(blocking=False):
             threading.Thread(target=self._list, name="list-devices", daemon=True).start()
+
         devices = self._devices
         hardware = {device_name: device.hardware for device_name, device in devices.items()}
-        times: dict[str, dict[str, float]] = {}
+        times_ms: dict[str, dict[str, float]] = {}
         for model in loaded:
             for instance in model.instances:
                 hardware.setdefault(instance.runs_on, instance.hardware)
-                times.setdefault(instance.runs_on, {})[model.name] = round(
-                    instance.costs_ns[0] / 1e6, 1
-                )
+                cost_ms = round(instance.costs_ns[0] / 1e6, 1)
+                times_ms.setdefault(instance.runs_on, {})[model.name] = cost_ms
+
+        device_names = list(hardware)
+        for reasons in failures.values():
+            device_names += reasons
         statuses = []
-        for device_name in dict.fromkeys(
-            [*hardware, *(c for by_device in failures.values() for c in by_device)]
-        ):
-            unused = {
-                name: (failed.get(device_name) or _no_variant(name, devices[device_name].formats))[
-                    :_MAX_REASON
-                ]
-                for name, failed in failures.items()
-                if name not in times.get(device_name, ())
-                and (device_name in failed or device_name in devices)
-            }
-            described = hardware.get(device_name, "")
-            statuses.append(
-                PoolDevice(
-                    name=device_name,
-                    hardware=described,
-                    inference_ms=times.get(device_name, {}),
-                    unused=unused,
-                )
+        for name in dict.fromkeys(device_names):
+            inference_ms = times_ms.get(name, {})
+            status = PoolDevice(
+                name=name,
+                hardware=hardware.get(name, ""),
+                inference_ms=inference_ms,
+                unused=_unused_models(name, devices.get(name), inference_ms, failures),
             )
+            statuses.append(status)
+
         # The self-test may have run while another program still held the device.
-        working = [
-            f"{device_name} {hardware[device_name]}"
-            for device_name in times
-            if device_name != PROCESSOR
-        ]
+        working = [f"{name} {hardware[name]}" for name in times_ms if name != PROCESSOR]
         statuses += [
             PoolDevice(name=name, unused={_EVERY_MODEL: reason[:_MAX_REASON]})
             for name, reason in self._unusable
@@ -108,6 +98,25 @@ class DeviceReport:
         finally:
             self._due_s = time.monotonic() + _REFRESH_S
             self._listing.release()
+
+
+def _unused_models(
+    device_name: str,
+    device: _PhysicalDevice | None,
+    running_models: Collection[str],
+    failures: Mapping[str, Mapping[str, str]],
+) -> dict[str, str]:
+    """Returns why each model does not run on a device. *device* is None if it was not listed."""
+    unused = {}
+    for model, reasons in failures.items():
+        if model in running_models:
+            continue
+        reason = reasons.get(device_name)
+        if not reason and device is not None:
+            reason = _no_variant(model, device.formats)
+        if reason is not None:
+            unused[model] = reason[:_MAX_REASON]
+    return unused
 
 
 def with_lost(devices: Iterable[PoolDevice], lost: Mapping[str, str]) -> tuple[PoolDevice, ...]:
@@ -134,8 +143,8 @@ def _list_devices(backends: Collection[str]) -> dict[str, _PhysicalDevice]:
         with suppress(EdgeError):
             for device in entry.backend.devices():
                 device_name = device.chip(entry.name)
-                before = devices.get(device_name, _PhysicalDevice(device.full_name, formats))
-                devices[device_name] = _PhysicalDevice(before.hardware, before.formats | formats)
+                known = devices.get(device_name, _PhysicalDevice(device.full_name, formats))
+                devices[device_name] = _PhysicalDevice(known.hardware, known.formats | formats)
     return devices
 
 
@@ -150,4 +159,5 @@ def _no_variant(model: str, formats: Collection[str]) -> str:
 def _is_same(accelerator: str, device: str) -> bool:
     """Returns whether *device* describes the accelerator of that name, such as ``Intel NPU``."""
     vendor, *rest = accelerator.lower().replace("rockchip", "rknn").split()
-    return all(token in device.lower() for token in (vendor, *(rest if vendor == "intel" else ())))
+    tokens = [vendor, *rest] if vendor == "intel" else [vendor]
+    return all(token in device.lower() for token in tokens)

@@ -73,10 +73,10 @@ class EmulatedDevice:
         longer was delayed deliberately, and starts now.
         """
         with self._lock:
-            start = max(self._busy_until_ns, ready_ns)
-            if now_ns - start > _HANDING_OVER_NS:
-                start = now_ns
-            self._busy_until_ns = start + service
+            start_ns = max(self._busy_until_ns, ready_ns)
+            if now_ns - start_ns > _HANDING_OVER_NS:
+                start_ns = now_ns
+            self._busy_until_ns = start_ns + service
             return self._busy_until_ns
 
     def await_end(self, ends_ns: int) -> None:
@@ -84,10 +84,10 @@ class EmulatedDevice:
         while (remaining_ns := ends_ns - time.monotonic_ns()) > 0:
             # As precise as time.sleep, which libfaketime breaks in the tests of clock skew.
             select.select((), (), (), remaining_ns / 1e9)
-        late = time.monotonic_ns() - ends_ns
+        overshoot_ns = time.monotonic_ns() - ends_ns
         with self._lock:
             self._batches += 1
-            self._overshoot.add(late)
+            self._overshoot.add(overshoot_ns)
 
     def view(self) -> EmulatedTimes:
         """Returns its batch count and overshoot."""
@@ -108,8 +108,9 @@ class _Batch(NamedTuple):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class StandInModel(LoadedModel):
-    """Returns the results of the model *real_model* with the service times of *device*, in batches
-    of up to eight. Thread-safe.
+    """Returns the results of *real_model* with the service times of *device*. Thread-safe.
+
+    Batches have up to eight items. *stated* holds the configured times.
     """
 
     device: EmulatedDevice
@@ -150,8 +151,8 @@ class StandInModel(LoadedModel):
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
         now = time.monotonic_ns()
-        ends = self.device.begin(service_ns(self.stated, inputs.items), ready_ns or now, now)
+        ends_ns = self.device.begin(service_ns(self.stated, inputs.items), ready_ns or now, now)
         try:
             return self.real_model.infer(inputs.inputs)
         finally:
-            self.device.await_end(ends)
+            self.device.await_end(ends_ns)

@@ -11,7 +11,7 @@ from collections.abc import Set as AbstractSet
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from edgesdk.config import NodeConfig
 from edgesdk.core.sched import SchedulerFull
@@ -48,6 +48,7 @@ SEEK_S = 30.0
 # waits this long. `edgesdk run` does not wait.
 EXIT_S = 30.0  # a small board needs ten seconds to compile a model
 Loaded = Callable[["LoadedModel | EdgeError"], None]
+_Model = TypeVar("_Model")
 
 
 class _BackgroundLoad(NamedTuple):
@@ -79,15 +80,19 @@ def download_progress(
     """Returns a download's callback, which reports to *progress* or raises Cancelled."""
 
     def report(title: str, done: int, total: int | None) -> None:
-        _check(cancel)
+        _raise_if_cancelled(cancel)
         progress(f"fetching {title}", done / total if total else None)
 
     return report
 
 
-def _check(cancel: threading.Event) -> None:
+def _raise_if_cancelled(cancel: threading.Event) -> None:
     if cancel.is_set():
         raise Cancelled("stopped before the first frame")
+
+
+def _without(models: Mapping[str, _Model], digest: str) -> dict[str, _Model]:
+    return {key: model for key, model in models.items() if key != digest}
 
 
 def prepare_models(
@@ -99,20 +104,26 @@ def prepare_models(
     *,
     standing: bool = False,
 ) -> dict[str, KnownModel]:
-    """Downloads the missing models of *plan*, and passes all to :meth:`ModelManager.own`.
-    Returns them by card digest.
+    """Downloads the missing models of *plan*, and returns all of its models by card digest.
 
-    A *standing* node asks for every batch size, because future streams are unknown. Raises
-    ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay
-    loaded.
+    Each is passed to :meth:`ModelManager.own`.
+
+    A *standing* (long-lived) node asks for every batch size, because future streams are unknown.
+    Raises ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already
+    loaded stay loaded.
     """
-    cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
+    cards = {
+        operator.card_digest or "": operator.model
+        for operator in plan.operators
+        if isinstance(operator.model, ModelCard)
+    }
     missing = [card for card in cards.values() if manager.must_download(card)]
     if missing:
         registry.pull(missing, download_progress(progress, cancel))
+
     loaded = {}
     for digest, card in cards.items():
-        _check(cancel)
+        _raise_if_cancelled(cancel)
         progress(f"loading {card.name}", None)
         loaded[digest] = manager.own(
             card,
@@ -124,12 +135,10 @@ def prepare_models(
 
 
 def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
-    """Returns the batch sizes that the model of the card *digest* may need: 1 for one stream of
-    whole frames.
-    """
-    same = [operator for operator in plan.operators if operator.card_digest == digest]
-    crops = any(len(operator.inputs) > 1 for operator in same)
-    largest = MAX_GROUP if crops else min(MAX_GROUP, len(same))
+    """Returns the batch sizes that the model *digest* may need: 1 for one stream of frames."""
+    operators = [operator for operator in plan.operators if operator.card_digest == digest]
+    has_crops = any(len(operator.inputs) > 1 for operator in operators)
+    largest = MAX_GROUP if has_crops else min(MAX_GROUP, len(operators))
     return tuple(size for size in BATCHES if size <= largest)
 
 
@@ -164,9 +173,9 @@ class ModelManager:
         self._limit = limit if device is None else device.residents
         self._device = device
         self._started = False
-        self._own: AbstractSet[str] = frozenset()
-        self._lock = threading.Lock()  # of the loaded models
-        self._one_at_a_time = threading.Lock()
+        self._own: AbstractSet[str] = frozenset()  # the digests that the applications need
+        self._lock = threading.Lock()  # guards the tables of models
+        self._one_at_a_time = threading.Lock()  # serializes loading and unloading
         self._closing = threading.Lock()
         self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
         self._background_loads: dict[str, _BackgroundLoad] = {}
@@ -187,21 +196,25 @@ class ModelManager:
         cancel: threading.Event | None = None,
         defer_batches: bool = False,
     ) -> LoadedModel:
-        """Returns the session of *card*, loaded now if necessary. Raises ModelError, BackendError,
-        Cancelled. With *defer_batches*, sizes above 1 are loaded when requests keep queueing.
+        """Returns the model of *card*, which is loaded now if necessary.
+
+        With *defer_batches*, sizes above 1 are loaded when requests keep queueing. Raises
+        ModelError, BackendError and Cancelled.
         """
         with self._one_at_a_time:
             loaded = self.models.get(card.digest)
             if loaded is not None:
                 return loaded
+
             start_ns = time.monotonic_ns()
             with self._lock:
                 self._loading[card.digest] = card.name, start_ns + self.expected_ns(card)
             device = self._device
+
             try:
                 if device is not None:
-                    device.states(card)
-                    # the emulator forms the batches; results are computed one by one
+                    device.states(card)  # raises if it has no times for the model
+                    # The emulator forms the batches, and results are computed one by one.
                     batches = (1,)
                 loaded = self._sessions.load(
                     card,
@@ -221,6 +234,7 @@ class ModelManager:
             finally:
                 with self._lock:
                     self._loading.pop(card.digest, None)
+
             if self._stop.is_set():
                 self._sessions.unload(card.digest)
                 raise Cancelled("the node was stopped while a model was being loaded")
@@ -228,7 +242,7 @@ class ModelManager:
                 self._load_times_ns[card.digest] = time.monotonic_ns() - start_ns
                 self._costs_ns[card.digest] = loaded.costs_ns
                 self.models = {**self.models, card.digest: loaded}
-                self.remote = {d: m for d, m in self.remote.items() if d != card.digest}
+                self.remote = _without(self.remote, card.digest)
                 self.executions = {**self.executions, card.digest: loaded.execution()}
             self._deferred.add(loaded)
             return loaded
@@ -241,8 +255,10 @@ class ModelManager:
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
     ) -> KnownModel:
-        """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
-        unless peers can run it and this node has no capacity, runtime or file for it.
+        """Returns a model that the node's own applications need.
+
+        It is loaded as by :meth:`load`, unless peers can run it and this node has no capacity,
+        runtime or file for it.
 
         Only a standalone node defers larger batches. A member's peers rely on its costs for
         reservations and for placing models, so these must be complete from the start.
@@ -268,7 +284,9 @@ class ModelManager:
 
     def has_runtime(self, card: ModelCard | None = None) -> bool:
         """Returns whether a backend and device here suit a variant of *card*, given its file.
-        Without a card, returns whether there is any device."""
+
+        Without a card, returns whether there is any device.
+        """
         if card is None:
             return self._sessions.has_device()
         return not self._sessions.obstacle(card, assume_files=True)
@@ -305,8 +323,10 @@ class ModelManager:
         return [model for model in self.models.values() if model.is_adjustable]
 
     def use_threads(self, threads: int) -> None:
-        """Loads the adjustable models again with *threads*, in the background, unless they have
-        that count. It does nothing while that is in progress. For one thread; never blocks."""
+        """Reloads the adjustable models with *threads* in the background, if their count differs.
+
+        Does nothing while that is in progress. Never blocks. Only one thread may call it.
+        """
         if self._adjusting is not None and self._adjusting.is_alive():
             return
         initial = self._sessions.initial_threads
@@ -344,8 +364,9 @@ class ModelManager:
         return self._limit is not None and len(self.models) >= self._limit
 
     def check(self, required: Mapping[str, str]) -> None:
-        """Checks that a single node can hold all required models (names by card digest). Raises
-        BackendError.
+        """Raises BackendError unless a single node can hold all *required* models.
+
+        *required* holds their names by card digest.
         """
         device = self._device
         if device is None or self._may_offload or len(required) <= device.residents:
@@ -353,8 +374,7 @@ class ModelManager:
         raise BackendError(
             f"the emulated accelerator {device.name} holds {device.residents} models and this "
             f"node's applications need {len(required)}: {', '.join(sorted(required.values()))}; "
-            "use "
-            "fewer, raise [emulated] residents, or join a cluster",
+            "use fewer, raise [emulated] residents, or join a cluster",
             backend="emulated",
             device=device.name,
         )
@@ -373,7 +393,7 @@ class ModelManager:
         return load.ready_ns
 
     def _start_load(self, card: ModelCard) -> _BackgroundLoad:
-        """The caller holds the lock."""
+        """Starts loading *card* on a new thread, unless it is loaded. Requires the lock."""
         outcome: Future[LoadedModel | EdgeError] = Future()
         if card.digest in self.models:
             outcome.set_result(self.models[card.digest])
@@ -419,15 +439,15 @@ class ModelManager:
         return model
 
     def expected_ns(self, card: ModelCard) -> int:
-        """Returns how long a load of *card* will take. Raises BackendError where it cannot be
-        loaded."""
+        """Returns the expected duration of loading *card*. May raise BackendError."""
         if self._device is not None:
             return self._device.load_ns(card)
         return self._load_times_ns.get(card.digest, _FIRST_GUESS_NS)
 
     def costs_ns(self, card: ModelCard) -> tuple[int, ...]:
-        """Returns the costs of 1, 2, ... items of *card*; empty if unknown. Raises BackendError if
-        an emulated device has no times for it.
+        """Returns the costs of 1, 2, ... items of *card*; empty if unknown.
+
+        Raises BackendError if an emulated device has no times for it.
         """
         if self._device is not None:
             return self._device.costs_ns(card)
@@ -436,7 +456,8 @@ class ModelManager:
     def ready_ns(self, digest: str) -> int | None:
         """Returns when the load of *digest* in progress will end; None if none is."""
         with self._lock:
-            return self._loading.get(digest, (None, None))[1]
+            _, ready_ns = self._loading.get(digest, (None, None))
+            return ready_ns
 
     def device_status(self) -> tuple[PoolDevice, ...]:
         """Returns each device with the models that it runs, and why it does not run the others."""
@@ -451,7 +472,7 @@ class ModelManager:
         """Pins exactly the models *own*, which the node's applications need, against unloading."""
         with self._lock:
             self._own = own
-            self.remote = {d: m for d, m in self.remote.items() if d in own}
+            self.remote = {digest: model for digest, model in self.remote.items() if digest in own}
             if not self._started and self._device is None:
                 threading.Thread(target=self._seek, name="seek-devices", daemon=True).start()
             self._started = True
@@ -463,6 +484,7 @@ class ModelManager:
                 with suppress(EdgeError):  # it stays with the peers
                     if not self._sessions.obstacle(remote.card):
                         self.load_soon(remote.card)
+
             for model in list(self.models.values()):
                 with self._one_at_a_time:
                     if self.models.get(model.digest) is not model:
@@ -493,7 +515,7 @@ class ModelManager:
                 return False
             with self._lock:
                 # Hide it from new requests first.
-                self.models = {d: m for d, m in self.models.items() if d != digest}
+                self.models = _without(self.models, digest)
             if not self._executor_pool.remove_model(model, timeout):
                 with self._lock:
                     self.models = {**self.models, digest: model}
@@ -509,8 +531,7 @@ class ModelManager:
         return [name for digest, name in names.items() if self.unload(digest)]
 
     def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
-        """Unloads the models that the node's applications no longer need, and returns their card
-        names.
+        """Unloads the models that the applications no longer need, and returns their names.
 
         *needed* holds their models by card digest, and *before* the digests that they needed
         earlier. In a cluster, peers may use a model that this node no longer needs, so it is
@@ -521,12 +542,12 @@ class ModelManager:
         if not self._may_offload:
             return self.unload_all(unused)
         unloaded: list[str] = []
-        spare = [digest for digest in before if digest in unused]
+        evictable = [digest for digest in before if digest in unused]
         for digest, model in needed.items():
             if digest in self.models or digest in self.remote:
                 continue
-            if self.full and spare:
-                unloaded += self.unload_all([spare.pop()])
+            if self.full and evictable:
+                unloaded += self.unload_all([evictable.pop()])
             try:
                 self.load_soon(model.card)
             except EdgeError as error:

@@ -49,22 +49,25 @@ from edgesdk.runtime.models.device_report import DeviceReport
 log = logging.getLogger(__name__)
 
 LoadProgress = Callable[[float, str], None]
-_ROUNDS = 10
-_REPORTED = 15  # earlier models whose failures are remembered
-_UNLIKE = "its variant has a different input format; export all variants with the same input size"
+_TIMING_ROUNDS = 10
+_MAX_EARLIER_FAILURES = 15  # earlier models whose failures are remembered
+_OTHER_FORMAT = (
+    "its variant has a different input format; export all variants with the same input size"
+)
 _Refusals = list[tuple[str, EdgeError | None]]
 """The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
 # Two timings of one runtime differ by this much, so it is not worth loading another one again.
-_TIE = 1.1
+_TIE_RATIO = 1.1
 NO_PEER = "no peer runs model"
 """Begins the reason why a :class:`RemoteModel` has no results."""
 
 
 @dataclass(frozen=True, eq=False)
 class KnownModel:
-    """Describes one variant of a card with its codec. Its session may be on another node.
-    Thread-safe.
+    """Describes one variant of a card with its codec. Thread-safe.
+
+    Its session may be on another node.
     """
 
     card: ModelCard
@@ -82,6 +85,7 @@ class KnownModel:
 
     @property
     def travels(self) -> bool:
+        """Returns whether its inputs may be sent to peers."""
         return self.codec.features is None  # a backbone's outputs are larger than the image
 
     def shrink(self, images: Sequence[ImageRegion | ResizedImage]) -> Sequence[ResizedImage]:
@@ -89,17 +93,16 @@ class KnownModel:
 
     @classmethod
     def of(cls, card: ModelCard) -> KnownModel:
-        """Describes *card* without loading it, using the first variant whose file is present, or
-        else its first variant.
+        """Describes *card* without loading it.
 
-        Raises CardError if the card omits information that only the model file has.
+        It uses the first variant whose file is present, or else the first variant. Raises CardError
+        if the card omits information that only the model file has.
         """
         present = (variant for variant in card.variants if card.is_present(variant))
         variant = next(present, card.variants[0])
         has_fingerprint = bool(variant.sha256) or card.is_present(variant)
-        return cls(
-            card, variant, card.sha256_of(variant) if has_fingerprint else "", Codec(card, variant)
-        )
+        fingerprint = card.sha256_of(variant) if has_fingerprint else ""
+        return cls(card, variant, fingerprint, Codec(card, variant))
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,9 +142,12 @@ class LoadedModel(KnownModel):
 
     @property
     def lanes(self) -> int:
-        """Returns how many batches in flight keep its device busy. A single inference at a time is
-        supplied by the host stage; several need one more lane for preprocessing and decoding."""
-        return self.parallel + (self.parallel > 1)
+        """Returns how many batches in flight keep its device busy.
+
+        A single inference at a time is supplied by the host stage. Several need one more lane for
+        preprocessing and decoding.
+        """
+        return self.parallel + 1 if self.parallel > 1 else self.parallel
 
     @property
     def pace_ns(self) -> int:
@@ -185,20 +191,21 @@ class LoadedModel(KnownModel):
         be split into several batches.
         """
         sizes = self.equal_batches if exact else self.batches
-        max_batch, count = sizes[-1], len(images)
+        max_batch = sizes[-1]
+        count = len(images)
         if count > max_batch:
             parts = [images[first : first + max_batch] for first in range(0, count, max_batch)]
-            inputs, geometries = zip(
-                *(self.encode(part, exact=exact) for part in parts), strict=True
-            )
+            batches = [self.encode(part, exact=exact) for part in parts]
+            inputs, geometries = zip(*batches, strict=True)
             return SerialBatch(inputs), geometries
         size = next(size for size in sizes if size >= count)
         # A file exported with a fixed batch size needs exactly that many images.
         return self.codec.encode(images, size * self.codec.batch)
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
-        """Runs one batch. Emulated accelerators use *ready_ns*, the time at which it became
-        runnable.
+        """Runs one batch.
+
+        Emulated accelerators use *ready_ns*, the time at which it became runnable.
         """
         if isinstance(inputs, SerialBatch):
             return SerialBatch([self.infer(parts) for parts in inputs.parts])
@@ -209,8 +216,10 @@ class LoadedModel(KnownModel):
     ) -> Sequence[Any]:
         """Returns one value per image."""
         if isinstance(outputs, SerialBatch):
-            parts = zip(outputs.parts, geometries, strict=True)
-            return [value for part, placed in parts for value in self.decode(part, placed, options)]
+            values: list[Any] = []
+            for part, part_geometries in zip(outputs.parts, geometries, strict=True):
+                values += self.decode(part, part_geometries, options)
+            return values
         return self.codec.decode(outputs, geometries, **dict(options))
 
 
@@ -294,7 +303,7 @@ class ModelLoader:
         """Loads *card*, or returns the model that is already loaded for it.
 
         The model is loaded on every device that can run it. The fastest instance is returned, with
-        the rest as its *others*. If a device has several variants or backends, each is timed and
+        the rest as its ``others``. If a device has several variants or backends, each is timed and
         the fastest is kept; cached timings are reused. Raises ModelError or BackendError, listing
         each attempt and why it failed.
 
@@ -303,38 +312,40 @@ class ModelLoader:
         """
         if card.digest in self._loaded:
             return self._loaded[card.digest]
+
         refusals: _Refusals = []
         instances: list[LoadedModel] = []
-        left_out: dict[str, str] = {}
+        failures: dict[str, str] = {}
         try:
             by_device = self._run_options(card, refusals)
             request = _LoadRequest(batches, progress, cancel)
             if defer_batches and by_device.keys() == {PROCESSOR}:
                 deferred = batches if max(batches) > 1 else ()
                 request = request._replace(batches=(1,), deferred=deferred, is_adjustable=True)
+
             for name, run_options in by_device.items():
-                before = len(refusals)
+                first_refusal = len(refusals)
                 best = self._fastest(card, run_options, request, refusals)
                 if best is None:
-                    left_out[name] = refusals[before][0]
+                    failures[name] = refusals[first_refusal][0]
                 else:
                     instances.append(best)
             if not instances:
-                self._report(card, left_out)
+                self._report(card, failures)
                 raise _nothing_runs(card, refusals)
-            first, *others = sorted(instances, key=lambda model: model.pace_ns)
-            loaded = self._loaded[card.digest] = replace(
-                first, others=_with_same_input_format(first, others)
-            )
-            unlike = {
-                instance.runs_on: _UNLIKE for instance in others if instance not in loaded.others
-            }
-            self._report(card, unlike | left_out)
+
+            fastest, *others = sorted(instances, key=lambda model: model.pace_ns)
+            loaded = replace(fastest, others=_with_same_input_format(fastest, others))
+            self._loaded[card.digest] = loaded
+            incompatible = [instance for instance in others if instance not in loaded.others]
+            format_failures = {instance.runs_on: _OTHER_FORMAT for instance in incompatible}
+            self._report(card, format_failures | failures)
         except BaseException:
             for model in instances:
                 model.unload()
             raise
-        for name, refusal in left_out.items():
+
+        for name, refusal in failures.items():
             log.warning("%s does not run on %s: %s", card.name, name, refusal)
         return loaded
 
@@ -350,24 +361,19 @@ class ModelLoader:
         return any(_usable_devices(entry)[0] for entry in discover())
 
     def _report(self, card: ModelCard, failures: Mapping[str, str]) -> None:
-        others = [item for item in self.failures.items() if item[0] != card.name][-_REPORTED:]
-        self.failures = {**dict(others), card.name: failures}
+        earlier = [(name, reasons) for name, reasons in self.failures.items() if name != card.name]
+        self.failures = {**dict(earlier[-_MAX_EARLIER_FAILURES:]), card.name: failures}
 
     def spread(self, model: LoadedModel, batches: Sequence[int]) -> bool:
-        """Loads *model* on devices that appeared after it was loaded. Returns whether there were
-        any.
-        """
+        """Loads *model* on devices that appeared after its load. Returns whether any did."""
         used_devices = {instance.runs_on for instance in model.instances}
-        late = self._run_options(model.card, [], late=True)
-        new = [run_options for name, run_options in late.items() if name not in used_devices]
-        instances = [
-            self._fastest(model.card, run_options, _LoadRequest(batches), []) for run_options in new
-        ]
-        model.others.extend(
-            _with_same_input_format(
-                model, [instance for instance in instances if instance is not None]
-            )
-        )
+        instances = []
+        for name, run_options in self._run_options(model.card, [], late=True).items():
+            if name not in used_devices:
+                instance = self._fastest(model.card, run_options, _LoadRequest(batches), [])
+                if instance is not None:
+                    instances.append(instance)
+        model.others.extend(_with_same_input_format(model, instances))
         return len(model.instances) > len(used_devices)
 
     def work_ns(self, model: LoadedModel) -> int:
@@ -375,13 +381,11 @@ class ModelLoader:
         if model.runs_on != PROCESSOR:
             return model.costs_ns[0]
         start_ns = time.process_time_ns()
-        model.session.warm((1,), _ROUNDS)
-        return (time.process_time_ns() - start_ns) // (_ROUNDS * self.initial_threads)
+        model.session.warm((1,), _TIMING_ROUNDS)
+        return (time.process_time_ns() - start_ns) // (_TIMING_ROUNDS * self.initial_threads)
 
     def unload(self, digest: str) -> None:
-        """Unloads the model of the card *digest*, if it is loaded, after the inferences
-        in flight.
-        """
+        """Unloads the model of the card *digest*, if any, after the inferences in flight."""
         if digest in self._loaded:
             self._loaded.pop(digest).unload()
 
@@ -403,11 +407,11 @@ class ModelLoader:
         last one also wins a tie.
         """
         keys = {option: self._speed_key(card, option) for option in run_options}
-        speeds = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
+        paces_ns = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
         candidates = list(run_options)
         while candidates:
             if not self._preferred:
-                candidates.sort(key=speeds.__getitem__)  # those without a timing come first
+                candidates.sort(key=paces_ns.__getitem__)  # those without a timing come first
             option = candidates[0]
             try:
                 loaded = self._open(card, option, request)
@@ -415,26 +419,29 @@ class ModelLoader:
                 refusals.append((f"{option.backend.name}: {error}", error))
                 candidates.remove(option)
                 continue
+
             # Keep the best time, so that a load spike cannot switch the next run to a runtime with
             # different results.
-            speeds[option] = max(1, min(loaded.pace_ns, speeds[option] or loaded.pace_ns))
-            best_ns = min(map(speeds.__getitem__, candidates))
-            if best_ns < speeds[option] <= _TIE * best_ns:
-                speeds[option] = best_ns = best_ns - 1  # so that later starts choose it too
-            self._speeds.put(keys[option], speeds[option])
-            if self._preferred or speeds[option] == best_ns:
+            paces_ns[option] = max(1, min(loaded.pace_ns, paces_ns[option] or loaded.pace_ns))
+            best_ns = min(map(paces_ns.__getitem__, candidates))
+            if best_ns < paces_ns[option] <= _TIE_RATIO * best_ns:
+                best_ns -= 1  # so that later starts choose it too
+                paces_ns[option] = best_ns
+            self._speeds.put(keys[option], paces_ns[option])
+            if self._preferred or paces_ns[option] == best_ns:
                 return loaded
             loaded.unload()
         return None
 
     def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
-        backend, device = option.backend, option.device
-        where = "" if device.name == PROCESSOR else f" {device.name}"
+        backend = option.backend
+        device = option.device
+        device_suffix = "" if device.name == PROCESSOR else f" {device.name}"
         # One file can have several input sizes, each with its own timing.
         _, separator, size = card.name.partition("@")
         return (
             f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
-            f"{option.version} {self.initial_threads}/{self._parallel}{where}"
+            f"{option.version} {self.initial_threads}/{self._parallel}{device_suffix}"
         )
 
     def _run_options(
@@ -445,22 +452,21 @@ class ModelLoader:
         late: bool = False,
         assume_files: bool = False,
     ) -> dict[str, list[_RunOption]]:
-        """Returns the ways to run *card*, by physical device; several backends may offer one
-        device.
+        """Returns the ways to run *card*, by physical device. Several backends may offer one.
 
         With *late*, only backends whose devices can appear at run time are considered.
         """
         entries = discover()
         if late:
-            entries = [e for e in entries if getattr(e.backend, "comes_later", False)]
+            entries = [entry for entry in entries if getattr(entry.backend, "comes_later", False)]
         if self._preferred:
             by_name = {entry.name: entry for entry in entries}
             missing = [name for name in self._preferred if name not in by_name]
             refusals += [(f"{name}: no such backend is installed", None) for name in missing]
             declared = [name for name in by_name if declared_devices(name)]
-            entries = [
-                by_name[n] for n in dict.fromkeys([*self._preferred, *declared]) if n in by_name
-            ]
+            names = dict.fromkeys([*self._preferred, *declared])
+            entries = [by_name[name] for name in names if name in by_name]
+
         by_device: dict[str, list[_RunOption]] = {}
         for entry in entries:
             runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
@@ -469,7 +475,8 @@ class ModelLoader:
                     continue
                 devices, why_not = _usable_devices(entry)
                 if devices and not assume_files and not card.is_present(variant):
-                    devices, why_not = [], f"{card.file_of(variant)} is missing"
+                    devices = []
+                    why_not = f"{card.file_of(variant)} is missing"
                 # A backend that only borrows variants, such as TensorRT, is not missed.
                 if why_not and (entry.name in variant.backends or self._preferred):
                     refusals.append((f"{entry.name}: {why_not}", None))
@@ -477,19 +484,23 @@ class ModelLoader:
                     assert entry.backend is not None
                     option = _RunOption(variant, entry.backend, device, entry.probe().version)
                     by_device.setdefault(option.runs_on, []).append(option)
+
         if not by_device and not refusals:
-            backend_names = sorted({str(v.backend) for v in card.variants})
+            backend_names = sorted({str(variant.backend) for variant in card.variants})
             refusals.append((f"its variants are for {', '.join(backend_names)}", None))
         return by_device
 
     def _open(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> LoadedModel:
-        variant, backend, device = option.variant, option.backend, option.device
+        variant = option.variant
+        backend = option.backend
+        device = option.device
         file = card.model_file(variant)
         support = backend.supports(file, device.name)
         if not support:
             raise BackendError(support.reason, backend=backend.name, device=device.name)
         require_correct(backend, device, self._store)
         self._comparison.require_correct(card, variant, backend, device)
+
         on_cpu = device.kind == "cpu"
         parallel = self._parallel if backend.caps.concurrent and on_cpu else 1
         # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
@@ -501,6 +512,7 @@ class ModelLoader:
             store=self._store,
             parallel=parallel,
         )
+
         # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
         # sizes are tried only if a batch of two is cheaper per image.
         measured_batches = options.batches[:2] if on_cpu else options.batches
@@ -510,17 +522,20 @@ class ModelLoader:
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
             session, costs = self._open_and_warm_up(option, file, options, request)
+
         try:
             spec = session.describe()
             # Report a card that does not match its model now, rather than on every frame.
             codec = Codec(card, variant, spec)
             self._comparison.require_correct(card, variant, backend, device, session)
-            valid = validate_batches(codec, session.infer, worthwhile_sizes(costs))
-            sizes = tuple(valid)
-            later = _LoadRequest(request.deferred, single_ns=costs[1], is_adjustable=True)
+            is_exact_by_size = validate_batches(codec, session.infer, worthwhile_sizes(costs))
+            sizes = tuple(is_exact_by_size)
+            deferred_request = _LoadRequest(
+                request.deferred, single_ns=costs[1], is_adjustable=True
+            )
 
             def load_batched(cancel: threading.Event) -> LoadedModel:
-                return self._open(card, option, later._replace(cancel=cancel))
+                return self._open(card, option, deferred_request._replace(cancel=cancel))
 
             return LoadedModel(
                 card,
@@ -532,7 +547,7 @@ class ModelLoader:
                 sizes,
                 cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0, MAX_GROUP),
                 device.full_name,
-                equal_sizes(session, spec, [size for size in sizes if valid[size]]),
+                equal_sizes(session, spec, [size for size in sizes if is_exact_by_size[size]]),
                 parallel,
                 option.runs_on,
                 load_batched=load_batched if request.deferred else None,
@@ -587,7 +602,9 @@ def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
         devices = entry.backend.devices()
     except BackendError as error:
         return [], str(error)
-    return devices, "" if devices else probe.detail or "none of its devices is available"
+    if devices:
+        return devices, ""
+    return devices, probe.detail or "none of its devices is available"
 
 
 def _with_same_input_format(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
@@ -607,9 +624,10 @@ def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:
     if len(refusals) == len(errors) == 1:
         return errors[0]
     # A failed attempt explains more than a backend that is not installed.
-    texts = dict.fromkeys(text for text, error in sorted(refusals, key=lambda r: r[1] is None))
+    failed_first = sorted(refusals, key=lambda refusal: refusal[1] is None)
+    texts = dict.fromkeys(text for text, _ in failed_first)
     message = f"no backend runs model {card.name!r}: " + "; ".join(texts)
-    wrong = next((error for error in errors if isinstance(error, ModelError)), None)
-    if wrong is not None:
-        return type(wrong)(message)
+    model_error = next((error for error in errors if isinstance(error, ModelError)), None)
+    if model_error is not None:
+        return type(model_error)(message)
     return BackendUnavailable(message + "; see: edgesdk doctor", reason="package")

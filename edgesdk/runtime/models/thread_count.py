@@ -37,19 +37,19 @@ class ThreadPolicy:
         deadline. *utilisation* is the share of time in which inferences ran, at the present count.
         """
         work_ns = cost_ns * self._cores
-        fewest = max(1, math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns)))
-        fewest = min(self._cores, fewest)
+        min_threads = max(1, math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns)))
+        min_threads = min(self._cores, min_threads)
         if self.threads < self._cores and utilisation > _HIGH_UTILISATION:
             self.threads = self._cores
             self._required_calm_ns = _CALM_NS
-        self.threads = max(self.threads, fewest)
+        self.threads = max(self.threads, min_threads)
 
-        if utilisation * self.threads / fewest > _LOW_UTILISATION:
+        if utilisation * self.threads / min_threads > _LOW_UTILISATION:
             self._calm_since_ns = None
         elif self._calm_since_ns is None:
             self._calm_since_ns = now_ns
         elif now_ns - self._calm_since_ns >= self._required_calm_ns:
-            self.threads = fewest
+            self.threads = min_threads
         return self.threads
 
 
