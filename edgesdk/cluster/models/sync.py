@@ -344,7 +344,8 @@ class ModelSync:
                     log.info("fetched model %s for a peer", name)
                     self._on_arrived()
                 return
-            self._tried[key] -= _RETRY_S - _EARLY_RETRY_S  # a peer that has it may connect shortly
+            # A peer that has it may connect shortly, so the next attempt comes early.
+            self._tried[key] = time.monotonic() - _RETRY_S + _EARLY_RETRY_S
         except Cancelled:
             pass
         except EdgeError as error:
