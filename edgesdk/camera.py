@@ -49,8 +49,9 @@ class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ScriptAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """Holds the fields that a script saved since its last frame. *ended*: it reads no
-    more frames.
+    """Holds the fields that a script saved since its last frame.
+
+    *ended* is true if it reads no more frames.
     """
 
     ended: bool
@@ -142,18 +143,24 @@ class Video:
         if self._next is not None or self._connection is None:
             return
         self._send_answer(ended=False)
-        size = self._receive(LENGTH.size)
-        if size is not None:
-            header = self._receive(*LENGTH.unpack(size))
-            if header is not None:
-                self._header = msgspec.msgpack.decode(header, type=FrameHeader)
-                shape = self._header.height, self._header.width, 3
-                pixels = self._receive(int(np.prod(shape)))
-                if pixels is not None:
-                    self._next = np.frombuffer(pixels, np.uint8).reshape(shape)
+        self._next = self._receive_frame()
         if self._next is None:
             self._connection.close()
             self._connection = None
+
+    def _receive_frame(self) -> NDArray[np.uint8] | None:
+        """Receives a frame's header and pixels; None if the node has closed the connection."""
+        length = self._receive(LENGTH.size)
+        if length is None:
+            return None
+        header = self._receive(*LENGTH.unpack(length))
+        if header is None:
+            return None
+
+        self._header = msgspec.msgpack.decode(header, type=FrameHeader)
+        shape = self._header.height, self._header.width, 3
+        pixels = self._receive(int(np.prod(shape)))
+        return None if pixels is None else np.frombuffer(pixels, np.uint8).reshape(shape)
 
     def _send_answer(self, *, ended: bool) -> None:
         assert self._connection is not None

@@ -66,6 +66,7 @@ def adapt(
 
     if pictures < 10:
         raise UsageError(f"--frames is {pictures}; expected 10 or more")
+
     settings = run_settings(config)
     if not undo:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.
@@ -82,6 +83,7 @@ def adapt(
             undo=undo,
             progress=show_progress,
         )
+
     if as_json:
         print_line(document)
         return

@@ -74,6 +74,7 @@ def bench(
         )
     if precision not in ("exact", "fast"):
         raise UsageError(f"--precision {precision!r}: expected exact or fast")
+
     options = LoadOptions(threads, sizes, "exact" if precision == "exact" else "fast")
     with console.status("measuring") as status:
         document = benchmark(
@@ -95,27 +96,30 @@ def _show(document: BenchDocument) -> None:
         f"edgesdk {document.edgesdk} on {document.processor}, {document.cores} cores, load average "
         f"{document.load_average} at start"
     ]
+
     table = Table(box=None, padding=(0, 2, 0, 0))
     for name in ("model", "device", "threads", "batch", "p50 ms", "p99 ms", "items/s", "load ms"):
         table.add_column(name, justify="left" if name in ("model", "device") else "right")
     for row in document.models:
-        where = f"{row.backend}:{row.executed_on} {row.precision}"
+        device = f"{row.backend}:{row.executed_on} {row.precision}"
         times = f"{row.p50_ms:.2f}", f"{row.p99_ms:.2f}", f"{row.items_per_second:.1f}"
         counts = str(row.threads), str(row.batch)
-        table.add_row(row.model, where, *counts, *times, f"{row.load_ms:.0f}")
+        table.add_row(row.model, device, *counts, *times, f"{row.load_ms:.0f}")
     if not document.models:
         lines.append("No model was measured. Download one with: edgesdk models pull person-ssdlite")
-    rest = [
+
+    notes = [
         f"{codec.model}: preprocessing (1080p) {codec.encode_p50_ms:.2f} ms, postprocessing "
         f"{codec.decode_p50_ms:.2f} ms"
         for codec in document.codecs
     ]
-    rest += [f"{f.model} on {f.backend}:{f.device}: {f.message}" for f in document.failures]
+    notes += [f"{f.model} on {f.backend}:{f.device}: {f.message}" for f in document.failures]
+
     console = Console(highlight=False, markup=False)
     console.print(*lines, sep="\n")
     if document.models:
         console.print(table)
-    console.print(*rest, sep="\n")
+    console.print(*notes, sep="\n")
 
 
 aliases.forward_moved_names(__name__)

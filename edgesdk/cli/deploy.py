@@ -82,10 +82,12 @@ def deploy(
     params = parse_params(param)
     if rollback and dry_run:
         raise UsageError("--dry-run lists the files to upload, and --rollback uploads none")
+
     if rollback:
         cluster = deployment.connect(bundle, peer)
         _finish(deployment.rollback(cluster, app, watch=watch, on_node=_show), as_json)
         return
+
     with progress_display(as_json) as show_progress:
 
         def progress(step: str, done: int, total: int | None) -> None:
@@ -119,6 +121,7 @@ def deploy(
                 on_packed=lambda listing: _list_files(listing, sys.stderr),
                 progress=progress,
             )
+
     if dry_run and not as_json:
         _list_files(report, sys.stdout)
     _finish(report, as_json)
@@ -155,7 +158,7 @@ def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> No
         for r in report.applications
     ]
     print_table(("app", "node", "origin", "version", "state", "cameras", "failed", "error"), rows)
-    _list(report.missing | report.notes)
+    _print_notes(report.missing | report.notes)
     for node, warnings in report.exposed.items():
         for warning in warnings:
             print(f"{node}: warning: {warning}")
@@ -182,10 +185,10 @@ def cameras(
     print_table(
         columns, [[getattr(camera_row, name) for name in columns] for camera_row in report.cameras]
     )
-    _list(report.missing)
+    _print_notes(report.missing)
 
 
-def _list(notes: Mapping[str, str]) -> None:
+def _print_notes(notes: Mapping[str, str]) -> None:
     for subject, note in notes.items():
         print(f"{subject}: {note}")
 

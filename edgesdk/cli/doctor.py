@@ -72,6 +72,7 @@ def doctor(
         return _examine_cluster(cluster, peer or [], as_json=as_json)
     if peer:
         raise typer.BadParameter("--peer requires --cluster BUNDLE")
+
     document = examine(conformance=report)
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
@@ -96,10 +97,12 @@ def _show(document: dict[str, Any]) -> None:
         f"edgesdk {document['edgesdk']}, {document['python']}; {document['processor']}, "
         f"{document['cores']} cores"
     )
+
     findings = [_with_levels(finding) for finding in document["findings"]]
     areas = dict.fromkeys(finding.area for finding in findings)
     parts = [(area, "", [f for f in findings if f.area == area]) for area in areas]
-    parts += [("conformance", "", conformance_checks(document))] * ("conformance" in document)
+    if "conformance" in document:
+        parts.append(("conformance", "", conformance_checks(document)))
     console.print(checks_table([("inference", "", backend_checks(document)), *parts]))
     if document["ready"]:
         console.print("Models run on this machine. Try: edgesdk demo")

@@ -55,10 +55,17 @@ def forget(
 
     span = parse_span(since, until)
     print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")
-    asks = not yes and sys.stdin is not None and sys.stdin.isatty()
+    needs_confirmation = not yes and sys.stdin is not None and sys.stdin.isatty()
     if cluster or bundle:
-        _forget_everywhere(ClusterNodes(bundle, peer), camera, span, dry_run=dry_run, asks=asks)
+        _forget_everywhere(
+            ClusterNodes(bundle, peer),
+            camera,
+            span,
+            dry_run=dry_run,
+            needs_confirmation=needs_confirmation,
+        )
         return
+
     settings = run_settings(config)
     archive = Archive(history_root(settings, history))
     folders, warning = folders_to_forget(
@@ -66,12 +73,14 @@ def forget(
     )
     if warning:
         print(f"warning: {warning}", file=sys.stderr)
-    if dry_run or asks:
+
+    if dry_run or needs_confirmation:
         planned = forget_span(archive, folders, *span, dry_run=True)
         _show(camera, planned, span, done=False)
         if dry_run or not planned:
             return
         _confirm()
+
     try:
         erased = forget_span(archive, folders, *span)
     except OSError as error:
@@ -83,11 +92,16 @@ def forget(
 
 
 def _forget_everywhere(
-    nodes: ClusterNodes, camera: str, span: tuple[int, int], *, dry_run: bool, asks: bool
+    nodes: ClusterNodes,
+    camera: str,
+    span: tuple[int, int],
+    *,
+    dry_run: bool,
+    needs_confirmation: bool,
 ) -> None:
     from edgesdk.history.cluster_wide import forget_in_cluster
 
-    if dry_run or asks:
+    if dry_run or needs_confirmation:
         answers, failures = forget_in_cluster(nodes, camera, *span, dry_run=True)
         for node, answer in answers.items():
             _show(node, answer, span, done=False)
@@ -97,6 +111,7 @@ def _forget_everywhere(
         for node, reason in failures.items():
             print(f"{node}: amount unknown: {reason}")
         _confirm()
+
     answers, failures = forget_in_cluster(nodes, camera, *span)
     for node, answer in answers.items():
         _show(node, answer, span, done=True)
@@ -135,11 +150,8 @@ def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
             f"{(erasure.last_ns - span[1]) / 1e9:.1f} s after it"
         )
     if erasure.kept:
-        overflow = (
-            f" and {len(erasure.kept) - _MAX_LISTED_FILES} more"
-            if len(erasure.kept) > _MAX_LISTED_FILES
-            else ""
-        )
+        unlisted_count = len(erasure.kept) - _MAX_LISTED_FILES
+        overflow = f" and {unlisted_count} more" if unlisted_count > 0 else ""
         yield (
             "kept, since edgesdk did not write them: "
             f"{', '.join(erasure.kept[:_MAX_LISTED_FILES])}{overflow}"

@@ -45,22 +45,20 @@ def graph(
         raise UsageError("--mermaid and --json exclude each other: choose one")
 
     def cameras_of(application: Application[object]) -> list[str]:
-        if camera:
-            camera_names = [
-                name.partition("=")[0] for name in camera
-            ]  # NAME=URI is accepted, as in run
-            selected = [name for name in camera_names if application.wants(name)]
-            if not selected:
-                patterns_text, names_text = (
-                    ", ".join(application.cameras or ()),
-                    ", ".join(camera_names),
-                )
-                raise UsageError(
-                    f"{application.name} does not run on {names_text}; its cameras: {patterns_text}"
-                )
-            return selected
-        camera_names = [c for c in application.cameras or () if not set(c) & set("*?[")]
-        return camera_names or ["camera"]
+        if not camera:
+            literal_names = [c for c in application.cameras or () if not set(c) & set("*?[")]
+            return literal_names or ["camera"]
+
+        # NAME=URI is accepted, as in run.
+        camera_names = [name.partition("=")[0] for name in camera]
+        selected = [name for name in camera_names if application.wants(name)]
+        if not selected:
+            patterns_text = ", ".join(application.cameras or ())
+            names_text = ", ".join(camera_names)
+            raise UsageError(
+                f"{application.name} does not run on {names_text}; its cameras: {patterns_text}"
+            )
+        return selected
 
     with contextlib.redirect_stdout(sys.stderr):  # keep the user's prints out of the output
         loaded = load_with_params(list(dict.fromkeys(applications)), parse_params(param))

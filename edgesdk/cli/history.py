@@ -70,6 +70,7 @@ def query(
     for file in results or ():
         if not file.is_file():
             raise UsageError(f"--results {file}: no such file")
+
     if cluster or bundle:
         from edgesdk.history.cluster_wide import query_cluster
 
@@ -80,6 +81,7 @@ def query(
         answer = ResultTables(results or history_root(run_settings(config), history)).query(sql)
         for warning in answer.warnings:
             print(f"warning: {warning}", file=sys.stderr)
+
     if as_csv:
         sys.stdout.buffer.writelines(table_csv(answer.columns, answer.rows))
     else:
@@ -157,21 +159,21 @@ def why(
             raise typer.Exit(130)
         return node.plan
 
-    place = _place(at)
+    position = _parse_position(at)
     settings = run_settings(config)
     parsed_moment = parse_moment(moment, time.time_ns())
     archive = open_span(
         settings, parsed_moment - BEFORE_NS, parsed_moment + AFTER_NS, history
     ).archive
-    given = parse_params(param)
+    params = parse_params(param)
     with ApplicationWorkers() as workers:
         entries = recorded_applications(settings, camera, apps or ())
-        loaded = [load_entry(name, with_params(entry, given), workers) for name, entry in entries]
+        loaded = [load_entry(name, with_params(entry, params), workers) for name, entry in entries]
         on_camera = [application for application in loaded if apps or application.wants(camera)]
         for application in on_camera or loaded:
             application.cameras = None  # also where it has never run
             frame, findings = trace_object(
-                archive, application, camera, parsed_moment, place, label, run
+                archive, application, camera, parsed_moment, position, label, run
             )
             _show_findings(application.name, frame.capture_utc_ns, findings)
 
@@ -190,11 +192,12 @@ def _show_findings(application: str, capture_utc_ns: int, findings: Sequence[Fin
 _VERBS = {True: "kept   ", False: "lost   ", None: "unclear"}
 
 
-def _place(text: str) -> tuple[float, float]:
+def _parse_position(text: str) -> tuple[float, float]:
     try:
         x, y = map(float, text.split(","))
     except ValueError:
-        x = y = -1.0
+        x = -1.0
+        y = -1.0
     if not (0 <= x <= 1 and 0 <= y <= 1):
         raise UsageError(f"--at {text!r}: expected X,Y from 0,0 (top left) to 1,1, such as 0.4,0.7")
     return x, y

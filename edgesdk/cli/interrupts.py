@@ -29,7 +29,7 @@ class Interrupts:
         self.requested = threading.Event()
         self.hung_up = threading.Event()
         self.left_behind = False
-        self._before: dict[int, Any] = {}
+        self._previous_handlers: dict[int, Any] = {}
         self._pipe: tuple[int, int] | None = None
 
     def wait(self, timeout: float | None) -> bool:
@@ -39,14 +39,14 @@ class Interrupts:
             self._pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
             return self.requested.is_set()  # the caller may have missed a wake()
         # The kernel may deliver a signal to another thread, which would not interrupt this one.
-        before = signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)
+        previous_descriptor = signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)
         try:
             events = select.poll()
             events.register(self._pipe[0], select.POLLIN)
             if events.poll(None if timeout is None else max(0.0, timeout) * 1000):
                 os.read(self._pipe[0], 4096)
         finally:
-            signal.set_wakeup_fd(before)
+            signal.set_wakeup_fd(previous_descriptor)
         return self.requested.is_set()
 
     def wake(self) -> None:
@@ -57,12 +57,12 @@ class Interrupts:
 
     def __enter__(self) -> Interrupts:
         for number in (signal.SIGINT, signal.SIGTERM):
-            self._before[number] = signal.signal(number, self._handle)
+            self._previous_handlers[number] = signal.signal(number, self._handle)
         return self
 
     def heed_hangups(self) -> None:
         """Makes SIGHUP request a reload. Call it on the main thread, while entered."""
-        self._before[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._handle_hangup)
+        self._previous_handlers[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._handle_hangup)
 
     def _handle_hangup(self, number: int, frame: FrameType | None) -> None:
         self.hung_up.set()
@@ -74,8 +74,8 @@ class Interrupts:
         value: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        for number, before in self._before.items():
-            signal.signal(number, before)
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, handler)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self.requested.is_set():
@@ -91,9 +91,9 @@ class Interrupts:
 def clear_shared_memory() -> None:
     """Unlinks the shared memory of a node that exits without closing it."""
     # Do not import it here: an import may be the call that hangs.
-    leftovers = sys.modules.get("edgesdk.runtime.shm_cleanup")
-    if leftovers is not None and hasattr(leftovers, "remove_own"):
-        leftovers.remove_own()
+    shm_cleanup = sys.modules.get("edgesdk.runtime.shm_cleanup")
+    if shm_cleanup is not None and hasattr(shm_cleanup, "remove_own"):
+        shm_cleanup.remove_own()
 
 
 interrupts = Interrupts()

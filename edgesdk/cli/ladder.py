@@ -72,10 +72,11 @@ def ladder(
     if pictures < 1:
         raise UsageError(f"--frames is {pictures}; expected a number above 0")
     os.nice(10)  # Live cameras have priority. Threads started later inherit this.
+
     settings = run_settings(config)
-    name, video, _ = camera.partition("=")
+    name, equals_sign, _ = camera.partition("=")
     span = parse_span(since, until)
-    source = named_cameras([camera])[name] if video else span
+    source = named_cameras([camera])[name] if equals_sign else span
     with progress_display(as_json) as show_progress:
         ladders, file = measure_ladders(
             settings,
@@ -88,6 +89,7 @@ def ladder(
             params=parse_params(param),
             progress=show_progress,
         )
+
     if as_json:
         print_line(LadderDocument(camera=name, ladders=ladders, file=str(file)))
         return
@@ -110,6 +112,7 @@ def _show(camera: str, camera_ladder: Ladder) -> None:
             "all" if rung.frames == 1 else f"1 in {1 / rung.frames:.0f}",
             rung.model,
         )
+
     console = Console(highlight=False, soft_wrap=True)
     learnt = (
         f", confirming the ladder of {camera_ladder.learnt_from}"

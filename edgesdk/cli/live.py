@@ -77,6 +77,7 @@ def run_live(
             if videos is not None:
                 videos.close()
 
-    for written in videos.videos.values() if videos and not quiet else ():
-        print(f"video {written.path}: {written.frames} frames")
+    if videos is not None and not quiet:
+        for annotated in videos.videos.values():
+            print(f"video {annotated.path}: {annotated.frames} frames")
     return started_nodes[0].node if started_nodes else None

@@ -87,7 +87,7 @@ _EXTRAS = {
 _RUN_UNTIL_STOPPED = ("demo", "run", "agent", "serve", "join", "manage", "portal")
 
 # Plainer wording for the validation messages that typer takes from pydantic.
-_PLAINLY = {
+_PLAIN_WORDING = {
     "Input should": "it should",
     "greater than or equal to": "at least",
     "less than or equal to": "at most",
@@ -195,34 +195,40 @@ def main() -> None:
 
 def _end(arguments: list[str]) -> int:
     """Runs the command line and returns its exit code."""
-    completing = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
+    completion_words = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
     code = 1
     log_to_stderr(verbose=False)
+
     try:
-        first = next((argument for argument in arguments if not argument.startswith("-")), "")
-        answer = command_line({first, *completing.split()})(
+        command_name = next(
+            (argument for argument in arguments if not argument.startswith("-")), ""
+        )
+        result = command_line({command_name, *completion_words.split()})(
             args=arguments, prog_name="edgesdk", standalone_mode=False
         )
-        code = answer if isinstance(answer, int) else 0
+        code = result if isinstance(result, int) else 0
         sys.stdout.flush()
     except KeyboardInterrupt:
         code = 130
     except BrokenPipeError:
-        _print_no_more()
-    except SystemExit as end:
-        code = end.code if isinstance(end.code, int) else 1
+        _discard_output()
+    except SystemExit as system_exit:
+        code = system_exit.code if isinstance(system_exit.code, int) else 1
     except Exception as error:
         code = _report(error, arguments)
+
     try:
         sys.stdout.flush()
     except OSError:
-        _print_no_more()
+        _discard_output()
     return code
 
 
-def _print_no_more() -> None:
-    """Discards further output after standard output was closed or its disk is full; the interpreter
-    would report it again at exit."""
+def _discard_output() -> None:
+    """Discards further output, after standard output was closed or its disk is full.
+
+    Otherwise the interpreter would report the error again at exit.
+    """
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -255,7 +261,7 @@ def _as_edge_error(error: Exception, arguments: list[str]) -> EdgeError:
         return error
     # Typer vendors click, so click's exceptions cannot be recognised by class.
     if callable(getattr(error, "format_message", None)):
-        return UsageError(_misuse(error, arguments))
+        return UsageError(_usage_message(error, arguments))
     if isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
         extra = _EXTRAS[error.name]
         return UsageError(f"this needs {error.name}: install edgesdk with its extra [{extra}]")
@@ -272,22 +278,24 @@ def _as_edge_error(error: Exception, arguments: list[str]) -> EdgeError:
     )
 
 
-def _misuse(error: Any, arguments: list[str]) -> str:
+def _usage_message(error: Any, arguments: list[str]) -> str:
     """Formats a usage error with the invalid value, the valid choices or a pointer to --help."""
     context: Any = getattr(error, "ctx", None)
     message = str(error.format_message())
     if message.startswith("No such command"):
-        within = context is not None and context.parent is not None  # as in "models shw"
-        valid_commands = context.command.list_commands(context) if within else COMMANDS
+        is_subgroup = context is not None and context.parent is not None  # as in "models shw"
+        valid_commands = context.command.list_commands(context) if is_subgroup else COMMANDS
         return f"{message} Available commands: {', '.join(valid_commands)}."
+
     for option in getattr(getattr(error, "param", None), "opts", ()):
-        for argument, after in zip(arguments, [*arguments[1:], ""], strict=True):
+        for argument, next_argument in zip(arguments, [*arguments[1:], ""], strict=True):
             if argument == option or argument.startswith(f"{option}="):
-                value = redact(after if argument == option else argument[len(option) + 1 :])
+                value = redact(next_argument if argument == option else argument[len(option) + 1 :])
                 reason = str(error.message).partition(", unable")[0]
-                for message, plainly in _PLAINLY.items():
-                    reason = reason.replace(message, plainly)
+                for wording, plain_wording in _PLAIN_WORDING.items():
+                    reason = reason.replace(wording, plain_wording)
                 return f"{option} is {value!r}; {reason}"
+
     command = context.command_path if context else f"edgesdk {arguments[0]}"
     return f"{message.removesuffix('.')}; see {command} --help"
 

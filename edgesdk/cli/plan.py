@@ -134,6 +134,7 @@ def plan(
     if paper:
         _compare_with_paper(file, scenario, as_json=as_json)
         return
+
     if file is None:
         raise UsageError("a FILE is missing: edgesdk plan FILE; see edgesdk plan --help")
     problem, plan_input = read_problem(file, scenario, all_types=types is not None or bool(limit))
@@ -145,6 +146,7 @@ def plan(
     if what_if:
         _what_if(file, problem, plan_input, plot, as_json)
         return
+
     replanned = None
     clock = time.monotonic
     started = clock()
@@ -152,11 +154,13 @@ def plan(
         if earlier is None:
             plan_result = _search_with_progress(problem, seconds, gap)
         else:
-            before = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
+            previous_plan = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
             if lost:
-                plan_result = repair_checked(problem, before, lost)
+                plan_result = repair_checked(problem, previous_plan, lost)
             else:
-                replanned = replan(problem, before, clock=clock, seconds=seconds, churn=churn)
+                replanned = replan(
+                    problem, previous_plan, clock=clock, seconds=seconds, churn=churn
+                )
                 plan_result = replanned.plan
     except PlanError as error:
         if not as_json:
@@ -165,6 +169,7 @@ def plan(
         print_line(refusal_document(problem, error, scenario=scenario, seconds=elapsed_s))
         print(f"error: {error}", file=sys.stderr)
         raise Exit(error.exit_code) from None
+
     if as_json:
         print_line(plan_document(problem, plan_result, scenario=scenario, replanned=replanned))
     else:
@@ -236,9 +241,13 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
         try:
             keep_prices(fetch_prices(), price_file())
         except EdgeError:
-            before = current_prices()
-            print(f"still using the prices of {before.date} ({before.source})", file=sys.stderr)
+            previous_prices = current_prices()
+            print(
+                f"still using the prices of {previous_prices.date} ({previous_prices.source})",
+                file=sys.stderr,
+            )
             raise
+
     prices = current_prices()
     if as_json:
         print_line(prices_document(prices))

@@ -36,6 +36,7 @@ def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> 
     for (kind, streams), count in identical_machines.most_common(_MAX_ROWS):
         table.add_row(str(count), kind, ", ".join(f"{n} {name}" for name, n in streams[:8]))
     console.print(table)
+
     if len(identical_machines) > _MAX_ROWS:
         console.print(
             f"and {len(identical_machines) - _MAX_ROWS} more rows; --json has every machine"
@@ -64,8 +65,7 @@ def _summary(problem: Problem, plan: Plan) -> Iterator[str]:
         if needs.evidence in ("stand-in", "published"):
             yield (
                 f"requirements of {', '.join(needs.streams)}: {needs.evidence}, not measured on "
-                "such "
-                f"hardware ({needs.source})"
+                f"such hardware ({needs.source})"
             )
     for prices in price_sources(problem):
         date = f", {prices.date}" if prices.date else ""
@@ -90,10 +90,12 @@ def show_what_if(document: WhatIfDocument) -> None:
                     f"  {answer.x:<6g} ${answer.usd_per_hour:.3f} per hour on {answer.machines} "
                     f"machines (lower bound ${answer.lower_bound_usd_per_hour:.3f})"
                 )
+
     for degraded in document.goodputs:
         if degraded.left_out:
             omitted = ", ".join(f"{count} of {name}" for name, count in degraded.left_out.items())
             print(f"  at {degraded.x:g} not served: {omitted}")
+
     if document.upgrades:
         print("one machine with twice the capacity")
     for upgrade in document.upgrades:

@@ -124,26 +124,37 @@ def portal(
         ) from None
 
     demo = folder == _DEMO
-    cloud = {"--driver": driver, "--region": region, "--image": image, "--wheel": wheel}
-    cloud |= {"--subnet": subnet, "--security-group": ",".join(security_group or ()) or None}
-    cloud |= {"--key-pair": key_pair, "--namespace": namespace}
-    cloud["--kubernetes"] = None if kubernetes is None else str(kubernetes.absolute())
+    cloud_options = {
+        "--driver": driver,
+        "--region": region,
+        "--image": image,
+        "--wheel": wheel,
+        "--subnet": subnet,
+        "--security-group": ",".join(security_group or ()) or None,
+        "--key-pair": key_pair,
+        "--namespace": namespace,
+        "--kubernetes": None if kubernetes is None else str(kubernetes.absolute()),
+    }
+
     with ExitStack() as stack:
         root = Path(folder).absolute()
         if demo:
             root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-portal-")))
+        cluster = None if bundle is None else _cluster(bundle, peer)
+        launch_settings = None
+        if machines is not None and not demo:
+            launch_settings = read_launch_settings(machines, budget, cloud_options, provider)
         running = run_portal(
             root,
             listen,
             names=behind or (),
             programs=program or (),
-            cluster=None if bundle is None else _cluster(bundle, peer),
-            launch_settings=None
-            if machines is None or demo
-            else read_launch_settings(machines, budget, cloud, provider),
+            cluster=cluster,
+            launch_settings=launch_settings,
             demo=demo,
         )
         parts, url = stack.enter_context(running)
+
         print(f"the portal: {url}", flush=True)
         if secret := parts.accounts.invite_first():
             action = "sign in as admin" if demo else "choose the admin's password"
@@ -151,6 +162,7 @@ def portal(
         if reset is not None:
             secret = parts.accounts.invite_named(reset)
             _print_link(f"set a new password for {reset}", secret, url, behind)
+
         interrupts.requested.wait()
         running_jobs = sum(
             job["state"] == "running" for job in parts.jobs.describe_all(parts.cameras)

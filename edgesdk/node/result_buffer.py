@@ -23,9 +23,10 @@ _FIRST_READ_S = 10.0
 
 
 class ResultBuffer(Sink):
-    """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
-    them. Beyond *limits*, the oldest are discarded. Because a program may never read its
-    results, lossless sources wait only while an iterator exists, or may be about to. Thread-safe.
+    """A sink that is never started: records wait in memory until :meth:`read` takes them.
+
+    Beyond *limits*, the oldest are discarded. Because a program may never read its results,
+    lossless sources wait only while an iterator exists, or may be about to. Thread-safe.
     """
 
     def __init__(self, limits: OutboxConfig) -> None:

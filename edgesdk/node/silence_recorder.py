@@ -44,10 +44,11 @@ class SilenceRecorder(NodeService):
 
     def check(self, now_us: int) -> None:
         """Records the cameras that have sent nothing since the last check. Raises EdgeError."""
-        frames_before, self._frames = self._frames, self._connected_cameras()
-        span = self._checked_us, now_us
+        frames_before = self._frames
+        self._frames = self._connected_cameras()
+        previous_us = self._checked_us
         self._checked_us = now_us
-        if not 0 < span[1] - span[0] < 2 * CHECK_US:
+        if not 0 < now_us - previous_us < 2 * CHECK_US:
             return  # the node was frozen, or its clock was set
 
         silent = {}
@@ -57,7 +58,7 @@ class SilenceRecorder(NodeService):
         history = self._node.config.history
         if silent and history is not None:
             retention_us = int(history.results or DEFAULT_RESULTS_NS) // MICROSECOND
-            self._store.add(silent, span, max(0, now_us - retention_us))
+            self._store.add(silent, (previous_us, now_us), max(0, now_us - retention_us))
 
     def _connected_cameras(self) -> dict[str, int]:
         """Returns the number of frames so far of each camera whose client is connected."""

@@ -34,7 +34,8 @@ class WebListeners(NodeService):
     outlives_node = True  # it reports on the node until that has stopped
 
     def __init__(self, node: Node, cluster: ClusterView, editor: WatchEditing) -> None:
-        self._node, self._cluster = node, cluster
+        self._node = node
+        self._cluster = cluster
         self._editor = editor
         self._parts: WebParts | None = None
         self._running: dict[str, tuple[WebConfig, HttpServer]] = {}
@@ -66,33 +67,39 @@ class WebListeners(NodeService):
 
     def close(self) -> None:
         while self._running:
-            self._running.popitem()[1][1].close()
+            _, (_, server) = self._running.popitem()
+            server.close()
 
     def _apply(self, key: str, web: WebConfig) -> None:
-        before, server = self._running.get(key, (None, None))
+        """Starts, replaces or stops the server of *key*, so that it matches *web*."""
+        previous_web, server = self._running.get(key, (None, None))
         address = getattr(web, key)
         if address is None:
             if server is not None:
                 del self._running[key]
                 server.close()
             return
+
         if self._parts is None:
             from edgesdk.node.web_ui import WebParts  # needs the extra "web"
 
             self._parts = WebParts(self._node, self._cluster, self._editor)
-        if before is not None and _settings(key, before) == _settings(key, web):
+        if previous_web is not None and _settings(key, previous_web) == _settings(key, web):
             if key == "remote" and not web.behind:
                 self._parts.tls(web)  # the certificate may have been renewed
             return
+
         new_server = self._parts.server(key, web)
-        if before is None or server is None:
+        if previous_web is None or server is None:
             new_server.start()
         else:
-            self._replace(server, new_server, _port(getattr(before, key)) == _port(address))
+            self._replace(server, new_server, _port(getattr(previous_web, key)) == _port(address))
         self._running[key] = web, new_server
+
         url = self._parts.announce(web, new_server.url) if key == "remote" else new_server.url
         # `edgesdk serve` shows the remote address, and hides the other two.
-        (_remote_log if key == "remote" else log).info("%s: %s", _PURPOSES[key], url)
+        logger = _remote_log if key == "remote" else log
+        logger.info("%s: %s", _PURPOSES[key], url)
 
     def _replace(self, server: HttpServer, new_server: HttpServer, same_port: bool) -> None:
         if not same_port:

@@ -12,12 +12,15 @@ from edgesdk.sim.events import EventQueue
 from edgesdk.sim.hardware import CLASSES, KINDS, MODELS, VARIANTS, variant_number
 
 _GRACE_NS = 100_000_000  # after which the scheduler forgets a reservation
-_MEMORY_NS = 5e9  # of the utilisation
+_UTILISATION_WINDOW_NS = 5e9  # the time constant of the utilisation's moving average
 
 
 class SimulatedAccelerator:
-    """Jobs go in by :meth:`submit`, or by :meth:`reserve` and :meth:`claim`, and come back once
-    through *ended*: (job, whether it ran)."""
+    """An accelerator with its scheduler.
+
+    Jobs enter by :meth:`submit`, or by :meth:`reserve` and :meth:`claim`. *ended* is called once
+    for each, with the job and whether it ran.
+    """
 
     def __init__(
         self,
@@ -32,18 +35,21 @@ class SimulatedAccelerator:
         self._sched = Scheduler(
             max_streams=1, max_models=len(costs), max_apps=1, max_jobs=1024, max_reservations=256
         )
-        self._slots: dict[int, int] = {}
+
+        self._slots: dict[int, int] = {}  # the scheduler's index of each model
         self.residents: list[int] = []
         """Indices in MODELS."""
         for model in residents:
             self.load(model)
+
         self._batch: Batch | None = None
         self._runs_until = 0
         self._wakes_at = 0
         self._waiting_ns = 0  # work queued or reserved
-        self._work: dict[int, int] = {}  # of queued jobs
-        self._reserved: dict[int, int] = {}  # work of open reservations
-        self._releases: deque[tuple[int, int]] = deque()
+        self._job_work_ns: dict[int, int] = {}  # by queued job
+        self._reserved_work_ns: dict[int, int] = {}  # by open reservation
+        self._reservation_expiries: deque[tuple[int, int]] = deque()  # time and reservation
+
         self._busy_share = 0.0
         self._busy_at = 0
         self.executed = 0
@@ -68,7 +74,7 @@ class SimulatedAccelerator:
     @property
     def waiting(self) -> int:
         """The number of queued jobs."""
-        return len(self._work)
+        return len(self._job_work_ns)
 
     def service_ns(self, model: int, items: int) -> int:
         return self._costs[model][items - 1]
@@ -101,28 +107,28 @@ class SimulatedAccelerator:
         except SchedulerFull:
             return None
         if reservation is not None:
-            work = self._costs[model][items - 1]
-            self._reserved[reservation.id] = work
-            self._waiting_ns += work
-            self._releases.append((release_ns + _GRACE_NS, reservation.id))
+            work_ns = self._costs[model][items - 1]
+            self._reserved_work_ns[reservation.id] = work_ns
+            self._waiting_ns += work_ns
+            self._reservation_expiries.append((release_ns + _GRACE_NS, reservation.id))
         return reservation
 
     def cancel(self, reservation: Reservation) -> None:
-        self._waiting_ns -= self._reserved.pop(reservation.id, 0)
+        self._waiting_ns -= self._reserved_work_ns.pop(reservation.id, 0)
         if self._sched.cancel(reservation):
-            self._continue()
+            self._advance()
 
     def claim(self, reservation: Reservation, job: int) -> bool:
         """Claims a reservation. Returns False if it has expired."""
-        work = self._reserved.pop(reservation.id, 0)
-        self._waiting_ns -= work
+        work_ns = self._reserved_work_ns.pop(reservation.id, 0)
+        self._waiting_ns -= work_ns
         try:
-            self._add_work(job, work)
+            self._add_work(job, work_ns)
             self._sched.claim(reservation, job, now_ns=self._engine.now)
         except KeyError:
             self._drop_work(job)
             return False
-        self._continue()
+        self._advance()
         return True
 
     def interrupt(self, takes_ns: int) -> None:
@@ -133,32 +139,34 @@ class SimulatedAccelerator:
     def backlog_ns(self) -> int:
         """Returns the work that is running, queued or reserved."""
         now = self._engine.now
-        while self._releases and self._releases[0][0] < now:
-            self._waiting_ns -= self._reserved.pop(self._releases.popleft()[1], 0)
+        while self._reservation_expiries and self._reservation_expiries[0][0] < now:
+            _, reservation_id = self._reservation_expiries.popleft()
+            self._waiting_ns -= self._reserved_work_ns.pop(reservation_id, 0)
         return self._waiting_ns + max(self._runs_until - now, 0)
 
     def utilisation(self) -> float:
         """Returns the busy share of the last seconds."""
-        self._remember(1.0 if self._batch else 0.0)
+        self._update_utilisation(1.0 if self._batch else 0.0)
         return self._busy_share
 
-    def _remember(self, busy: float) -> None:
-        keep = math.exp((self._busy_at - self._engine.now) / _MEMORY_NS)
-        self._busy_share = busy + (self._busy_share - busy) * keep
+    def _update_utilisation(self, busy: float) -> None:
+        """Updates the moving average; *busy* is 1 if a batch has run since the last call."""
+        decay = math.exp((self._busy_at - self._engine.now) / _UTILISATION_WINDOW_NS)
+        self._busy_share = busy + (self._busy_share - busy) * decay
         self._busy_at = self._engine.now
 
-    def _add_work(self, job: int, work: int) -> None:
-        self._work[job] = work
-        self._waiting_ns += work
+    def _add_work(self, job: int, work_ns: int) -> None:
+        self._job_work_ns[job] = work_ns
+        self._waiting_ns += work_ns
 
     def _drop_work(self, job: int) -> None:
-        self._waiting_ns -= self._work.pop(job, 0)
+        self._waiting_ns -= self._job_work_ns.pop(job, 0)
 
-    def _continue(self) -> None:
+    def _advance(self) -> None:
         """Starts the batches that are due and reports dropped jobs."""
         now = self._engine.now
         if not self._batch and not self.dead:
-            decision = self._sched.next(0, now)
+            decision = self._sched.next(0, now)  # a batch, a time to ask again, or nothing
             if isinstance(decision, Batch):
                 self._start(decision)
             elif decision and (decision < self._wakes_at or self._wakes_at <= now):
@@ -171,11 +179,11 @@ class SimulatedAccelerator:
     def _wake(self, instant: int) -> None:
         if instant == self._wakes_at and not self.dead:
             self._wakes_at = 0
-            self._continue()
+            self._advance()
 
     def _start(self, batch: Batch) -> None:
         now = self._engine.now
-        self._remember(0.0)
+        self._update_utilisation(0.0)
         for job in batch.jobs:
             self._drop_work(job)
         model = self._model(batch.model)
@@ -193,14 +201,14 @@ class SimulatedAccelerator:
         if (late_ns := self._runs_until - self._engine.now) > 0:
             self._engine.call_at(self._runs_until, self._complete, batch, duration_ns + late_ns)
             return
-        self._remember(1.0)
+        self._update_utilisation(1.0)
         self._batch = None
         self.executed += len(batch.jobs)
         self.busy_ns += duration_ns
         self._sched.done(batch.id, self._engine.now, took_ns=duration_ns)
         for job in batch.jobs:
             self._ended(job, True)
-        self._continue()
+        self._advance()
 
 
 INDEX = {
@@ -208,8 +216,7 @@ INDEX = {
     for variant in range(VARIANTS)
     for index in range(len(MODELS))
 }
-"""Of a model in MODELS, by the number that nodes use; variants follow, all models of one at a
-time."""
+"""Maps a wire number to its index in the cost tables: MODELS first, then each variant of all."""
 _CATALOGUE = tuple(model.number for model in MODELS)
 
 
@@ -219,6 +226,7 @@ class AcceleratorView(LocalScheduler):
     def __init__(self, accelerator: SimulatedAccelerator, kind: int, everywhere: bool) -> None:
         self.accelerator = accelerator
         self.loading: dict[int, int] = {}
+        """When each model that is being loaded will be ready, in ns."""
         self.received: Counter[int] = Counter()
         """The bytes of the groups that wait or run here, by their sender's number."""
         self._slots = KINDS if everywhere else CLASSES[kind].slots

@@ -12,11 +12,12 @@ from edgesdk.sim.events import EventQueue
 class SimulatedHost:
     """One core that does the agent's work in order of arrival.
 
-    *steal* is called with the duration of each piece, if inference runs on the same core.
+    If inference runs on the same core, *steal* is called with the duration of each piece of work.
     """
 
     def __init__(self, engine: EventQueue, steal: Callable[[int], None] | None = None) -> None:
-        self._engine, self._steal = engine, steal
+        self._engine = engine
+        self._steal = steal
         self._free_ns = 0
 
     def run(self, takes_ns: int, on_done: Callable[..., None], *arguments: Any) -> None:
@@ -54,4 +55,6 @@ class CallSlots:
     def _send_waiting(self, peer: int) -> None:
         waiting = self._waiting[peer]
         while waiting and self._in_flight[peer] < self._limit:
-            self._in_flight[peer] += waiting.popleft()()
+            send = waiting.popleft()
+            if send():
+                self._in_flight[peer] += 1

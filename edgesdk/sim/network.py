@@ -45,6 +45,7 @@ class Transfer:
         self.arguments = arguments
         self.hop = 0
         self.ends = 0
+        """When its last byte arrives, in ns, given the links that it has entered so far."""
         self.has_started = False
         self.cancelled = False
 
@@ -66,23 +67,28 @@ class Network:
         self._regions = regions
         self.latency_ns = round(parameters.latency_ms * 1e6)
         self._behind_data = parameters.behind_data
-        count = max(regions) + 1
+
+        region_count = max(regions) + 1
         self._cells: list[NetworkLink] = []
         if parameters.radio_mbps:
-            self._cells = [NetworkLink(parameters.radio_mbps) for _ in range(count)]
+            self._cells = [NetworkLink(parameters.radio_mbps) for _ in range(region_count)]
             self.out = [self._cells[region] for region in regions]
             self.into = self.out
         else:
             self.out = [NetworkLink(parameters.nic_mbps) for _ in regions]
             self.into = [NetworkLink(parameters.nic_mbps) for _ in regions]
+
         uplink = parameters.uplink_mbps
-        self.up = [NetworkLink(uplink) for _ in range(count)] if uplink else []
-        self.down = [NetworkLink(uplink) for _ in range(count)] if uplink else []
+        self.up = [NetworkLink(uplink) for _ in range(region_count)] if uplink else []
+        self.down = [NetworkLink(uplink) for _ in range(region_count)] if uplink else []
 
     def route(self, source: int, target: int) -> list[NetworkLink]:
-        """Returns the links from node to node. In a cell the access point repeats everything:
-        frames between two of its nodes take its air twice."""
-        source_region, target_region = self._regions[source], self._regions[target]
+        """Returns the links from node to node.
+
+        In a radio cell the access point repeats everything, so the cell is then listed twice.
+        """
+        source_region = self._regions[source]
+        target_region = self._regions[target]
         if self.up and source_region != target_region:
             return [
                 self.out[source],

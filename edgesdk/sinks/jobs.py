@@ -104,10 +104,10 @@ class JobResults:
                 raise UsageError(f"this node has no results for job {job!r}; jobs: {available}")
             while True:
                 entries = outbox.peek(_BATCH_RECORDS, BATCH_BYTES)
-                arrived = [e.sequence for e in entries if e.sequence <= offset]
-                if not arrived:
+                acknowledged = [e.sequence for e in entries if e.sequence <= offset]
+                if not acknowledged:
                     break
-                outbox.remove(arrived)
+                outbox.remove(acknowledged)
             counts = outbox.counts()
             if not entries and job not in self._active_jobs:
                 self._forget_if_empty(job)
@@ -142,7 +142,8 @@ class JobResults:
         with self._lock:
             for outbox in self._jobs.values():
                 outbox.close(timeout)
-            self._jobs, self._is_closed = {}, True
+            self._jobs = {}
+            self._is_closed = True
 
     def _open(self, job: str) -> None:
         if _NAME.fullmatch(job):

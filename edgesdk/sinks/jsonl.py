@@ -34,7 +34,8 @@ _TAIL_BLOCK = 1 << 16
 # Far larger than the records that can be in transit between the ledger and a file.
 _TAIL_BYTES = 16 << 20
 _LONGEST_LINE = 64 << 20
-_NOT_YET = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.EMFILE, errno.ENFILE)
+# Errors that may pass, so they do not prevent the sink from starting.
+_TRANSIENT_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.EMFILE, errno.ENFILE)
 
 
 class JsonLinesSink(Sink):
@@ -78,11 +79,12 @@ class LineFile(RecordWriter):
 
     def __init__(self, path: Path, *, sync: bool = True, is_own: bool = False) -> None:
         self.rotation = Rotation()
-        self._sync, self._is_own = sync, is_own
+        self._sync = sync
+        self._is_own = is_own
         self.target = str(path)
         self._path = path
         self._file = -1
-        self._regular = True
+        self._is_regular = True
         self._length = 0  # bytes in complete lines
         self._first_record_ns = 0  # the time of the first record; 0 until it is needed
         self._can_rotate = True
@@ -92,7 +94,7 @@ class LineFile(RecordWriter):
         try:
             self._open()
         except OSError as error:
-            if error.errno not in _NOT_YET:
+            if error.errno not in _TRANSIENT_ERRORS:
                 raise SinkError(
                     f"cannot write results to {self._path}: {error.strerror}; choose a file in an "
                     "existing, writable directory"
@@ -102,16 +104,16 @@ class LineFile(RecordWriter):
         """Returns the record's line, followed by a newline and its image files if it has any."""
         asdict = msgspec.structs.asdict
         document = asdict(record) if isinstance(record, ResultRecord) else dict(record)
-        if not self._regular or not document.get("outputs"):
+        if not self._is_regular or not document.get("outputs"):
             return encode(record)
         files: dict[str, bytes] = {}
 
-        def keep(name: str, image: dict[str, Any]) -> dict[str, Any]:
+        def extract_image(name: str, image: dict[str, Any]) -> dict[str, Any]:
             file = f"{self._path.stem}.pictures/{picture_file(document, name)}"
             files[file] = image["jpeg"]
             return {**{k: v for k, v in image.items() if k != "jpeg"}, "file": file}
 
-        outputs = map_images(document["outputs"], keep)
+        outputs = map_images(document["outputs"], extract_image)
         if not files:
             return encode(record)
         return encode({**document, "outputs": outputs}) + b"\n" + msgspec.msgpack.encode(files)
@@ -129,12 +131,14 @@ class LineFile(RecordWriter):
 
     def _write_some(self, entries: Sequence[OutboxEntry]) -> list[int]:
         """Writes the first *entries* that fit into one file, and returns their numbers."""
-        if self._file >= 0 and self._regular and not self._in_place():
+        if self._file >= 0 and self._is_regular and not self._is_still_at_path():
             self.close()  # rotated or deleted: continue in a new file
         if self._file < 0:
             self._open()
+
         parts = [entry.payload.partition(b"\n") for entry in entries]
-        room = self._room_for(len(parts[0][0]) + 1) if self._regular else math.inf
+        first_line, _, _ = parts[0]
+        room = self._room_for(len(first_line) + 1) if self._is_regular else math.inf
         lines: list[bytes] = []
         for line, _, images in parts:
             room -= len(line) + 1
@@ -147,12 +151,15 @@ class LineFile(RecordWriter):
         return [entry.sequence for entry in entries[: len(lines)]]
 
     def _room_for(self, size: int) -> float:
-        """Rotates the file if it is too old, or too large for *size* more bytes. Returns how many
-        bytes it can take."""
+        """Rotates the file if it is too old, or too large for *size* more bytes.
+
+        Returns how many bytes it can take.
+        """
         max_bytes, max_age_ns, backups = self.rotation
         self._length = os.fstat(self._file).st_size  # logrotate may have truncated it
         if not max_bytes and not max_age_ns:
             return math.inf
+
         file = Path(os.path.realpath(self._path))
         is_due = self._length + size > (max_bytes or math.inf) or self._is_older(max_age_ns)
         if self._length and is_due:
@@ -160,6 +167,7 @@ class LineFile(RecordWriter):
                 return math.inf
             self.close()
             self._backups = None
+
         if backups is not None and backups != self._backups:
             delete_oldest(file, backups, self._path.with_name(f"{self._path.stem}.pictures"))
             self._backups = backups
@@ -185,10 +193,10 @@ class LineFile(RecordWriter):
             self._first_record_ns = now_ns
         elif not self._first_record_ns:
             self._first_record_ns = now_ns
-            first = os.pread(self._file, 1 << 20, 0).partition(b"\n")[0]
+            first_line = os.pread(self._file, 1 << 20, 0).partition(b"\n")[0]
             with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
                 self._first_record_ns = min(
-                    now_ns, msgspec.json.decode(first, type=_Dated).captured.utc_ns
+                    now_ns, msgspec.json.decode(first_line, type=_Dated).captured.utc_ns
                 )
         return max_age_ns is not None and now_ns - self._first_record_ns >= max_age_ns
 
@@ -212,9 +220,9 @@ class LineFile(RecordWriter):
             self._path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOCTTY, 0o644
         )
         try:
-            self._regular = stat.S_ISREG(os.fstat(file).st_mode)
+            self._is_regular = stat.S_ISREG(os.fstat(file).st_mode)
             self._first_record_ns = 0
-            if self._regular:
+            if self._is_regular:
                 self._lock(file)
                 self._length = _cut_torn_line(file, self._path, self._is_own)
         except BaseException:
@@ -230,7 +238,7 @@ class LineFile(RecordWriter):
                 f"another sink or process is writing to {self._path}; choose another file"
             ) from None
 
-    def _in_place(self) -> bool:
+    def _is_still_at_path(self) -> bool:
         try:
             on_disk = os.stat(self._path)
         except FileNotFoundError:
@@ -243,12 +251,12 @@ class LineFile(RecordWriter):
             while rest:
                 rest = rest[os.write(self._file, rest) :]
         except OSError:
-            if self._regular:
-                self._cut_back()
+            if self._is_regular:
+                self._truncate_partial_write()
             raise
         self._length += len(lines)
 
-    def _cut_back(self) -> None:
+    def _truncate_partial_write(self) -> None:
         try:
             os.ftruncate(self._file, self._length)
         except OSError:
@@ -272,7 +280,9 @@ def last_lines(path: Path) -> list[bytes]:
                     start = stream.seek(max(0, stream.seek(0, os.SEEK_END) - remaining_bytes))
                     data = stream.read(remaining_bytes)
                 remaining_bytes -= len(data)
-                lines[:0] = data.split(b"\n")[bool(start) :]
+                file_lines = data.split(b"\n")
+                # Unless the file was read from its start, its first line is incomplete.
+                lines[:0] = file_lines[1:] if start else file_lines
     return lines
 
 
@@ -316,15 +326,17 @@ def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
     tail = b""
     while start > 0 and b"\n" not in tail:
         if len(tail) > _LONGEST_LINE:
-            raise _not_ours(path)
+            raise _foreign_file_error(path)
         block = min(_TAIL_BLOCK, start)
         start -= block
         tail = os.pread(file, block, start) + tail
+
     torn = tail[tail.rfind(b"\n") + 1 :]
     if not torn:
         return size
     if not is_own and not torn.startswith(b"{"):
-        raise _not_ours(path)
+        raise _foreign_file_error(path)
+
     try:
         json.loads(torn)
     except ValueError:
@@ -334,7 +346,7 @@ def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
     return size + 1
 
 
-def _not_ours(path: Path) -> SinkError:
+def _foreign_file_error(path: Path) -> SinkError:
     return SinkError(
         f"{path} is not a JSON lines file (its last line is unterminated) and was left unchanged; "
         "choose another file"

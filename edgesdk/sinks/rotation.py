@@ -36,7 +36,8 @@ def rotated_files(file: Path) -> list[Path]:
 def rotate(file: Path) -> None:
     """Renames ``results.jsonl`` to ``results.20261226T170000.000000Z.jsonl``. Raises OSError."""
     now = datetime.now(timezone.utc).replace(tzinfo=None)
-    for newest in rotated_files(file)[-1:]:
+    if rotated := rotated_files(file):
+        newest = rotated[-1]
         with suppress(ValueError):  # names stay in order if the clock was set back
             stamp = newest.name.removeprefix(f"{file.stem}.").removesuffix(file.suffix)
             earlier = datetime.strptime(stamp, _STAMP)

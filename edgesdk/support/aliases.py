@@ -39,7 +39,8 @@ def released_path(module: str) -> str:
 
 def outside_caller() -> tuple[FrameType, int]:
     """Returns the first frame outside edgesdk, and its ``stacklevel`` as seen by the caller."""
-    frame, level = sys._getframe(1), 1
+    frame = sys._getframe(1)
+    level = 1
     while frame.f_back is not None:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in ("edgesdk", "importlib") and not package.startswith("_frozen_importlib"):

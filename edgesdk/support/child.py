@@ -78,7 +78,8 @@ class ChildFailure(Exception):
 
     def __init__(self, message: str, exit_code: int | None = None, last_error: str = "") -> None:
         super().__init__(message)
-        self.exit_code, self.last_error = exit_code, last_error
+        self.exit_code = exit_code
+        self.last_error = last_error
 
 
 class ChildTimeout(ChildFailure):

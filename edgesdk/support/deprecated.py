@@ -168,11 +168,11 @@ class RenamedFields(msgspec.StructMeta):
     """
 
     def _renames_of(cls) -> dict[str, str]:
-        own = f"{cls.__name__}."
+        prefix = f"{cls.__name__}."
         return {
-            old.removeprefix(own): new.removeprefix(own)
+            old.removeprefix(prefix): new.removeprefix(prefix)
             for old, new in DEPRECATED.items()
-            if old.startswith(own)
+            if old.startswith(prefix)
         }
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -182,6 +182,8 @@ class RenamedFields(msgspec.StructMeta):
 
     @property
     def __signature__(cls) -> inspect.Signature:
-        own: inspect.Signature = vars(msgspec.StructMeta)["__signature__"].__get__(cls)
-        former = [own.parameters[new].replace(name=old) for old, new in cls._renames_of().items()]
-        return own.replace(parameters=[*own.parameters.values(), *former])
+        signature: inspect.Signature = vars(msgspec.StructMeta)["__signature__"].__get__(cls)
+        former_parameters = [
+            signature.parameters[new].replace(name=old) for old, new in cls._renames_of().items()
+        ]
+        return signature.replace(parameters=[*signature.parameters.values(), *former_parameters])

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
 
 
 def is_disk_full(error: OSError) -> bool:

@@ -38,7 +38,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 
     ``localhost`` always means 127.0.0.1. Raises UsageError for an invalid or non-loopback address.
     """
-    host, port = _taken_apart(text, LISTEN_FORM)
+    host, port = _split_address(text, LISTEN_FORM)
     try:
         loopback = ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -54,7 +54,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 def parse_open_listen(text: str) -> tuple[str, int]:
     """Returns the host and port of *text*, for any numeric IP address. Raises UsageError."""
-    host, port = _taken_apart(text, OPEN_LISTEN_FORM)
+    host, port = _split_address(text, OPEN_LISTEN_FORM)
     try:
         return str(ipaddress.ip_address(host)), port
     except ValueError:
@@ -66,7 +66,7 @@ def parse_member_listen(text: str) -> tuple[str, int]:
 
     Any numeric IPv4 address is allowed. Raises UsageError.
     """
-    host, port = _taken_apart(text, MEMBER_LISTEN_FORM)
+    host, port = _split_address(text, MEMBER_LISTEN_FORM)
     try:
         return str(ipaddress.IPv4Address(host)), port
     except ValueError:
@@ -89,12 +89,12 @@ def free_port(count: int = 1) -> int:
     It avoids the ephemeral range, where an outgoing connection could take the port first. This
     process's last 128 ports are reserved: no call returns them again, also in another process.
     """
-    end = 0
+    ephemeral_start = 0
     with contextlib.suppress(OSError, ValueError):
-        end = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    end = end if end > 4096 else 32768
+        ephemeral_start = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    ephemeral_start = ephemeral_start if ephemeral_start > 4096 else 32768
     while True:
-        first = end // 2 + secrets.randbelow(end // 2 - count)
+        first = ephemeral_start // 2 + secrets.randbelow(ephemeral_start // 2 - count)
         with contextlib.ExitStack() as sockets, contextlib.suppress(OSError):
             for port in range(first, first + count):
                 sockets.enter_context(socket.create_server(("127.0.0.1", port)))
@@ -112,7 +112,7 @@ def _reserve(port: int) -> None:
         os.close(_reserved.popleft())
 
 
-def _taken_apart(text: str, form: str) -> tuple[str, int]:
+def _split_address(text: str, form: str) -> tuple[str, int]:
     match = _FORM.fullmatch(text)
     if match is None or int(match["port"]) > 65535:
         raise UsageError(f"cannot listen on {text!r}: expected {form}")

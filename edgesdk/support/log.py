@@ -26,8 +26,8 @@ def log_to_stderr(*, verbose: bool) -> None:
     handler.setFormatter(RedactingFormatter("%(levelname).1s %(name)s: %(message)s"))
     handler.set_name("edgesdk")
     root = logging.getLogger()
-    for before in [h for h in root.handlers if h.get_name() == "edgesdk"]:
-        root.removeHandler(before)
+    for previous_handler in [h for h in root.handlers if h.get_name() == "edgesdk"]:
+        root.removeHandler(previous_handler)
     root.addHandler(handler)
     logging.getLogger("edgesdk").setLevel(logging.INFO if verbose else logging.WARNING)
 
@@ -71,7 +71,7 @@ class ThrottledLogger:
         self._counts: dict[str, _MessageCount] = {}
 
     def warn(self, message: str, error: BaseException, now_ns: int) -> None:
-        """Logs the message *message* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
+        """Logs *message* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
         with self._lock:
             if len(self._counts) >= _MAX_MESSAGES and message not in self._counts:
                 del self._counts[next(iter(self._counts))]
@@ -80,6 +80,8 @@ class ThrottledLogger:
             if entry.count > _BURST and now_ns - entry.logged_ns < _EVERY_NS:
                 entry.suppressed += 1
                 return
-            suppressed, entry.suppressed, entry.logged_ns = entry.suppressed, 0, now_ns
+            suppressed = entry.suppressed
+            entry.suppressed = 0
+            entry.logged_ns = now_ns
         suffix = f" (repeated {suppressed} times since the last report)" if suppressed else ""
         self._log.warning("%s%s", message, suffix, exc_info=error)

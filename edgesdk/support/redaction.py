@@ -85,17 +85,19 @@ def split_url(url: str) -> SplitResult:
     """
     try:
         parts = urlsplit(url)
-        host, _ = parts.hostname, parts.port
+        host = parts.hostname
+        _ = parts.port  # raises ValueError if it is invalid
         if "[" in (parts.username or "") + (parts.password or ""):
             raise ValueError("Python 3.10 takes brackets there; later ones do not")
     except ValueError:
-        wrong = "its host or port is invalid" if _PLAIN_URL.match(url) else _NO_CLEAR_END
-        raise ValueError(wrong) from None
+        reason = "its host or port is invalid" if _PLAIN_URL.match(url) else _NO_CLEAR_END
+        raise ValueError(reason) from None
     if not host:
         raise ValueError("it has no host" if _PLAIN_URL.match(url) else _NO_CLEAR_END)
-    before, separator, _ = url.partition("://")[2].rpartition("@")
-    behind_host = separator and len(before) >= len(parts.netloc)
-    if behind_host and set(":#@") & set(before) and not _is_address(host):
+
+    before_last_at, separator, _ = url.partition("://")[2].rpartition("@")
+    is_at_behind_host = separator and len(before_last_at) >= len(parts.netloc)
+    if is_at_behind_host and set(":#@") & set(before_last_at) and not _is_address(host):
         raise ValueError(_NO_CLEAR_END)
     return parts
 
@@ -138,25 +140,22 @@ def _hide_user(url: str) -> str:
     if "@" not in url:
         return url
     if not mark:  # a path, or credentials after a mistyped or missing scheme
-        before, _, place = url.rpartition("@")
-        return f"{HIDDEN}@{place}" if ":" in before else url
+        before, _, host = url.rpartition("@")
+        return f"{HIDDEN}@{host}" if ":" in before else url
     try:
         parts = split_url(url)
     except ValueError:
         return f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
-    user, separator, place = parts.netloc.rpartition("@")
-    redacted = url.replace(f"{user}@{place}", f"{HIDDEN}@{place}", 1) if separator else url
+    user, separator, host = parts.netloc.rpartition("@")
+    redacted = url.replace(f"{user}@{host}", f"{HIDDEN}@{host}", 1) if separator else url
     # The parser strips tabs and line ends, so its result may not occur in the text.
-    return (
-        redacted
-        if redacted != url or not separator
-        else f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
-    )
+    if separator and redacted == url:
+        return f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
+    return redacted
 
 
 def credentials(location: str) -> frozenset[str]:
-    """Returns the user names, passwords and tokens of *location* in every spelling a library may
-    echo.
+    """Returns the credentials in *location*, in every spelling that a library may echo.
 
     location: a URI, or a GStreamer pipeline. As written, percent-encoded, decoded, and as HTTP
     Basic has them; empty where there are none. Give them to :func:`redact` for messages of
@@ -169,9 +168,11 @@ def credentials(location: str) -> frozenset[str]:
             url = split_url(location)
             pairs = {url.netloc.rpartition("@")[0], *_PATH_LOGIN.findall(url.path)}
             keys = _STREAM_KEY.findall(url.path)
+
     parts = {*keys, *(part for pair in pairs for part in (pair, *pair.split(":", 1)))}
     for pattern in (_QUERY_VALUE, _PROPERTY_VALUE):
         parts |= {match["value"].strip("\"'") for match in pattern.finditer(location)}
+
     spellings = {
         spelling
         for part in parts

@@ -551,6 +551,7 @@ class FrameRates:
         """Returns the frame rate of a camera (its name) or of an (application, camera)."""
         if len(self._samples) < 2:
             return 0.0
-        (start, before), (end, after) = self._samples[0], self._samples[-1]
-        gained = after.get(key, 0) - before.get(key, 0)
-        return gained / (end - start) if end > start else 0.0
+        start_s, first_counts = self._samples[0]
+        end_s, last_counts = self._samples[-1]
+        frames = last_counts.get(key, 0) - first_counts.get(key, 0)
+        return frames / (end_s - start_s) if end_s > start_s else 0.0

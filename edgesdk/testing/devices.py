@@ -75,15 +75,16 @@ class StandInBackend(BaseBackend):
 
 class _StandInSession(CheckedSession):
     def __init__(self, backend: StandInBackend, real_session: Session) -> None:
-        self._backend, self._real_session = backend, real_session
+        self._backend = backend
+        self._real_session = real_session
         spec = real_session.describe()
         super().__init__(replace(spec, backend=backend.name, device="chip", evidence="stand-in"))
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
-        ends = time.monotonic() + self._backend.seconds
+        end_time = time.monotonic() + self._backend.seconds
         self._backend.wait()
         outputs = self._real_session.infer(inputs)
-        time.sleep(max(0.0, ends - time.monotonic()))
+        time.sleep(max(0.0, end_time - time.monotonic()))
         return outputs
 
     def _release(self) -> None:

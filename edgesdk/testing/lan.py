@@ -19,6 +19,8 @@ from typing import Any
 
 _PREFIX = "edget"
 _NEWNET = 0x40000000
+_PORT_DISABLED = "0"  # states of a bridge port, as in bridge(8)
+_PORT_FORWARDING = "3"
 _numbers = count(1)
 
 
@@ -88,8 +90,8 @@ class Lan:
         results: list[Any] = []
 
         def run() -> None:
-            with open(f"/run/netns/{self._switch}") as space:
-                if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _NEWNET):
+            with open(f"/run/netns/{self._switch}") as namespace:
+                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _NEWNET):
                     raise OSError(ctypes.get_errno(), "setns")
             try:
                 results.append(function())
@@ -105,10 +107,11 @@ class Lan:
 
     def cut(self, host: int) -> None:
         """Drops all traffic to and from *host* without taking an interface down."""
-        self._port_state(host, "0")
+        self._port_state(host, _PORT_DISABLED)
 
     def mend(self, host: int) -> None:
-        self._port_state(host, "3")
+        """Restores the traffic that :meth:`cut` has dropped."""
+        self._port_state(host, _PORT_FORWARDING)
 
     def replug(self, host: int) -> None:
         """Disconnects and reconnects *host*'s link too quickly for polling to notice."""
@@ -117,10 +120,10 @@ class Lan:
 
     def limit(self, host: int, megabits: float) -> None:
         """Sets the rate of *host*'s link, both ways."""
-        burst = max(4000, int(megabits * 1e6 / 8 * 0.005))
+        burst = max(4000, int(megabits * 1e6 / 8 * 0.005))  # bytes: 5 ms at this rate
         shape = ("root", "tbf", "rate", f"{megabits}mbit", "burst", str(burst), "latency", "200ms")
-        for space, device in ((self._namespace(host), "eth0"), (self._switch, f"p{host}")):
-            _run("tc", "-n", space, "qdisc", "replace", "dev", device, *shape)
+        for namespace, device in ((self._namespace(host), "eth0"), (self._switch, f"p{host}")):
+            _run("tc", "-n", namespace, "qdisc", "replace", "dev", device, *shape)
 
     @property
     def _switch(self) -> str:
@@ -134,17 +137,17 @@ class Lan:
         self._connect(host)
 
     def _connect(self, host: int) -> None:
-        space = self._namespace(host)
+        namespace = self._namespace(host)
         _run(
             *("ip", "-n", self._switch, "link", "add", f"p{host}", "type", "veth"),
-            *("peer", "name", "eth0", "netns", space),
+            *("peer", "name", "eth0", "netns", namespace),
         )
         _run("ip", "-n", self._switch, "link", "set", f"p{host}", "master", "lan", "up")
-        _run("ip", "-n", space, "addr", "add", f"{self.address(host)}/24", "dev", "eth0")
+        _run("ip", "-n", namespace, "addr", "add", f"{self.address(host)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
-            _run("ip", "-n", space, "link", "set", device, "up")
+            _run("ip", "-n", namespace, "link", "set", device, "up")
         # Multicast follows the default route.
-        _run("ip", "-n", space, "route", "add", "default", "dev", "eth0")
+        _run("ip", "-n", namespace, "route", "add", "default", "dev", "eth0")
         if self._rate is not None:
             self.limit(host, self._rate)
 
@@ -152,9 +155,9 @@ class Lan:
         _run("bridge", "-n", self._switch, "link", "set", "dev", f"p{host}", "state", state)
 
     def _remove(self) -> None:
-        for space in (*map(self._namespace, range(1, self.hosts + 1)), self._switch):
+        for namespace in (*map(self._namespace, range(1, self.hosts + 1)), self._switch):
             with contextlib.suppress(OSError):
-                subprocess.run(["ip", "netns", "del", space], capture_output=True)
+                subprocess.run(["ip", "netns", "del", namespace], capture_output=True)
 
 
 def _run(*command: str) -> None:

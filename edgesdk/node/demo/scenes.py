@@ -38,7 +38,7 @@ FPS = 10
 SPIKE = (0.35, 0.75)
 """Start and end of the street's load spike, as fractions of the scene."""
 
-_GLIMPSE = 0.7  # seconds of each burst of motion on a quiet camera
+_BURST_S = 0.7  # seconds of each burst of motion on a quiet camera
 _MOVING_STEP = FPS // 5
 _STILL_STEP = FPS * 2  # capture removes a longer gap as a timestamp jump
 
@@ -65,7 +65,7 @@ class Scene:
         """Returns whether the video plays at second *time_s* of a scene of *length* seconds."""
         if self.in_spike(time_s, length):
             return True
-        return self.period_s == 0 or time_s % self.period_s < _GLIMPSE
+        return self.period_s == 0 or time_s % self.period_s < _BURST_S
 
     def offered_frames(self, length: float) -> list[int]:
         """Returns the indices, at :data:`FPS`, of the frames that the camera delivers."""
@@ -121,6 +121,7 @@ def write_video(
                 "g": str(FPS),
                 "bf": "0",
             }
+
             indices = _indices(scene, frame_count, len(images), seconds)
             for number in numbers:
                 frame = av.VideoFrame.from_ndarray(images[indices[number]], format="bgr24")
@@ -152,20 +153,21 @@ def _read_clip(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
     import av
     import cv2
 
-    due, end = scene.shot
+    due_s, end_s = scene.shot
     with av.open(str(source)) as container:
         for frame in container.decode(video=0):
             time_s = frame.time or 0.0
-            if time_s >= end:
+            if time_s >= end_s:
                 return
-            if time_s >= due:
-                due += 1 / FPS
+            if time_s >= due_s:
+                due_s += 1 / FPS
                 yield np.asarray(cv2.resize(frame.to_ndarray(format="bgr24"), scene.size), np.uint8)
 
 
 def _indices(scene: Scene, frame_count: int, clip_frames: int, seconds: float) -> Sequence[int]:
-    """Returns the clip index of each frame. Plays back and forth, because a cut looks like
-    motion.
+    """Returns the clip index of each frame.
+
+    The clip plays back and forth, because a cut would look like motion.
     """
     indices = []
     position = 0

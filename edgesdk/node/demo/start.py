@@ -45,19 +45,21 @@ def start_demo(
         log.warning("%s", obtained.fallback)
     card = obtained.card
     cluster.model = card.name
+
     videos = [registry.asset(scene.asset, progress) for scene in SCENES]
     sessions = open_sessions(registry, NodeConfig(threads=THREADS))
     show_progress("compiling the detector (first run only) and preparing the videos", None)
     with ThreadPoolExecutor(2) as pool:
         tasks = [pool.submit(partial(sessions.load, card, cancel=cancel))]
         for agent, video in zip(cluster.agents, videos, strict=True):
-            cut = partial(write_video, agent.scene, video)
+            write_scene = partial(write_video, agent.scene, video)
             tasks += [
-                pool.submit(cut, agent.folder / "still.mp4", 1 / FPS, frozen=True),  # type: ignore[arg-type]
-                pool.submit(cut, agent.folder / "scene.mp4", seconds, sparse=True),  # type: ignore[arg-type]
+                pool.submit(write_scene, agent.folder / "still.mp4", 1 / FPS, frozen=True),  # type: ignore[arg-type]
+                pool.submit(write_scene, agent.folder / "scene.mp4", seconds, sparse=True),  # type: ignore[arg-type]
             ]
-        for work in tasks:
-            work.result()
+        for task in tasks:
+            task.result()
+
     sessions.close()
     cluster.start()
     _await_members(cluster, show_progress, cancel)
@@ -68,24 +70,25 @@ def _await_members(
 ) -> None:
     """Returns once every agent has received a frame and is connected to all others."""
     node_count = len(cluster.agents)
-    end = time.monotonic() + _READY_S
+    deadline = time.monotonic() + _READY_S
     while True:
         if cancel.wait(0.05):
             raise Cancelled("stopped before the first frame")
         cluster.poll()
         members = [cluster.newest[name] for name in cluster.reachable]
-        ready = sum(
+        ready_count = sum(
             len(member.links) >= node_count - 1
             and any(stream.captured for stream in member.streams)
             for member in members
         )
-        show_progress(f"starting {node_count} nodes", ready / node_count)
-        if ready == node_count:
+        show_progress(f"starting {node_count} nodes", ready_count / node_count)
+        if ready_count == node_count:
             return
+
         for agent in cluster.watch():
-            last = agent.process.last_line() or "its log is empty"
-            raise EdgeError(f"node {agent.scene.name} {agent.deaths[-1]}: {last}")
-        if time.monotonic() > end:
+            last_line = agent.process.last_line() or "its log is empty"
+            raise EdgeError(f"node {agent.scene.name} {agent.deaths[-1]}: {last_line}")
+        if time.monotonic() > deadline:
             link_counts = ", ".join(
                 f"{member.node} has {len(member.links)} peers" for member in members
             )

@@ -1,5 +1,7 @@
-"""Reports how far each accelerator works: it is present, its runtime loads, an inference ran, and
-the result agrees with the CPU. Only the last is ``ok``.
+"""Reports how far each accelerator works.
+
+The levels are: it is present, its runtime loads, an inference ran, and the result agrees with the
+CPU. Only the last is ``ok``.
 """
 
 from __future__ import annotations
@@ -65,22 +67,24 @@ def _blocked_check(accelerator: Accelerator) -> Check:
 
 
 def _trial_check(
-    name: str, where: str, route: tuple[str, str], trial: VerifyResult | None
+    name: str, location_prefix: str, route: tuple[str, str], trial: VerifyResult | None
 ) -> Check:
     """Reports *trial*, the test inference on the backend and device in *route*."""
     device = ":".join(route)
     if trial is None:
-        detail = f"{where}{device} is not tested: no installed model has a variant for it"
+        detail = f"{location_prefix}{device} is not tested: no installed model has a variant for it"
         step = (
             f"add a model with variants for {route[0]} and for the CPU (edgesdk models add FILE), "
             "then run edgesdk models verify NAME or edgesdk doctor"
         )
         return Check(name, "limited", detail, step, level="loads")
+
     if trial.outcome == "unavailable":
-        detail = f"{where}{device}: {trial.detail}"
-        if not where:  # only the runtime lists it, and it may not exist
+        detail = f"{location_prefix}{device}: {trial.detail}"
+        if not location_prefix:  # only the runtime lists it, and it may not exist
             return Check(name, "missing", detail)
         return Check(name, "broken", detail, level="present")
+
     failure = f"{device}: {trial.file}: {trial.detail}"
     if trial.outcome == "disagrees":
         step = "nodes do not run this model on it; if the model is converted correctly, run "
@@ -89,8 +93,9 @@ def _trial_check(
     if trial.outcome not in _HAS_RUN:
         step = "unless a remedy is named above, check its power and that no other program uses it"
         return Check(name, "broken", failure, step, level="loads")
+
     timing = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
-    summary = f"{where}{device} runs {trial.file}{timing}"
+    summary = f"{location_prefix}{device} runs {trial.file}{timing}"
     if trial.outcome == "agrees":
         return Check(name, "ok", f"{summary}, with the same result as the CPU", level="agrees")
     detail = f"{summary}; agreement with the CPU is not confirmed"

@@ -33,27 +33,31 @@ class CameraDiagnoses:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        # By camera: the URI that was tested, when the test ended, and its state.
         self._latest: dict[str, tuple[str, float, CameraDiagnosis]] = {}
         self._processes: dict[str, Child] = {}
 
     def state(self, camera: str, uri: str) -> CameraDiagnosis:
         """Returns the latest test of *camera*, unless it was made with another *uri*."""
-        tested, _, diagnosis = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
-        return diagnosis if tested == uri else CameraDiagnosis()
+        tested_uri, _, diagnosis = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
+        return diagnosis if tested_uri == uri else CameraDiagnosis()
 
     def start(self, camera: str, uri: str) -> None:
         """Starts a test, unless one is running or has just ended. Raises UsageError."""
         with self._lock:
-            tested, ended, _ = self._latest.get(camera, ("", 0.0, None))
-            if camera in self._processes or (tested == uri and time.monotonic() - ended < _REUSE_S):
+            tested_uri, ended_at, _ = self._latest.get(camera, ("", 0.0, None))
+            if camera in self._processes or (
+                tested_uri == uri and time.monotonic() - ended_at < _REUSE_S
+            ):
                 return
             if len(self._processes) >= _MAX_CONCURRENT:
                 busy = " and ".join(self._processes)
                 raise UsageError(f"the cameras {busy} are being tested; try again in a minute")
             try:
-                process = self._processes[camera] = Child(f"{__name__}:_diagnose")
+                process = Child(f"{__name__}:_diagnose")
             except OSError as error:
                 raise UsageError(f"the test cannot be started: {error.strerror}") from None
+            self._processes[camera] = process
             self._latest[camera] = uri, 0.0, CameraDiagnosis(running=True)
         arguments = camera, uri, process
         threading.Thread(target=self._wait, args=arguments, name="diagnosis", daemon=True).start()

@@ -84,9 +84,11 @@ class _Search:
         if self._camera is not None or self._probe.is_rejected or not services:
             return []
         self._camera = onvif.ask_onvif_service(services, *self._account, timeout=_ONVIF_TIMEOUT_S)
+        if self._camera is None:
+            return []
 
         channels = []
-        for main, *others in [] if self._camera is None else self._camera.channels():
+        for main, *others in self._camera.channels():
             substreams = [at_host(stream.uri, self._host) for stream in _by_preference(others)]
             channel = self._verified(at_host(main.uri, self._host), substreams)
             if channel is not None:

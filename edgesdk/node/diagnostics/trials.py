@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from edgesdk.models.validation.verify import VerifyResult
 
 # The number of installed models to try on a device before giving up on a comparison.
-_MODELS = 3
+_MAX_MODELS = 3
 _BY_EVIDENCE = ("agrees", "disagrees", "runs", "failed", "unavailable", "absent")
 
 
@@ -26,7 +26,7 @@ def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[Verif
     trials: list[VerifyResult] = []
     for name, backend_devices in devices.items():
         for device in backend_devices:
-            trials += _try(get_backend(name), device, cache)
+            trials += _try_device(get_backend(name), device, cache)
     return trials
 
 
@@ -54,7 +54,7 @@ def installed_for(
             yield card, file
 
 
-def _try(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
+def _try_device(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
     from edgesdk.models.validation.verify import VerifyResult
     from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
 
@@ -64,7 +64,7 @@ def _try(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
     try:
         for card, file in installed_for(backend, device, cache):
             trials.append(compare_with_cpu(card, file.path, backend, device))
-            if trials[-1].outcome == "agrees" or len(trials) == _MODELS:
+            if trials[-1].outcome == "agrees" or len(trials) == _MAX_MODELS:
                 break
         # A backend may be able to find a mismatch of its libraries without any model.
         if not trials and hasattr(backend, "check_runtime"):

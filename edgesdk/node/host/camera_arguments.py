@@ -46,7 +46,8 @@ def split_title(text: str) -> tuple[str, str]:
     is_option = re.search(r"\?[a-z_.]+\Z", title) is not None  # as in "a.mp4?loop=1"
     is_source = re.match(_SCHEME, text) or _ADDRESS.fullmatch(text) or os.path.exists(text)
     if not equals or is_option or is_source:
-        title, source = "", text
+        title = ""
+        source = text
     elif before_url := re.fullmatch(rf"(.*?)=\s*([{_QUOTES}]?{_SCHEME}.*)", text, re.DOTALL):
         title, source = before_url.groups()
 

@@ -12,7 +12,8 @@ class ServiceManager:
 
     def __init__(self) -> None:
         self._address = os.environ.get("NOTIFY_SOCKET", "")
-        self._next = self.watchdog_s = 0.0
+        self._next_report_at = 0.0
+        self.watchdog_s = 0.0
         """Seconds of silence after which systemd restarts the agent; 0 without a watchdog."""
         text = os.environ.get("WATCHDOG_USEC", "")
         if text.isdigit() and os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid()):
@@ -34,8 +35,8 @@ class ServiceManager:
         """Resets systemd's watchdog. Call it more often than every ``watchdog_s`` while all is
         well."""
         now = time.monotonic()
-        if self.watchdog_s and now >= self._next:
-            self._next = now + self.watchdog_s / 3
+        if self.watchdog_s and now >= self._next_report_at:
+            self._next_report_at = now + self.watchdog_s / 3
             self._notify("WATCHDOG=1")
 
     def _notify(self, state: str) -> None:

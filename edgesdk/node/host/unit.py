@@ -81,19 +81,19 @@ def render_unit(
     settings: further lines of ``[Service]``. folders: where it may write, besides ``/tmp``. The
     service starts even if one is missing.
     """
-    pool = command != "agent"
+    is_pool = command != "agent"
     # An invalid configuration (exit code 2) needs a person. A pool must keep trying, because its
     # NVR is blind without it.
-    stop = () if pool else ("RestartPreventExitStatus=2",)
-    optional = [f"-{folder}" for folder in dict.fromkeys(folders)]
+    restart_settings = () if is_pool else ("RestartPreventExitStatus=2",)
+    optional_folders = [f"-{folder}" for folder in dict.fromkeys(folders)]
     return _TEMPLATE.format(
         origin=origin,
-        description=f"edgesdk {command}{': object detection for NVRs' if pool else ''}",
+        description=f"edgesdk {command}{': object detection for NVRs' if is_pool else ''}",
         user=user,
         groups=" ".join(groups),
-        settings="\n".join([*settings, *stop]),
+        settings="\n".join([*settings, *restart_settings]),
         program=program,
-        folders=" ".join(map(quoted, ["/tmp", *optional])),  # noqa: S108
+        folders=" ".join(map(quoted, ["/tmp", *optional_folders])),  # noqa: S108
         capabilities=" ".join(capabilities),
     )
 

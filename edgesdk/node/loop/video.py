@@ -67,7 +67,8 @@ class AnnotatedVideo:
         self.frames += 1
 
     def close(self) -> None:
-        output, encoder, self._output = self._output, self._encoder, None
+        output, self._output = self._output, None
+        encoder = self._encoder
         if output is not None:
             with self._writing(), output:
                 if encoder is not None:

@@ -59,13 +59,13 @@ class AccessGuard:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = HTTPConnection(scope)
-        answer = self._app
-        in_link = is_token(request.query_params.get("token"), self._access.token)
-        if in_link and "text/html" in request.headers.get("accept", ""):
-            answer = self._sign_in(request)
-        elif not in_link and not await self._admits(request):
-            answer = PlainTextResponse(_REFUSAL, 401, headers={"WWW-Authenticate": "Bearer"})
-        await answer(scope, receive, send)
+        responder = self._app
+        has_link_token = is_token(request.query_params.get("token"), self._access.token)
+        if has_link_token and "text/html" in request.headers.get("accept", ""):
+            responder = self._sign_in(request)
+        elif not has_link_token and not await self._admits(request):
+            responder = PlainTextResponse(_REFUSAL, 401, headers={"WWW-Authenticate": "Bearer"})
+        await responder(scope, receive, send)
 
     async def _admits(self, request: HTTPConnection) -> bool:
         presented = bearer_token(request), request.cookies.get(_cookie(request))
@@ -77,11 +77,11 @@ class AccessGuard:
 
     def _sign_in(self, request: HTTPConnection) -> Response:
         """Moves the token from the address bar into a cookie."""
-        rest = urlencode(
+        query = urlencode(
             [pair for pair in request.query_params.multi_items() if pair[0] != "token"]
         )
         path = "/" + quote(request.scope["path"].lstrip("/"))  # "//host" would leave this site
-        response = RedirectResponse(f"{path}?{rest}" if rest else path, 303)
+        response = RedirectResponse(f"{path}?{query}" if query else path, 303)
         response.set_cookie(_cookie(request), self._access.token, httponly=True, samesite="strict")
         return response
 
@@ -101,39 +101,47 @@ async def _is_own_user(scope: Scope) -> bool:
 
 
 def user_of_connection(client: Endpoint, server: Endpoint) -> int | None:
-    """Returns the user id that owns the socket from *client* to *server*; None if that socket is
-    not on this machine, is closed, or its owner cannot be told. Blocks for milliseconds."""
+    """Returns the user id that owns the socket from *client* to *server*. Blocks for milliseconds.
+
+    Returns None if that socket is not on this machine or is closed, or if its owner is unknown.
+    """
     try:
-        near, far = ipaddress.ip_address(client[0]), ipaddress.ip_address(server[0])
+        client_ip = ipaddress.ip_address(client[0])
+        server_ip = ipaddress.ip_address(server[0])
     except ValueError:
         return None
-    ends = [(near.packed, client[1]), (far.packed, server[1])]
+
+    ends = [(client_ip.packed, client[1]), (server_ip.packed, server[1])]
     tables = {"tcp6": ends}
-    if near.version == 4:  # an IPv6 socket can connect to an IPv4-mapped address
+    if client_ip.version == 4:  # an IPv6 socket can connect to an IPv4-mapped address
         mapped = bytes(10) + b"\xff\xff"
         tables = {"tcp": ends, "tcp6": [(mapped + address, port) for address, port in ends]}
+
     # A table that changes while it is read can skip a row.
     for _ in range(3):
         for table, pair in tables.items():
-            user = _find(table, " ".join(_as_listed(*end) for end in pair))
+            user = _socket_owner(table, " ".join(_as_listed(*end) for end in pair))
             if user is not None:
                 return None if _is_unmapped(user) else user
     return None
 
 
 def _as_listed(address: bytes, port: int) -> str:
+    """Formats an endpoint as ``/proc/net/tcp`` does."""
     words = struct.unpack(f"={len(address) // 4}I", address)
     return "".join(f"{word:08X}" for word in words) + f":{port:04X}"
 
 
-def _find(table: str, ends: str) -> int | None:
+def _socket_owner(table: str, ends: str) -> int | None:
     with suppress(OSError), open(f"/proc/self/net/{table}") as rows:
         for row in rows:
             if f": {ends} " in row:
                 fields = row.split()
+                user_id = fields[7]
+                inode = fields[9]
                 # A socket that its process has closed has no inode, and may be listed as root's.
-                if fields[9] != "0":
-                    return int(fields[7])
+                if inode != "0":
+                    return int(user_id)
     return None
 
 

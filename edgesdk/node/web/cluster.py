@@ -47,7 +47,8 @@ def cluster_routes(cluster: ClusterView) -> list[Route]:
         return await _diagnosis(request, start=True)
 
     async def _diagnosis(request: Request, *, start: bool) -> Response:
-        node, camera = request.path_params["node"], request.path_params["camera"]
+        node = request.path_params["node"]
+        camera = request.path_params["camera"]
         try:
             diagnosis = await run_in_threadpool(cluster.diagnosis, node, camera, start=start)
         except EdgeError as error:

@@ -32,8 +32,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
 
     async def health(request: Request) -> Response:
         """Liveness check. Returns the node's name, version and uptime in seconds."""
-        now = view.snapshot()
-        identity = {"node": now.name, "version": now.version, "seconds": now.seconds}
+        snapshot = view.snapshot()
+        identity = {"node": snapshot.name, "version": snapshot.version, "seconds": snapshot.seconds}
         return json_response({"schema": 1, "status": "ok", **identity})
 
     async def ready(request: Request) -> Response:
@@ -43,27 +43,32 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         and each shared camera that no node runs. The node stays ready while it has other work that
         it can do.
         """
-        now = view.snapshot()
-        blind = now.pool.blind if now.pool is not None else ""
-        waits = [*now.not_ready, *([f"detection is unavailable: {blind}"] if blind else [])]
-        health = now.health.items()
+        snapshot = view.snapshot()
+        not_ready = list(snapshot.not_ready)
+        blind = snapshot.pool.blind if snapshot.pool is not None else ""
+        if blind:
+            not_ready.append(f"detection is unavailable: {blind}")
+
         degraded = [
             f"application {app} is {app_health}"
-            for app, app_health in health
+            for app, app_health in snapshot.health.items()
             if app_health.state != "running"
         ]
-        for name, camera in now.cameras.items():
+        for name, camera in snapshot.cameras.items():
             if camera.nodes and not camera.owner and camera.reason:
                 degraded.append(f"camera {name}: {camera.reason}")
+
         is_down = (
-            bool(health)
-            and now.pool is None
-            and all(app_health.is_faulty for _, app_health in health)
+            bool(snapshot.health)
+            and snapshot.pool is None
+            and all(app_health.is_faulty for app_health in snapshot.health.values())
         )
-        waits += degraded if is_down else []
-        degraded += now.slow_analyses()
-        is_ready = now.ready and not blind and not is_down
-        document = {"schema": 1, "ready": is_ready, "not_ready": waits, "degraded": degraded}
+        if is_down:
+            not_ready += degraded
+        degraded += snapshot.slow_analyses()
+
+        is_ready = snapshot.ready and not blind and not is_down
+        document = {"schema": 1, "ready": is_ready, "not_ready": not_ready, "degraded": degraded}
         return json_response(document, 200 if is_ready else 503)
 
     return [Route("/metrics", metrics), Route("/healthz", health), Route("/readyz", ready)]

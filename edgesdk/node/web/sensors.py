@@ -16,7 +16,9 @@ def temperatures(root: Path = Path("/")) -> dict[str, float]:
         value = _number(zone / "temp")
         if value is not None and value > _ABSENT:
             name = _text(zone / "type") or zone.name
-            by_zone[f"{name} {zone.name[12:]}" if name in by_zone else name] = value / 1000
+            if name in by_zone:
+                name = f"{name} {zone.name.removeprefix('thermal_zone')}"
+            by_zone[name] = value / 1000
     return by_zone
 
 
@@ -29,8 +31,9 @@ def _power_rails(root: Path) -> Iterator[tuple[str, float]]:
     for sensor in sorted((root / "sys/class/hwmon").glob("hwmon*")):
         name = _text(sensor / "name")
         for current in sorted(sensor.glob("curr*_input")):  # of an INA3221: rails by number
-            number = current.name[4:-6]
-            milliamperes, millivolts = _number(current), _number(sensor / f"in{number}_input")
+            number = current.name.removeprefix("curr").removesuffix("_input")
+            milliamperes = _number(current)
+            millivolts = _number(sensor / f"in{number}_input")
             if milliamperes is not None and millivolts is not None:
                 label = _text(sensor / f"in{number}_label") or f"{name} {number}"
                 yield label, milliamperes * millivolts / 1e6

@@ -52,8 +52,11 @@ def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | Non
 
 
 def ensure_self_signed(file: Path, names: Sequence[str]) -> str:
-    """Creates a certificate for the host names and IP addresses *names*, unless *file* has one that
-    is valid for another month. Returns its SHA-256 fingerprint. Raises UsageError."""
+    """Creates a certificate for *names*, which are host names and IP addresses.
+
+    A certificate in *file* that is valid for another month is kept. Returns the SHA-256
+    fingerprint. Raises UsageError.
+    """
     now = datetime.now(timezone.utc)
     with suppress(OSError, ValueError):
         text = file.read_bytes()
@@ -61,6 +64,7 @@ def ensure_self_signed(file: Path, names: Sequence[str]) -> str:
         existing = x509.load_pem_x509_certificate(text)
         if existing.not_valid_after_utc - now > _RENEW_BEFORE:
             return _fingerprint(existing)
+
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"edgesdk {names[0]}"[:64])])
     start = now - timedelta(days=1)  # the viewer's clock may be behind
@@ -73,6 +77,7 @@ def ensure_self_signed(file: Path, names: Sequence[str]) -> str:
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .sign(key, hashes.SHA256())
     )
+
     pem = serialization.Encoding.PEM
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     try:

@@ -90,9 +90,10 @@ class _HersheyPen:
 def _font_for(text: str) -> Any:
     """Returns a font for the first character that the built-in one lacks. OpenCV takes those that
     this font lacks from the built-in one."""
-    for character in "" if text.isascii() else text:
-        if not _has_glyph("sans", character):
-            return _load_font(_installed_font_with(character))
+    if not text.isascii():
+        for character in text:
+            if not _has_glyph("sans", character):
+                return _load_font(_installed_font_with(character))
     return _load_font("sans")
 
 

@@ -203,11 +203,10 @@ class _Builder:
             return self._one_of(value, tagged, path)
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             return self._struct(value, kind, path)
-        if get_origin(kind) is dict and _has_places(get_args(kind)[1]):
+        if get_origin(kind) is dict and _is_built_by_entry(get_args(kind)[1]):
             return self._tables(value, kind, path)
-        if get_origin(_without_annotations(kind)) is tuple and _is_struct(
-            get_args(_without_annotations(kind))[0]
-        ):
+        bare_kind = _without_annotations(kind)
+        if get_origin(bare_kind) is tuple and _is_struct(get_args(bare_kind)[0]):
             return self._array(value, kind, path)
         try:
             return msgspec.convert(value, kind, dec_hook=self._dec_hook)
@@ -222,13 +221,14 @@ class _Builder:
         fields = _fields(kind)
         tag = kind.__struct_config__.tag_field
         for key in [key for key in value if key not in fields and key != tag]:
-            unknown = (*path, key)
-            message = f"unknown key {dotted(unknown)} = {format_value(value[key])}"
+            unknown_path = (*path, key)
+            message = f"unknown key {dotted(unknown_path)} = {format_value(value[key])}"
             if isinstance(value[key], dict):
-                message = f"unknown table [{dotted(unknown)}]"
-            self._errors.add(unknown, f"{message}: {nearest(key, fields)}")
+                message = f"unknown table [{dotted(unknown_path)}]"
+            self._errors.add(unknown_path, f"{message}: {nearest(key, fields)}")
+
         built = {}
-        complete = True
+        is_complete = True
         for key, field in fields.items():
             if key in value:
                 built[field.name] = self.build(value[key], field.type, (*path, key))
@@ -236,13 +236,13 @@ class _Builder:
                 table = f"[{dotted(path)}]" if path else "the file"
                 expected = _description(field.type) or "a value"
                 self._errors.add(path, f"{table} has no {key}: expected {expected}")
-                complete = False
-        return kind(**built) if complete else None
+                is_complete = False
+        return kind(**built) if is_complete else None
 
     def _one_of(
         self, value: dict[str, Any], kinds: dict[str, type[msgspec.Struct]], path: KeyPath
     ) -> Any:
-        """Returns the struct type that matches the tag of *value*."""
+        """Builds the struct, among *kinds*, that the tag of *value* selects."""
         field = next(iter(kinds.values())).__struct_config__.tag_field or "type"
         tag = value.get(field)
         if isinstance(tag, str) and tag in kinds:
@@ -313,7 +313,7 @@ def _fields(kind: type[msgspec.Struct]) -> dict[str, msgspec.structs.FieldInfo]:
     return fields
 
 
-def _has_places(kind: Any) -> bool:
+def _is_built_by_entry(kind: Any) -> bool:
     """Returns whether a dict's values are built one by one, so that errors get line numbers."""
     return _is_struct(kind) or get_origin(kind) is Annotated
 
@@ -358,9 +358,10 @@ def _description(kind: Any) -> str | None:
             if isinstance(note, msgspec.Meta) and note.description:
                 return note.description
         return _description(get_args(kind)[0])
-    for part in get_args(kind) if get_origin(kind) not in (tuple, list, dict) else ():
-        if description := _description(part):
-            return description
+    if get_origin(kind) not in (tuple, list, dict):
+        for part in get_args(kind):
+            if description := _description(part):
+                return description
     return None
 
 

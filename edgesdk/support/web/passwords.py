@@ -94,13 +94,13 @@ class Passwords:
             account = user_row["id"] if user_row else name.lower()[:64]
             if not self._throttle.admit(account, client[:64], time.monotonic()):
                 raise PortalError("too many wrong passwords: try again in an hour", status=429)
-        stored_hash = user_row["password"] if user_row and user_row["password"] else _NOBODY
+
+        stored_hash = user_row["password"] if user_row and user_row["password"] else _DUMMY_HASH
         # Hash for unknown names too, so that timing does not reveal which accounts exist.
-        if (
-            not hmac.compare_digest(_scrypt(password, stored_hash[:16]), stored_hash)
-            or stored_hash is _NOBODY
-        ):
+        is_match = hmac.compare_digest(_scrypt(password, stored_hash[:16]), stored_hash)
+        if not is_match or stored_hash is _DUMMY_HASH:
             raise PortalError(_WRONG, status=403)
+
         with self._lock:
             self._throttle.succeeded(user_row["id"], client[:64])
         return self._begin(user_row["id"], stored_hash)
@@ -124,18 +124,18 @@ class Passwords:
         now = time.time()
         with self._database.write() as rows:
             rows.execute("DELETE FROM session WHERE expires < ?", [now])
-            done = rows.execute(
+            cursor = rows.execute(
                 "INSERT INTO session SELECT ?, id, ? FROM user WHERE id = ? AND password = ?",
                 [hash_secret(secret), now + SESSION_S, user, password],
             )
-        if not done.rowcount:
+        if not cursor.rowcount:
             raise PortalError(_WRONG, status=403)
         return secret
 
     def _change(self, user: int, assignments: str, value: object) -> None:
         query = f"UPDATE user SET {assignments} WHERE id = ?"  # noqa: S608 (callers pass a literal)
-        done = self._database.read.execute(query, [value, user])
-        if not done.rowcount:
+        cursor = self._database.read.execute(query, [value, user])
+        if not cursor.rowcount:
             raise PortalError(f"there is no account {user}", status=404)
 
 
@@ -151,7 +151,8 @@ def hash_secret(secret: str) -> bytes:
 
 
 def _scrypt(password: str, salt: bytes) -> bytes:
+    """Returns the 16 bytes of *salt*, followed by the hash."""
     return salt + hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=1)
 
 
-_NOBODY = _scrypt(secrets.token_hex(), bytes(16))
+_DUMMY_HASH = _scrypt(secrets.token_hex(), bytes(16))

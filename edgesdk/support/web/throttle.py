@@ -13,7 +13,7 @@ PER_ACCOUNT = 50
 PER_CLIENT = 100
 _MAX_UNKNOWN_KEYS = 10_000
 
-Attempts = list[tuple[float, str]]
+Attempts = list[tuple[float, str]]  # the time and the client of each
 
 
 class SignInThrottle:
