@@ -143,17 +143,12 @@ def _streams_table(snapshot: NodeSnapshot, rates: FrameRates) -> Table:
             _state(snapshot.cameras[camera]),
             f"{rates.of(camera):.1f}",
             f"{rates.of((app, camera)):.1f}",
-            *(
-                str(n)
-                for n in (
-                    counts.held,
-                    counts.passed,
-                    counts.ok,
-                    counts.late,
-                    counts.dropped,
-                    counts.failed,
-                )
-            ),
+            str(counts.held),
+            str(counts.passed),
+            str(counts.ok),
+            str(counts.late),
+            str(counts.dropped),
+            str(counts.failed),
             _ms(camera_frames.latency_ms.p50),
             _ms(camera_frames.latency_ms.p99),
             Text(_rung_text(camera_frames) + counts_of(camera_frames.outputs), style="cyan"),

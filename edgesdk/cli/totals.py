@@ -48,4 +48,5 @@ def totals(
     for total in selected:
         counts = ", ".join(f"{field} {count}" for field, count in total.counts.items())
         since = format_time(int(total.since * SECOND))
-        print(f"{total.name}: {'reset from ' * reset}{counts} since {since}")
+        prefix = "reset from " if reset else ""
+        print(f"{total.name}: {prefix}{counts} since {since}")

@@ -246,9 +246,8 @@ class Distream(Overflow):
         for peer, items in allowed.items():
             if items >= arrival.items and self.holds(peer, arrival.model):
                 backlog_ns = self.simulation.accelerators[home].backlog_ns()
-                if is_resident and backlog_ns <= self._backlog(peer) + self.remote_ns(
-                    arrival, peer
-                ):
+                peer_ns = self._backlog(peer) + self.remote_ns(arrival, peer)
+                if is_resident and backlog_ns <= peer_ns:
                     continue
                 allowed[peer] = items - arrival.items
                 return peer

@@ -348,11 +348,8 @@ def _residents(
             remaining.remove(other_models[-1])
 
         costs = service.costs[kind]
-        fast_models = [
-            m
-            for m in (*own_models, *other_models)
-            if costs[m][parameters.group - 1] <= time_left_ns
-        ]
+        preferred = (*own_models, *other_models)
+        fast_models = [m for m in preferred if costs[m][parameters.group - 1] <= time_left_ns]
         slow_models = sorted(
             (m for m in range(KINDS) if m not in fast_models), key=lambda m: (costs[m][0], m)
         )
@@ -517,7 +514,8 @@ def gathered(workload: Workload) -> Workload:
     Groups never exceed the size in the parameters. A part is ready with its last frame, and the
     last part when the original group was.
     """
-    parameters, costs = workload.parameters, workload.service.costs
+    parameters = workload.parameters
+    costs = workload.service.costs
     slowest_mbps = min(filter(None, (parameters.nic_mbps, parameters.radio_mbps)))
     ns_per_byte = 8000 / slowest_mbps
 

@@ -47,7 +47,7 @@ class _FunctionWriter(RecordWriter):
     def __init__(self, function: Callable[[dict[str, Any]], object]) -> None:
         self.target = getattr(function, "__qualname__", None) or type(function).__name__
         self._function = function
-        self._attempts: tuple[int, int] = (0, 0)
+        self._attempts = (0, 0)  # the latest record's sequence number, and its attempts
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         (entry,) = entries

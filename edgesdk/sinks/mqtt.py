@@ -135,9 +135,10 @@ class _MqttWriter(RecordWriter):
             return DeliveryReport(done=done, away=unavailable)
 
         first = entries[0]
-        self._suspect_disconnects = (
-            self._suspect_disconnects + 1 if self._suspect_sequence == first.sequence else 1
-        )
+        if self._suspect_sequence == first.sequence:
+            self._suspect_disconnects += 1
+        else:
+            self._suspect_disconnects = 1
         self._suspect_sequence = first.sequence
         self.batch_records = 1  # to find out whether this record alone is the cause
         if len(entries) == 1 and self._suspect_disconnects > _MAX_DISCONNECTS:

@@ -284,7 +284,7 @@ def _parse_time_of_day(day: date, clock: str) -> int:
         if match["half"] == "p":
             hour += 12
     if (hour, minute, second) == (24, 0, 0):
-        day = day + timedelta(days=1)
+        day += timedelta(days=1)
         hour = 0
 
     local_time = datetime.combine(day, time(hour, minute, second))

@@ -91,7 +91,7 @@ class NodeRequest(Generic[Body, Reply]):
                 if UNKNOWN_VERB in str(error):
                     raise NodeTooOld(str(error), cause=error.cause) from None
                 timeout_s = deadline - time.monotonic()
-                attempts = attempts + 1
+                attempts += 1
                 if error.cause != "silent" or timeout_s <= 0 or attempts == _MAX_ATTEMPTS:
                     raise
 

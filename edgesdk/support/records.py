@@ -463,6 +463,7 @@ def map_images(
                 continue
         elif isinstance(value, Mapping) and any(map(is_image, value.values())):
             fields = {k: replace(k, v) if is_image(v) else v for k, v in value.items()}
+            # Drop the images that were removed, but keep fields that were None already.
             value = {k: v for k, v in fields.items() if v is not None or value[k] is None}
         mapped[name] = value
     return mapped

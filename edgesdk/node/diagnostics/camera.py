@@ -242,7 +242,7 @@ class _Examination:
         count = 0
         size = ""
         for frame in reader:
-            count = count + 1
+            count += 1
             size = f"{frame.width}x{frame.height}"
             if time.monotonic() - start_s > WATCH_SECONDS:
                 break

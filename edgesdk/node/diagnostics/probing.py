@@ -83,7 +83,7 @@ def at_host(url: str, host: str) -> str:
     Behind NAT its own address is unreachable, and the password must go to no other machine.
     """
     parts = split_url(url)
-    place = f"[{host}]" if ":" in host else host
+    netloc = f"[{host}]" if ":" in host else host
     if parts.port is not None:
-        place += f":{parts.port}"
-    return parts._replace(netloc=place).geturl()
+        netloc += f":{parts.port}"
+    return parts._replace(netloc=netloc).geturl()

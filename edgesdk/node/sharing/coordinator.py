@@ -104,10 +104,8 @@ class Coordinator:
         has_changed = False
         for claim in announcement.claims:
             previous = peer.claims.get(claim.camera)
-            if previous is None or (previous.state, previous.successor) != (
-                claim.state,
-                claim.successor,
-            ):
+            announced = (claim.state, claim.successor)
+            if previous is None or (previous.state, previous.successor) != announced:
                 has_changed = True
             since_ns = now_ns - claim.age_ms * MILLISECOND
             peer.claims[claim.camera] = PeerClaim(

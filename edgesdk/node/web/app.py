@@ -56,23 +56,23 @@ def node_routes(
         client's account if it has signed in, and ``publish_error`` why Home Assistant is
         unreachable. A camera that is shared by ``nodes`` names its ``owner``.
         """
-        now = view.snapshot()
+        snapshot = view.snapshot()
         cameras = {}
-        for name, camera in now.cameras.items():
-            cameras[name] = {"camera": camera, "applications": now.frames_of(name)}
+        for name, camera in snapshot.cameras.items():
+            cameras[name] = {"camera": camera, "applications": snapshot.frames_of(name)}
         return json_response(
             {
                 "schema": 1,
-                "node": now.name,
-                "version": now.version,
-                "seconds": round(now.seconds, 3),
-                "ready": now.ready,
-                "not_ready": now.not_ready,
+                "node": snapshot.name,
+                "version": snapshot.version,
+                "seconds": round(snapshot.seconds, 3),
+                "ready": snapshot.ready,
+                "not_ready": snapshot.not_ready,
                 "cameras": cameras,
-                "health": now.health,
-                "devices": now.devices,
-                "sinks": now.sinks,
-                "publish_error": now.publish_error,
+                "health": snapshot.health,
+                "devices": snapshot.devices,
+                "sinks": snapshot.sinks,
+                "publish_error": snapshot.publish_error,
                 "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
             }
@@ -82,13 +82,13 @@ def node_routes(
         """Returns the status of the detector pool: nodes, load, clients and empty responses.
         ``pool`` is null if the node does not serve a pool.
         """
-        now = view.snapshot()
+        snapshot = view.snapshot()
         status = PoolDocument(
-            node=now.name,
-            pool=now.pool,
-            membership=now.membership,
-            fallbacks=now.fallbacks,
-            slow_analyses=now.slow_analyses(),
+            node=snapshot.name,
+            pool=snapshot.pool,
+            membership=snapshot.membership,
+            fallbacks=snapshot.fallbacks,
+            slow_analyses=snapshot.slow_analyses(),
         )
         return json_response(status)
 

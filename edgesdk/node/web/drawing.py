@@ -160,9 +160,8 @@ def _draw_regions(canvas: Canvas, regions: Detections, scale: float) -> None:
 
 def _draw_boxes(canvas: Canvas, detections: Detections, scale: float) -> None:
     thickness = round(2 * _zoom(canvas))
-    for row, (x1, y1, x2, y2) in enumerate(
-        _to_pixels(canvas, detections.boxes[:_MAX_BOXES], scale)
-    ):
+    boxes = _to_pixels(canvas, detections.boxes[:_MAX_BOXES], scale)
+    for row, (x1, y1, x2, y2) in enumerate(boxes):
         track = None if detections.track_ids is None else int(detections.track_ids[row])
         label = detections.labels[row]
         colour = _colour(label if track is None else track)

@@ -77,7 +77,7 @@ def clip_routes(history: HistoryView) -> list[Route]:
                 if part is None or not part.data:
                     raise HistoryError("it has expired")
                 yield part.data[: end - offset]
-                offset = offset + len(part.data)
+                offset += len(part.data)
                 chunk_bytes = _PART_BYTES
 
         probe = await read(0, 0)

@@ -33,8 +33,9 @@ _LINGER_S = 3.0
 _FIRST_FRAME_S = 1.5  # wait this long for a streaming camera's first frame
 _SNAPSHOT_S = 2.0
 _STATE_PERIOD_S = 0.5
+# The maximum width of an image, in pixels.
 _SMALL_WIDTH = 960
-_LARGE_WIDTH = 1920  # pixels wide, at most
+_LARGE_WIDTH = 1920
 
 
 class TooManyViewers(Exception):

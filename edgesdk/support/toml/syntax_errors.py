@@ -1,4 +1,4 @@
-"""Words the parser's error for a TOML file, and names the pasted character behind it. Pure."""
+"""Describes a TOML syntax error, and names the pasted character that caused it, if any. Pure."""
 
 from __future__ import annotations
 

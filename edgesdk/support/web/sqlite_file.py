@@ -49,9 +49,8 @@ class SqliteFile:
             connection.row_factory = sqlite3.Row
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = NORMAL")
-            connection.execute(
-                "PRAGMA mmap_size = 268435456"
-            )  # shares the page cache between threads
+            # Memory mapping shares the page cache between threads.
+            connection.execute("PRAGMA mmap_size = 268435456")
             connection.execute("PRAGMA foreign_keys = ON")
             self._threads.connection = connection
         return connection
