@@ -182,9 +182,7 @@ class DeviceLost(BackendError):
 
 
 class PrepareFailed(BackendError):
-    """Reports a model that the runtime cannot compile or load; *detail* is the
-    runtime's message.
-    """
+    """Reports a model that the runtime cannot compile or load; ``detail`` has its message."""
 
 
 class InputMismatch(BackendError):
@@ -206,7 +204,7 @@ class Cancelled(BackendError):
 
 
 class InferFailed(BackendError):
-    """Reports that the runtime failed on valid inputs; *detail* is the runtime's message."""
+    """Reports that the runtime failed on valid inputs; ``detail`` is the runtime's message."""
 
 
 class PeerFailed(BackendError):
@@ -222,9 +220,7 @@ class PeerFailed(BackendError):
 
 
 class WorkerCrashed(BackendError):
-    """Reports a worker process that exited unexpectedly; *detail* has its signal and
-    last output.
-    """
+    """Reports a worker process that crashed; ``detail`` has its signal and last output."""
 
     retryable = True
 

@@ -56,15 +56,15 @@ def plain(value: Any) -> JsonValue:
 
 @dataclass(frozen=True, eq=False)
 class Detections:
-    """Holds the *n* objects detected in one frame, one per row.
+    """Holds the ``n`` objects detected in one frame, one per row.
 
     Attributes:
         boxes: float32 ``[n, 4]``: ``x1, y1, x2, y2`` in pixels of the original frame.
         scores: float32 ``[n]`` in [0, 1].
         label_ids: int32 ``[n]``, the model's class ids.
-        labels: *n* class names.
+        labels: ``n`` class names.
         track_ids: int64 ``[n]``, or None before tracking.
-        attributes: Further columns of length *n* by name, such as a classification or a speed.
+        attributes: Further columns of length ``n`` by name, such as a classification or a speed.
         keypoints: float32 ``[n, k, 3]``, or None unless the model estimates poses: ``x, y`` in
             pixels of the original frame, and a confidence in [0, 1] (1 if the model has none).
             Another shape raises ValueError.
@@ -352,7 +352,7 @@ class Measurement:
     fields: Mapping[str, JsonValue]
 
     def to_json(self) -> JsonValue:
-        """Returns the fields, and *kind* as ``type``."""
+        """Returns the fields, and ``kind`` under the key ``type``."""
         return {"type": self.kind, **plain(self.fields)}
 
 

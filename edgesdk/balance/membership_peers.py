@@ -31,7 +31,7 @@ _SUCCESS_WEIGHT = 0.1
 _MIN_RELIABILITY = 0.02
 
 
-class Refusal(NamedTuple):
+class RefusedOffer(NamedTuple):
     """Records when a peer refused an offer, and how many of this node's groups it had then."""
 
     time_ns: int
@@ -92,7 +92,7 @@ class PeerRecord:
     """The device time of a group in ns, by (model, number of items)."""
     missing_variants: dict[int, int] = field(default_factory=dict)
     """The variant that it lacks, by model."""
-    last_refusals: dict[int, Refusal] = field(default_factory=dict)
+    last_refusals: dict[int, RefusedOffer] = field(default_factory=dict)
     """Its last refusal for lack of capacity, by model."""
     passed_over: str = ""
     """Why the last group was not offered to it, for status reports; empty if it was eligible."""
@@ -220,7 +220,7 @@ class PeerRecord:
     def record_refusal(self, model: int, now_ns: int) -> None:
         if len(self.last_refusals) >= _MAX_REFUSED_MODELS and model not in self.last_refusals:
             self.last_refusals.clear()
-        self.last_refusals[model] = Refusal(now_ns, self.in_flight)
+        self.last_refusals[model] = RefusedOffer(now_ns, self.in_flight)
 
     def add_call(self, payload_bytes: int) -> None:
         self.calls += 1

@@ -52,8 +52,6 @@ class MqttBroker:
             try:
                 file = None if authorities is None else Path(authorities).expanduser()
                 self._tls = ssl.create_default_context(cafile=file)
-                if file:  # Python 3.13 rejects a home-made CA without a key usage extension
-                    self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
             except OSError as error:
                 reason = (
                     "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
@@ -62,7 +60,8 @@ class MqttBroker:
                     f"{user_of}: {option} {authorities}: {reason}; expected the PEM file of the CA "
                     "that signed the broker's certificate"
                 ) from None
-            # Python 3.13 would reject the CAs that Mosquitto's own instructions create.
+            # Python 3.13 would reject the CAs that Mosquitto's own instructions create, which have
+            # no key usage extension.
             self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
     def configure(self, client: Client) -> None:
