@@ -36,6 +36,8 @@ FIRST_FRAME = 300
 STREAMS = {"main": ((1920, 1080), 4_000_000), "sub": ((640, 360), 512_000)}
 NOISE_LEVELS = 3
 SETTLING_S = 15
+# A busy node's start-up does not cancel out in a difference, and takes this long on a slow CPU.
+BUSY_SETTLING_S = 40
 
 
 def write_stream(path: Path, images: Iterable[Any], size: tuple[int, int], bit_rate: int) -> Path:
@@ -114,13 +116,14 @@ def measure(bench: Bench, model: str, scene: str, uris: dict[str, str]) -> None:
     if scene == "still":
         settings["idle"] = {"idle": "keyframes"}
     counts = (3, 1) if scene == "still" else (1,)
+    settling_s = SETTLING_S if scene == "still" else BUSY_SETTLING_S
 
     for name, keys in settings.items():
         nodes = [watch(bench, model, [{"uri": uris["main"], **keys}] * count) for count in counts]
         segments = str(bench.folder / "nvr%d.mp4")
         copier = ffmpeg(bench, uris["main"], "-c", "copy", "-f", "segment", segments)
         decoder = ffmpeg(bench, uris["sub"], "-vf", "fps=5", "-f", "rawvideo", os.devnull)
-        *ours, copying, decoding = bench.measure(*nodes, copier, decoder, settling_s=SETTLING_S)
+        *ours, copying, decoding = bench.measure(*nodes, copier, decoder, settling_s=settling_s)
 
         cores = ours[0].cores
         if scene == "still":
