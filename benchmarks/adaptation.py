@@ -21,7 +21,7 @@ import numpy as np
 from edgesdk.history.tuning.adaptation import (
     FrameLabeller,
     SampleFrame,
-    _overlaps,
+    _matches,
     examine,
     teacher_of,
 )
@@ -61,9 +61,8 @@ def moved_boxes(boxes: Any, moved: Any, shape: tuple[int, ...]) -> Any:
 def with_truth(picture: LabelledFrame, boxes: Any, label: str) -> LabelledFrame:
     """Labels a frame's detections by the reference: each object matches its best-scoring one."""
     right, missed = np.zeros(len(picture.detections)), []
-    overlaps = _overlaps(picture.detections.boxes, boxes)
-    for at in range(len(boxes)):
-        free = np.flatnonzero((overlaps[:, at] >= 0.5) & (right == 0))
+    for box in boxes:
+        free = np.flatnonzero(_matches(picture.detections.boxes, box) & (right == 0))
         if len(free):
             right[free[picture.detections.scores[free].argmax()]] = 1
         else:

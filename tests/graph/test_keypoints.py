@@ -143,7 +143,7 @@ def test_a_ladder_does_not_trade_key_points_for_speed(monkeypatch):
     }
     alternatives = Alternatives(SimpleNamespace(resolve=cards.get), None)
     monkeypatch.setattr(alternatives, "_time", lambda card: 9 if card is cards["best"] else 1)
-    serving = [name for name in cards if alternatives._serves(name, cards["best"], {"person"})]
+    serving = [name for name in cards if alternatives._can_replace(name, cards["best"], {"person"})]
     assert serving == ["pose"]
 
 

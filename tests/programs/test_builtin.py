@@ -82,7 +82,7 @@ def test_features_are_tracked_and_their_speed_is_reported(
     assert (first["features"], first["moving"]) == (0, 0)
     for output in others:
         assert output["features"] >= output["moving"] > 0
-    fastest = np.abs(scene(3, 320, 240)._speed).max() * 10 * 2
+    fastest = np.abs(scene(3, 320, 240)._speeds).max() * 10 * 2
     assert all(0 < output["speed"] < fastest for output in others)
 
 
