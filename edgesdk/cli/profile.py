@@ -121,7 +121,7 @@ def profile(
             config=None if config is None else str(config),
             fresh=fresh,
             params=params,
-            on_progress=lambda text: print(text, file=sys.stderr),
+            told=lambda text: print(text, file=sys.stderr),
         )
         usage = profiler.measure()
 

@@ -263,7 +263,7 @@ MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
     "portal.lists.values": "fleet.portal.lists.values",
     "portal.lists.workbook": "fleet.portal.lists.workbook",
     "portal.map_tiles": "fleet.portal.map_tiles",
-    "portal.onvif": "fleet.portal.cameras.onvif",
+    "portal.onvif": ("fleet.portal.cameras.onvif", "capture.onvif_discovery"),
     "portal.ownership": "fleet.portal.ownership",
     "portal.programs": "fleet.portal.programs",
     "portal.rental_options": "fleet.portal.jobs.launch_options",

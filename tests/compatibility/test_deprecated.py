@@ -1,4 +1,4 @@
-"""Names, calls and commands of release 161d4af work, and warn with their replacement."""
+"""Names, calls and commands of earlier releases work, and warn with their replacement."""
 
 import dataclasses
 import importlib
@@ -21,6 +21,10 @@ from edgesdk.capture import CameraStatus
 from edgesdk.cli import sim_deprecated
 from edgesdk.config import Config, NodeConfig
 from edgesdk.core.sched import Scheduler
+from edgesdk.fleet.profiling import ResolutionProfile
+from edgesdk.fleet.profiling.estimation import ResourceUse
+from edgesdk.graph.regions import FramePlan, Layout, RegionPlanner, merge
+from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.inference import Caps, Quantisation
 from edgesdk.models import Codec, ModelCard, load_card
 from edgesdk.planner import solve
@@ -360,3 +364,30 @@ def test_sim_simulates_a_day(in_process, monkeypatch) -> None:
     }
     assert all(row["usd"] > 0 and row["eta"] for row in document["policies"])
     assert in_process("sim", "--day", "--zones", "east")[0] == 2
+
+
+def test_regions_are_merged_with_the_former_arguments() -> None:
+    area = (0, 0, 1920, 1080)
+    layout = Layout(area, (416, 416))
+    regions = [layout.tiles()[0], layout.whole]
+    boxes = np.array([[100, 100, 160, 260]], np.float32)
+    person = edge.Detections(boxes, np.array([0.9], np.float32), np.zeros(1, np.int32), ("person",))
+
+    assert merge([person, person], regions, area).boxes.tolist() == boxes.tolist()
+    with deprecated("merge(area=)"), deprecated("merge(found=)"):
+        assert len(merge(found=[person, person], regions=regions, area=area)) == 1
+
+    plan = FramePlan(regions, layout, 0, MotionMap.everywhere(area))
+    with deprecated("RegionPlanner.finish(found=)"):
+        assert len(RegionPlanner("tiles", (416, 416)).finish(plan, found=[person, person])) == 1
+    with deprecated("FramePlan.moving"):
+        assert plan.moving == [area]
+    with deprecated("Layout.fits"):
+        assert (layout.fits(boxes[0]), layout.fits(area)) == (True, False)
+
+
+def test_resolutions_are_fitted_together_with_the_former_keyword() -> None:
+    run = ResourceUse(streams=1, fps=5, cpu=0.1, memory=10**8, accelerator=0.0, eta=1.0)
+    resolution = ResolutionProfile.of((640, 360), 10.0, (run,))
+    with deprecated("ResolutionProfile.together(found=)"):
+        assert ResolutionProfile.together(found=[resolution]) == (resolution,)

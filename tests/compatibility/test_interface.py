@@ -31,6 +31,15 @@ for name in (
     "edgesdk.sinks:Sink",
 ):
     RELEASES["161d4af"]["python"][name] = None
+# These take a former keyword through a wrapper, which test_deprecated.py calls. Of a FramePlan,
+# `moving` can only be read.
+for name in (
+    "edgesdk.fleet.profiling:ResolutionProfile.together",
+    "edgesdk.graph.regions:FramePlan",
+    "edgesdk.graph.regions:RegionPlanner.finish",
+    "edgesdk.graph.regions:merge",
+):
+    RELEASES["c324fc69"]["python"][name] = None
 # The default policy is the same one, which 9540f5f reports as "balancer".
 del RELEASES["161d4af"]["commands"]["edgesdk sim --policy default"]
 # 161d4af.json lacks the conformance suite, which has a file of its own. The parameters of a fixture

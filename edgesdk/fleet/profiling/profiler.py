@@ -46,7 +46,7 @@ class Profiler:
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
     fresh: measure again even if a profile is cached.
-    on_progress: receives progress messages.
+    told: receives progress messages.
     params: values for the applications' parameters.
     """
 
@@ -58,7 +58,7 @@ class Profiler:
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    on_progress: Callable[[str], None] = field(default=lambda text: None)
+    told: Callable[[str], None] = field(default=lambda text: None)
     params: Mapping[str, Any] = field(default_factory=dict)
 
     def measure(self) -> Profile:
@@ -111,7 +111,7 @@ class Profiler:
     def _cameras_by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
         """Reads some frames of each camera. Returns, for each frame size, the names of its cameras
         and the frame rate of the first."""
-        self.on_progress("probing the cameras")
+        self.told("probing the cameras")
         by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as reports:
             ready = next(reports)
@@ -167,7 +167,7 @@ class Profiler:
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
     ) -> ResourceUse:
         """Measures *streams* streams at *fps*, which use the cameras *names* in turn."""
-        self.on_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
+        self.told(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
         cameras = {}
         for index in range(streams):
             name = names[index % len(names)]
@@ -182,7 +182,7 @@ class Profiler:
                     break
 
         run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps)
-        self.on_progress(
+        self.told(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
         )

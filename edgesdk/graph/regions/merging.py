@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.regions.layout import Box, Layout, Region
+from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
 Array = NDArray[Any]
@@ -50,18 +51,24 @@ class _Candidates(NamedTuple):
     is_superseded: Array
 
 
+@deprecated.keyword("merge(found=)", "found", "region_detections")
+@deprecated.keyword("merge(area=)", "area", "layout")
 def merge(
     region_detections: Sequence[Detections],
     regions: Sequence[Region],
-    layout: Layout,
+    layout: Layout | Box,
     still: Detections | None = None,
 ) -> Detections:
     """Returns the detections of one frame, best first.
 
     *region_detections* has the detections of each of *regions*, in frame pixels. The edges of the
     *layout*'s area cut nothing off. *still* has earlier detections of stationary objects that no
-    crop shows.
+    crop shows. Given only an area as the *layout*, no region counts as too coarse for an object.
     """
+    if not isinstance(layout, Layout):
+        x1, y1, x2, y2 = layout
+        layout = Layout(layout, model_size=(x2 - x1, y2 - y1))
+
     parts = list(region_detections)
     region_boxes = [region.box for region in regions]
     if still is not None and len(still):  # they count as found in one more region: the whole area

@@ -22,6 +22,7 @@ from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, Targe
 from edgesdk.graph.regions.merging import merge
 from edgesdk.graph.regions.motion import MotionLocator, MotionMap
 from edgesdk.graph.regions.search import MotionSearch
+from edgesdk.support import deprecated
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
@@ -52,6 +53,12 @@ class FramePlan(NamedTuple):
     def finest_scale(self) -> float:
         """The least factor by which the model scales a region down; infinite without regions."""
         return min((self.layout.scale_of(region.box) for region in self.regions), default=math.inf)
+
+    @property
+    def moving(self) -> Sequence[Box] | None:
+        """Deprecated: use ``motion.boxes``."""
+        deprecated.warn("FramePlan.moving")
+        return None if self.motion is None else self.motion.boxes
 
 
 class RegionPlanner:
@@ -118,6 +125,7 @@ class RegionPlanner:
             return FramePlan(layout.tiles(limit), layout, now_ns)
         return plan
 
+    @deprecated.keyword("RegionPlanner.finish(found=)", "found", "region_detections")
     def finish(self, plan: FramePlan, region_detections: Sequence[Detections]) -> Detections:
         """Returns the detections of a frame, given those of each region of its *plan*."""
         layout = plan.layout
