@@ -69,7 +69,7 @@ def measure(programs: Iterable[str]) -> Found:
                     fps=rates,
                     seconds=4,
                     most=2,
-                    on_progress=lambda text, who=letters: print(f"{who}: {text}", file=sys.stderr),
+                    told=lambda text, who=letters: print(f"{who}: {text}", file=sys.stderr),
                 ).measure()
                 for kind, cameras in clips.items()
             }
