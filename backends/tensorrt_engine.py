@@ -228,6 +228,9 @@ def _single_shape(
             f"{list(card_shape)}; the file has {list(file_shape)}"
         )
 
+    if not file_shape:
+        return []  # a scalar has no batch dimension
+
     fallback_shape = card_shape or (1, *file_shape[1:])
     shape = [
         file_size if file_size >= 0 else fallback_size

@@ -117,6 +117,17 @@ def test_an_output_whose_size_depends_on_data_is_refused_before_the_build(
     assert "building the engine" not in steps
 
 
+def test_a_model_with_a_scalar_input_loads(model: ModelFile) -> None:
+    node = helper.make_node("Mul", ["x", "factor"], ["y"])
+    inputs = {"x": ("float32", [1, 4]), "factor": ("float32", [])}
+    model.path.write_bytes(models.onnx_file([node], inputs, {"y": ("float32", [1, 4])}, {}))
+
+    session = open_session(tensorrt.TensorRt(), ModelFile.of(model.path), "gpu:0")
+    shapes = [tuple(tensor.shape) for tensor in session.describe().inputs]
+    session.unload()
+    assert shapes == [(1, 4), ()]
+
+
 def test_errors_after_the_first_model_keep_their_reason(model: ModelFile) -> None:
     session = open_session(tensorrt.TensorRt(), model)
     with pytest.raises(PrepareFailed, match="Version tag does not match"):
