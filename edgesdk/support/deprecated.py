@@ -41,7 +41,6 @@ DEPRECATED = {
     "CameraStatus.decode_errors": "CameraStatus.damaged",
     "Caps.async_native": "Caps.concurrent",
     "Codec.bind": "Codec(card, variant, spec)",
-    "FramePlan.moving": "FramePlan.motion.boxes",
     "Layout.fits": "Layout.tile",
     "ModelCard.facts_of": "Session.describe()",
     "ModelCard.labels_said": "ModelCard.labels",

@@ -24,7 +24,6 @@ from edgesdk.core.sched import Scheduler
 from edgesdk.fleet.profiling import ResolutionProfile
 from edgesdk.fleet.profiling.estimation import ResourceUse
 from edgesdk.graph.regions import FramePlan, Layout, RegionPlanner, merge
-from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.inference import Caps, Quantisation
 from edgesdk.models import Codec, ModelCard, load_card
 from edgesdk.planner import solve
@@ -377,11 +376,9 @@ def test_regions_are_merged_with_the_former_arguments() -> None:
     with deprecated("merge(area=)"), deprecated("merge(found=)"):
         assert len(merge(found=[person, person], regions=regions, area=area)) == 1
 
-    plan = FramePlan(regions, layout, 0, MotionMap.everywhere(area))
+    plan = FramePlan(regions, layout, 0, moving=[area])
     with deprecated("RegionPlanner.finish(found=)"):
         assert len(RegionPlanner("tiles", (416, 416)).finish(plan, found=[person, person])) == 1
-    with deprecated("FramePlan.moving"):
-        assert plan.moving == [area]
     with deprecated("Layout.fits"):
         assert (layout.fits(boxes[0]), layout.fits(area)) == (True, False)
 

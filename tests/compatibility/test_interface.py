@@ -31,11 +31,9 @@ for name in (
     "edgesdk.sinks:Sink",
 ):
     RELEASES["161d4af"]["python"][name] = None
-# These take a former keyword through a wrapper, which test_deprecated.py calls. Of a FramePlan,
-# `moving` can only be read.
+# These take a former keyword through a wrapper, which test_deprecated.py calls.
 for name in (
     "edgesdk.fleet.profiling:ResolutionProfile.together",
-    "edgesdk.graph.regions:FramePlan",
     "edgesdk.graph.regions:RegionPlanner.finish",
     "edgesdk.graph.regions:merge",
 ):

@@ -14,7 +14,7 @@ from edgesdk.errors import GraphError
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.gate import Gate
-from edgesdk.graph.regions import MAX_REGIONS, Layout, RegionPlanner, merge
+from edgesdk.graph.regions import MAX_REGIONS, FramePlan, Layout, RegionPlanner, merge
 from edgesdk.graph.regions.layout import contains
 from edgesdk.values import Detections
 from tests.graph.conftest import resolve
@@ -164,6 +164,17 @@ def test_a_small_parked_object_stays_while_a_large_one_passes():
 
     for _, found in run("auto", HD, scene, 30):
         assert list(parked) in found.boxes.tolist()
+
+
+def test_a_plan_with_only_the_boxes_of_motion_keeps_a_parked_object():
+    planner = RegionPlanner("auto", MODEL)
+    parked = (1500, 800, 1530, 880)
+    for number in range(10):
+        objects = [parked, walker(number)]
+        plan = planner.plan(frame_with(objects, HD), info_of(number, HD))
+        rebuilt = FramePlan(plan.regions, plan.layout, plan.captured_ns, moving=plan.moving)
+        detections = planner.finish(rebuilt, [mock_detect(objects, r.box) for r in plan.regions])
+        assert sorted(map(tuple, detections.boxes.tolist())) == sorted(objects)
 
 
 def test_a_waving_tree_costs_few_regions_and_hides_no_visitor():

@@ -68,6 +68,16 @@ class MotionMap:
         """Returns a map in which all of *area* moves."""
         return cls(np.ones((_MIN_CELLS, _MIN_CELLS), np.uint8), area)
 
+    @classmethod
+    def of_boxes(cls, boxes: Sequence[Box], area: Box) -> MotionMap:
+        """Returns a map of *area*, with one cell per pixel, in which *boxes* move."""
+        left, top, right, bottom = area
+        cells = np.zeros((bottom - top, right - left), np.uint8)
+        for box in boxes:
+            x1, y1, x2, y2 = np.subtract(box, [left, top, left, top]).clip(min=0).astype(int)
+            cells[y1:y2, x1:x2] = 1
+        return cls(cells, area)
+
     def ignores(self, box: Box) -> bool:
         """Returns whether an object with this *box* stands in an ignored area."""
         if self._ignored is None:

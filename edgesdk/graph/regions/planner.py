@@ -41,24 +41,19 @@ def keeps_state(params: Mapping[str, Any]) -> bool:
 
 
 class FramePlan(NamedTuple):
-    """The *regions* of the frame captured at *captured_ns*. *motion* is None if it was not
-    located."""
+    """The *regions* of the frame captured at *captured_ns*. *moving* has the boxes of motion, and
+    *motion* the map that they come from. Both are None if motion was not located."""
 
     regions: Sequence[Region]
     layout: Layout
     captured_ns: int
+    moving: Sequence[Box] | None = None
     motion: MotionMap | None = None
 
     @property
     def finest_scale(self) -> float:
         """The least factor by which the model scales a region down; infinite without regions."""
         return min((self.layout.scale_of(region.box) for region in self.regions), default=math.inf)
-
-    @property
-    def moving(self) -> Sequence[Box] | None:
-        """Deprecated: use ``motion.boxes``."""
-        deprecated.warn("FramePlan.moving")
-        return None if self.motion is None else self.motion.boxes
 
 
 class RegionPlanner:
@@ -135,20 +130,24 @@ class RegionPlanner:
                 return self._no_detections
             return merge(region_detections, plan.regions, layout)
 
+        motion = plan.motion
+        if motion is None and plan.moving is not None:  # the caller has built the plan
+            motion = MotionMap.of_boxes(plan.moving, layout.area)
+
         known_objects = self._known_objects
         stationary = known_objects.unchanged(
-            plan.regions, region_detections, plan.motion, self._sweep_step
+            plan.regions, region_detections, motion, self._sweep_step
         )
         detections = self._no_detections
         if region_detections or len(stationary):
             detections = merge(region_detections, plan.regions, layout, stationary)
-        if plan.motion is not None:
-            detections = known_objects.with_steady_scores(detections, plan.motion)
+        if motion is not None:
+            detections = known_objects.with_steady_scores(detections, motion)
 
         if plan.captured_ns >= self._known_objects_ns:  # an older frame must not replace them
             by_region = dict(zip(plan.regions, region_detections, strict=True))
             whole_detections = by_region.get(layout.whole, self._no_detections)
-            known_objects.update(detections, whole_detections, plan.motion, self._sweep_step)
+            known_objects.update(detections, whole_detections, motion, self._sweep_step)
             self._known_objects_ns = plan.captured_ns
         return detections
 
@@ -164,7 +163,7 @@ class RegionPlanner:
 
         # The sizes of the objects are unknown, so it searches for small and large ones.
         crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
-        return FramePlan([*crops, layout.whole], layout, now_ns, motion)
+        return FramePlan([*crops, layout.whole], layout, now_ns, motion.boxes, motion)
 
     def _plan_auto(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
         """Plans crops for known objects and for new *motion*; None if the frame needs tiles."""
@@ -183,7 +182,7 @@ class RegionPlanner:
             targets.append(target._replace(box=layout.padded(target.box)))
 
         regions = self._search.extend(layout, targets, unexplained, now_ns)
-        return FramePlan(regions, layout, now_ns, motion)
+        return FramePlan(regions, layout, now_ns, motion.boxes, motion)
 
     def _with_sweep(self, plan: FramePlan, view: FrameView) -> FramePlan:
         """Adds the next region of the sweep, if it is due."""
