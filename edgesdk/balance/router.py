@@ -434,9 +434,7 @@ class OffloadRouter:
         self._context.refusals[peer.number][REFUSALS[verdict]] += 1
         if verdict == VARIANT:
             peer.missing_variants[group.model] = group.variant
-        elif verdict in (NOT_RESIDENT, LOADING):
-            peer.avoid_until(now_ns)
-        else:
+        elif verdict not in (NOT_RESIDENT, LOADING):  # digests show which models a peer holds
             peer.record_refusal(group.model, now_ns)
 
     def _on_reply_timeout(self, pending: PendingGroup, now_ns: int) -> None:
