@@ -23,7 +23,7 @@ from edgesdk.node.host.status import publish_status
 from edgesdk.support import aliases
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from edgesdk.node import RunningNode
     from edgesdk.runtime.agent import Agent
@@ -34,6 +34,9 @@ log = logging.getLogger(__name__)
 _MAX_WAIT_S = 3600.0
 # The dispatcher's heartbeat comes at least every 2 s, so this much silence means it is stuck.
 _STUCK_S = 5.0
+# By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
+_THREAD_SWITCH_INTERVAL_S = 0.001
+_CHECKS_PER_WATCHDOG_PERIOD = 6
 
 
 def agent(
@@ -129,19 +132,12 @@ def run_agent(
     started: called once the agent is running.
     lease_s, drain_s: see :class:`~edgesdk.runtime.lease.ManagerLease`.
     """
-    import msgspec
-
     from edgesdk.cli.interrupts import in_background
     from edgesdk.config import state_directory
     from edgesdk.config.reload_signal import accepting_reloads
-    from edgesdk.support.log import log_for_owners, log_to_stderr
 
-    log_to_stderr(verbose=True)
-    if for_owners:
-        log_for_owners()
-    # By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
-    sys.setswitchinterval(0.001)
-    logging.getLogger("edgesdk.capture").setLevel(logging.INFO if verbose else logging.WARNING)
+    _set_up_logging(verbose=verbose, for_owners=for_owners)
+    sys.setswitchinterval(_THREAD_SWITCH_INTERVAL_S)
 
     manager = ServiceManager()
     started_nodes: list[RunningNode] = []
@@ -187,19 +183,42 @@ def run_agent(
             started_nodes[0].close()
             final_summary = started_nodes[0].summary()
 
+    close_errors = started_nodes[0].node.close_errors if started_nodes else ()
+    _report_end(final_summary, close_errors, as_json=as_json, is_quiet=for_owners)
+
+
+def _set_up_logging(*, verbose: bool, for_owners: bool) -> None:
+    from edgesdk.support.log import log_for_owners, log_to_stderr
+
+    log_to_stderr(verbose=True)
+    if for_owners:
+        log_for_owners()
+    logging.getLogger("edgesdk.capture").setLevel(logging.INFO if verbose else logging.WARNING)
+
+
+def _report_end(
+    summary: RunSummary | None, close_errors: Sequence[str], *, as_json: bool, is_quiet: bool
+) -> None:
+    """Prints the *summary*, which is None if the node never started or did not stop in time.
+
+    Exits with an error if results were not written, or if there are *close_errors*.
+    """
     # Imported late because rich is slow to import and would delay joining the cluster.
+    import msgspec
+
     from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
     from edgesdk.cli.run import check_closed, check_written
     from edgesdk.support.records import print_line
 
-    summary = msgspec.structs.replace(final_summary or EMPTY_SUMMARY, command="agent")
+    summary = msgspec.structs.replace(summary or EMPTY_SUMMARY, command="agent")
     if as_json:
         print_line(summary)
-    elif not for_owners:
+    elif not is_quiet:
         for line in summary_lines(summary):
             print(line)
+
     check_written(summary)
-    check_closed(started_nodes[0].node.close_errors if started_nodes else ())
+    check_closed(close_errors)
 
 
 def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> bool:
@@ -243,8 +262,9 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
         if is_alone and running.node.config.cluster is not None and not reloading.is_set():
             return True
 
-        # Without a watchdog, watchdog_s is 0.
-        wait_s = min(_MAX_WAIT_S, manager.watchdog_s / 6 or _MAX_WAIT_S)
+        wait_s = _MAX_WAIT_S
+        if manager.watchdog_s:
+            wait_s = min(wait_s, manager.watchdog_s / _CHECKS_PER_WATCHDOG_PERIOD)
         if lease_s is not None:
             if lease.has_ended(lease_s):
                 return False

@@ -27,6 +27,7 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.cluster.administration import operator_of
+from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import UsageError
 from edgesdk.fleet.control.apply import FleetRun, apply_plan
 from edgesdk.fleet.control.budget import Account, Budget
@@ -126,16 +127,19 @@ def manage(
         usable_driver(driver)
 
     problem, plan_input = problem_and_input(file)
-    pod_settings = (
-        kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
-    )
+    pod_settings = None
+    if provider == "kubernetes":
+        pod_settings = kubernetes_settings(kubernetes, image, namespace)
+
     if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
         streams = []
         plan_result = Plan((), 0, 0, "feasible")
     else:
         streams = managed_streams(plan_input, file)
         plan_result = solve(problem, clock=time.monotonic, seconds=seconds)
-    if apply and budget is None and any(m.microusd for m in problem.machines):
+
+    costs_money = any(machine_type.microusd for machine_type in problem.machines)
+    if apply and costs_money and budget is None:
         raise UsageError(
             "--apply launches instances that cost money: set a limit with --budget USD"
         )
@@ -150,59 +154,56 @@ def manage(
 
     if not apply:
         document = msgspec.structs.replace(document, where=planned_cameras(plan_result, streams))
-        if not as_json:
+        if as_json:
+            print_line(document)
+        else:
             _show_dry_run(plan_result, document)
-    else:
-        if provider != "cluster":  # existing nodes keep the models that their history is keyed by
-            streams = with_fleet_models(
-                streams, ModelRegistry(), _print_event, interrupts.requested
-            )
-        account = Budget() if budget is None else _account(folder, budget)
+        return
 
-        source: Provider
+    def open_provider() -> tuple[Provider, Credentials]:
+        """Returns the source of machines, and the credentials with which they are managed."""
         if provider == "local":
-            limits = {m.name: m.limit for m in problem.machines}
-            local = LocalProcesses(folder, limits, results=False)
-            source = local
-            operator = local.operator
-        elif pod_settings is not None:
+            limits = {machine_type.name: machine_type.limit for machine_type in problem.machines}
+            processes = LocalProcesses(folder, limits, results=False)
+            return processes, processes.operator
+
+        if pod_settings is not None:
             jobs = kubernetes_jobs(
                 pod_settings, problem, plan_input.machines, folder, duration, _print_event
             )
-            source = jobs
-            operator = jobs.operator
-        else:
-            operator = operator_of(bundle)
-            if provider == "cluster":
-                source = existing_nodes(operator, problem, peer or [], node or [])
-            else:
-                cloud_options = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
-                access = Ec2Access.from_options(subnet, security_group, key_pair)
-                source = cloud_machines(
-                    operator,
-                    problem,
-                    driver,
-                    region,
-                    cloud_options,
-                    folder,
-                    peer or [],
-                    duration,
-                    access,
-                )
+            return jobs, jobs.operator
 
-        run = FleetRun(problem, streams, plan_result, list(plan_input.streams), period, duration)
-        document = apply_plan(
-            run,
-            document,
-            source,
-            operator,
-            account,
-            folder,
-            interrupts.requested,
-            _print_event,
-            in_background,
+        operator = operator_of(bundle)
+        seeds = peer or []
+        if provider == "cluster":
+            return existing_nodes(operator, problem, seeds, node or []), operator
+
+        cloud_options = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
+        access = Ec2Access.from_options(subnet, security_group, key_pair)
+        instances = cloud_machines(
+            operator, problem, driver, region, cloud_options, folder, seeds, duration, access
         )
-        _print_event(_summary(document))
+        return instances, operator
+
+    if provider != "cluster":  # existing nodes keep the models that their history is keyed by
+        streams = with_fleet_models(streams, ModelRegistry(), _print_event, interrupts.requested)
+    account = Budget() if budget is None else _account(folder, budget)
+    source, operator = open_provider()
+
+    run = FleetRun(problem, streams, plan_result, list(plan_input.streams), period, duration)
+    document = apply_plan(
+        run,
+        document,
+        source,
+        operator,
+        account,
+        folder,
+        interrupts.requested,
+        _print_event,
+        in_background,
+    )
+
+    _print_event(_summary(document))
     if as_json:
         print_line(document)
 
@@ -211,6 +212,7 @@ def _show_dry_run(plan_result: Plan, document: ManageDocument) -> None:
     kinds = ", ".join(f"{count} x {kind}" for kind, count in document.machines.items())
     cost = f"${plan_result.usd_per_hour:.3f} per hour"
     print(f"dry run: would use {kinds} of {document.provider}, {cost}")
+
     streams_by_machine: dict[str, list[str]] = {machine.id: [] for machine in plan_result.machines}
     for camera, machine_id in sorted(document.where.items()):
         streams_by_machine[machine_id].append(camera)

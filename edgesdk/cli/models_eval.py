@@ -12,10 +12,11 @@ from typer import Argument, Option
 from edgesdk.cli.display import fetching, progress_display
 from edgesdk.cli.options import Json
 from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError, UsageError
-from edgesdk.models import ModelRegistry
+from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
+    from edgesdk.models.validation.dataset import Dataset
     from edgesdk.models.validation.evaluation import EvalTarget, ModelAccuracy
 
 _PLOTTED_CLASSES = 8
@@ -93,41 +94,55 @@ def evaluate(
         _, first_error = failures[0]
         raise first_error
     if not results:
-        supported = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
-        subject = f"none of {', '.join(backend)}" if backend else "no installed backend"
-        text = f"{subject} runs {card.name}, which is for {supported}; see: edgesdk doctor"
-        raise BackendUnavailable(text, reason="package")
+        raise _no_backend_error(card, backend)
 
-    _, first_accuracy = results[0]
-    objects = sum(class_result.objects for class_result in first_accuracy.classes)
     if as_json:
-        dataset_facts = {
-            "path": str(data.source),
-            "format": data.format,
-            "images": len(data.images),
-        }
-        print_line(
-            {
-                "schema": 1,
-                "command": "models eval",
-                "name": card.name,
-                "dataset": dataset_facts | {"objects": objects},
-                "score": threshold,
-                "results": [
-                    _target_fields(target) | asdict(accuracy) for target, accuracy in results
-                ],
-                "failures": [
-                    _target_fields(target) | {"error": str(error)} for target, error in failures
-                ],
-            }
-        )
+        print_line(_json_document(card, data, threshold, results, failures))
     else:
-        print(f"{card.name} on {data.source}: {len(data.images)} images, {objects} objects\n")
+        contents = f"{len(data.images)} images, {_object_count(results)} objects"
+        print(f"{card.name} on {data.source}: {contents}\n")
         print(*_report(results, threshold), sep="\n")
         for target, failure in failures:
             print(f"failed: {_title(target)}: {failure}")
     if plot is not None:
         _plot(pyplot, results, plot)
+
+
+def _no_backend_error(card: ModelCard, chosen_backends: list[str] | None) -> BackendUnavailable:
+    backends = [name for variant in card.variants for name in variant.backends]
+    supported = ", ".join(dict.fromkeys(backends))
+    subject = f"none of {', '.join(chosen_backends)}" if chosen_backends else "no installed backend"
+    message = f"{subject} runs {card.name}, which is for {supported}; see: edgesdk doctor"
+    return BackendUnavailable(message, reason="package")
+
+
+def _object_count(results: list[tuple[EvalTarget, ModelAccuracy]]) -> int:
+    """Returns the number of labelled objects, which is the same in all *results*."""
+    _, accuracy = results[0]
+    return sum(class_result.objects for class_result in accuracy.classes)
+
+
+def _json_document(
+    card: ModelCard,
+    dataset: Dataset,
+    score: float,
+    results: list[tuple[EvalTarget, ModelAccuracy]],
+    failures: list[tuple[EvalTarget, EdgeError]],
+) -> dict[str, Any]:
+    return {
+        "schema": 1,
+        "command": "models eval",
+        "name": card.name,
+        "dataset": {
+            "path": str(dataset.source),
+            "format": dataset.format,
+            "images": len(dataset.images),
+            "objects": _object_count(results),
+        },
+        "score": score,
+        "results": [_target_fields(target) | asdict(accuracy) for target, accuracy in results],
+        "failures": [_target_fields(target) | {"error": str(error)} for target, error in failures],
+    }
 
 
 def _target_fields(target: EvalTarget) -> dict[str, Any]:

@@ -6,6 +6,7 @@ With ``--config``, the last two work on an agent's file instead: see :mod:`edges
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -14,7 +15,7 @@ import typer
 from edgesdk.cli.agent import run_agent
 from edgesdk.cli.cluster import issued_lines
 from edgesdk.cli.options import duration_option
-from edgesdk.config import FRIGATE_USER, MAX_USER_ID, load_config
+from edgesdk.config import FRIGATE_USER, MAX_USER_ID, Config, ServeConfig, load_config
 from edgesdk.errors import UsageError
 from edgesdk.integrations.pool.setup import (
     FRIGATE_ENDPOINT,
@@ -36,6 +37,7 @@ from edgesdk.integrations.pool.setup import (
 )
 from edgesdk.node.host.service import REMOVE_SERVICE, check_installable, install_service
 from edgesdk.support import aliases
+from edgesdk.support.time_units import MILLISECOND
 
 __all__ = ["invite", "join", "page_address", "serve"]
 
@@ -214,21 +216,9 @@ def serve_command(
     config = load_config(folder / "node.toml")  # user settings override the generated ones
     served = config.serve
     assert served is not None
-    limit_ms = served.answer_limit and round(served.answer_limit / 1e6)
-    is_user_excluded = frigate_user not in (None, *served.frigate_users)
-    is_server_missing = any(f"zmq:{server}" not in config.node.devices for server in servers)
-    for option, table, key, is_ignored in (
-        ("model", "serve", "model", model and served.model != model),
-        ("tiles", "serve", "tiles", tiles and not served.tiles),
-        ("answer-limit", "serve", "answer_limit", answer_limit and limit_ms != answer_limit),
-        ("detector-server", "node", "devices", is_server_missing),
-        ("frigate-user", "serve", "frigate_users", is_user_excluded),
-    ):
-        if is_ignored:
-            section = f"[{table}] of {folder / 'node.toml'}"
-            print(f"warning: --{option} is ignored because {section} sets {key}", file=sys.stderr)
-
+    _warn_of_overridden_options(config, model, tiles, answer_limit, servers, frigate_user)
     _warn_of_unusable_accelerators()
+    limit_ms = _answer_limit_ms(served)
     readiness = verdict(limit_ms)  # before the node opens the devices
 
     def greet() -> None:
@@ -248,6 +238,41 @@ def serve_command(
         print(f"\nThe service starts at boot. {_SERVICE_HINT}")
     else:
         run_agent(folder / "node.toml", for_owners=True, started=lambda agent: greet())
+
+
+def _answer_limit_ms(served: ServeConfig) -> int | None:
+    if served.answer_limit is None:
+        return None
+    return round(served.answer_limit / MILLISECOND)
+
+
+def _warn_of_overridden_options(
+    config: Config,
+    model: str | None,
+    tiles: bool,
+    answer_limit_ms: int | None,
+    detector_servers: Sequence[str],
+    frigate_user: int | None,
+) -> None:
+    """Names each option of ``serve`` that has no effect, because the user's node.toml overrides it
+    in *config*."""
+    served = config.serve
+    assert served is not None
+
+    def warn(option: str, table: str, key: str) -> None:
+        section = f"[{table}] of {pool_folder() / 'node.toml'}"
+        print(f"warning: {option} is ignored because {section} sets {key}", file=sys.stderr)
+
+    if model and served.model != model:
+        warn("--model", "serve", "model")
+    if tiles and not served.tiles:
+        warn("--tiles", "serve", "tiles")
+    if answer_limit_ms and _answer_limit_ms(served) != answer_limit_ms:
+        warn("--answer-limit", "serve", "answer_limit")
+    if any(f"zmq:{server}" not in config.node.devices for server in detector_servers):
+        warn("--detector-server", "node", "devices")
+    if frigate_user is not None and frigate_user not in served.frigate_users:
+        warn("--frigate-user", "serve", "frigate_users")
 
 
 def _warn_of_unusable_accelerators() -> None:

@@ -88,6 +88,25 @@ def test_model_and_tiles_are_checked_and_reach_the_configuration(
     assert (served.model, served.tiles) == ("yolox-s", True)
 
 
+def test_options_that_the_users_file_overrides_are_named(in_process, monkeypatch) -> None:
+    started = []
+    monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
+    monkeypatch.setattr(serve, "check_port", lambda **options: None)
+    monkeypatch.setattr(pool_setup, "_runs_already", lambda: False)
+    options = ["--model", "yolox-s", "--tiles", "--answer-limit", "300ms"]
+    options += ["--detector-server", "mac.local", "--frigate-user", "1234"]
+    assert "is ignored" not in in_process("serve", *options)[2]
+
+    with started[0].open("a") as file:
+        file.write('[serve]\nmodel = "yolox-nano"\ntiles = false\nanswer_limit = "200ms"\n')
+        file.write("frigate_users = [99]\n[node]\ndevices = []\n")
+    code, _, errors = in_process("serve", *options)
+    assert code == 0
+    assert re.findall(r"warning: (--\S+) is ignored", errors) == [
+        option for option in options if option.startswith("--")
+    ]
+
+
 def test_frigates_timeout_and_detector_servers_reach_the_configuration(
     in_process: Callable[..., tuple[int, str, str]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
