@@ -5,7 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from edgesdk.config.schema import Config, HomeAssistantConfig, ResultsConfig, WebConfig
+from edgesdk.config.schema import (
+    ClusterConfig,
+    Config,
+    HomeAssistantConfig,
+    ResultsConfig,
+    WebConfig,
+)
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.durations import (
     SIZE_FORM,
@@ -26,6 +32,8 @@ from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import ErrorList, nearest
 
+_MAX_PORT = 65535
+
 
 def config_warnings(config: Config) -> Iterator[str]:
     """Yields settings that are valid, and probably not what their author meant."""
@@ -34,19 +42,28 @@ def config_warnings(config: Config) -> Iterator[str]:
             "[cluster] data is deprecated and ignored, and can be left out: "
             "frame groups use the port of [cluster] listen"
         )
+
     for name, app in config.apps.items():
-        for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
-            if getattr(app, key) is not None:
+        for key in ("memory", "timeout", "start_timeout"):
+            if getattr(app, key) is not None and app.isolation != "process":
                 yield f'apps.{name}.{key} has no effect without isolation = "process"'
+
     assistant = config.home_assistant
     if assistant and config.serve and config.serve.mqtt not in (None, assistant.mqtt):
         yield "serve.mqtt (or --mqtt) is ignored, because [home_assistant] names another broker"
+
     results = config.results
     if results.backups is None and (results.max_size or results.max_age):
         yield "results.backups is not set, so rotated files are never deleted"
+
+    yield from _retention_warnings(config)
+
+
+def _retention_warnings(config: Config) -> Iterator[str]:
     periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
     if config.history is not None:
         periods["history.results"] = config.history.results
+
     for key, period in periods.items():
         if period is not None and config.history is None:
             yield f"{key} has no effect without a [history] table: nothing is recorded"
@@ -59,16 +76,8 @@ def config_warnings(config: Config) -> Iterator[str]:
 
 def check_config(config: Config, errors: ErrorList) -> None:
     """Adds the errors of *config* to *errors*."""
-    cluster = config.cluster
-    for i, address in enumerate((cluster.listen, *cluster.seeds) if cluster else ()):
-        path: KeyPath = ("cluster", "seeds", i - 1) if i else ("cluster", "listen")
-        if not 0 < int(address.rpartition(":")[2]) < 65536:
-            errors.add_value(path, address, "a port of 1 to 65535")
-        elif not i:
-            try:
-                parse_member_listen(address)
-            except UsageError:
-                errors.add_value(path, address, MEMBER_LISTEN_FORM)
+    if config.cluster is not None:
+        _check_cluster(config.cluster, errors)
     _check_web(config.web, errors)
     _check_results(config.results, errors)
     if config.home_assistant is not None:
@@ -78,23 +87,57 @@ def check_config(config: Config, errors: ErrorList) -> None:
             parse_space(config.history.free)
         except ValueError:
             errors.add_value(("history", "free"), config.history.free, SPACE_FORM)
-    for name, camera in config.cameras.items():
-        for key, uri in (("uri", camera.uri), ("substream", camera.substream)):
-            if uri is not None and (wrong := _wrong_source(uri)):
-                errors.add(("cameras", name, key), f"cameras.{name}.{key}: {wrong}")
-        if camera.nodes:
-            _check_shared_camera(name, config, errors)
-    for name, app in config.apps.items():
-        try:
-            parse_size(app.memory or "1GB")
-        except ValueError:
-            errors.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
-        _check_camera_names(("apps", name, "cameras"), app.cameras or (), config, errors)
+
+    for name in config.cameras:
+        _check_camera(name, config, errors)
+    for name in config.apps:
+        _check_application(name, config, errors)
     for name in config.notifications:
         _check_notification(name, config, errors)
+
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
             errors.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_cluster(cluster: ClusterConfig, errors: ErrorList) -> None:
+    listen_path = ("cluster", "listen")
+    if _check_port(listen_path, cluster.listen, errors):
+        try:
+            parse_member_listen(cluster.listen)
+        except UsageError:
+            errors.add_value(listen_path, cluster.listen, MEMBER_LISTEN_FORM)
+
+    for index, seed in enumerate(cluster.seeds):
+        _check_port(("cluster", "seeds", index), seed, errors)
+
+
+def _check_port(path: KeyPath, address: str, errors: ErrorList) -> bool:
+    """Returns whether the port of *address*, which has the form HOST:PORT, is valid."""
+    _, _, port = address.rpartition(":")
+    is_valid = 1 <= int(port) <= _MAX_PORT
+    if not is_valid:
+        errors.add_value(path, address, f"a port of 1 to {_MAX_PORT}")
+    return is_valid
+
+
+def _check_camera(name: str, config: Config, errors: ErrorList) -> None:
+    camera = config.cameras[name]
+    for key, uri in (("uri", camera.uri), ("substream", camera.substream)):
+        if uri is not None and (message := _source_error(uri)):
+            errors.add(("cameras", name, key), f"cameras.{name}.{key}: {message}")
+    if camera.nodes:
+        _check_shared_camera(name, config, errors)
+
+
+def _check_application(name: str, config: Config, errors: ErrorList) -> None:
+    app = config.apps[name]
+    if app.memory:
+        try:
+            parse_size(app.memory)
+        except ValueError:
+            errors.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
+    _check_camera_names(("apps", name, "cameras"), app.cameras or (), config, errors)
 
 
 def _check_camera_names(
@@ -119,8 +162,9 @@ def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
         parse_hours(rule.hours or "0-24")
     except ValueError as error:
         errors.add_value((*path, "hours"), rule.hours, str(error).removeprefix("expected "))
-    for key in ("classes", "zones", "lines", "directions") if rule.problems else ():
-        if getattr(rule, key):
+
+    for key in ("classes", "zones", "lines", "directions"):
+        if rule.problems and getattr(rule, key):
             message = f"notifications.{name}.{key} selects objects, so it excludes problems = true"
             errors.add((*path, key), f"{message}; write two rules")
 
@@ -133,7 +177,7 @@ def _check_shared_camera(name: str, config: Config, errors: ErrorList) -> None:
     if config.cluster is None:
         remedy = "run edgesdk invite --config FILE, or remove the key"
         errors.add(path, f"cameras.{name}.nodes needs a [cluster] table: {remedy}")
-    if not _wrong_source(camera.uri) and not parse_source(camera.uri).is_shareable:
+    if not _source_error(camera.uri) and not parse_source(camera.uri).is_shareable:
         reason = "other machines cannot open a local source; remove the key"
         errors.add(
             path, f"cameras.{name}.nodes needs an RTSP or HTTP camera, or a client: {reason}"
@@ -181,15 +225,17 @@ def _check_results(results: ResultsConfig, errors: ErrorList) -> None:
         is_valid = False
     if not is_valid:
         errors.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
-    for key in ("max_size", "max_age", "backups") if results.out is None else ():
-        if getattr(results, key) is not None:
+
+    for key in ("max_size", "max_age", "backups"):
+        if results.out is None and getattr(results, key) is not None:
             errors.add(("results", key), f"results.{key} needs results.out: add that, or remove it")
     if results.backups is not None and not (results.max_size or results.max_age):
         remedy = "add one of them, or remove it"
         errors.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
 
 
-def _wrong_source(uri: str) -> str:
+def _source_error(uri: str) -> str:
+    """Returns why *uri* names no camera source; empty if it names one."""
     from edgesdk.capture import parse_source
 
     try:

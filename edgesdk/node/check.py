@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Literal
@@ -53,68 +53,29 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     config = config if isinstance(config, Config) else load_config(config)
     if (entries := entry_store_of(config)) is not None:
         config = entries.merged_into(config)
-    errors: list[str] = []
 
-    @contextmanager
-    def checking(key: str) -> Iterator[None]:
-        try:
-            yield
-        except EdgeError as error:
-            # A ConfigError has one line per error.
-            text = str(error)
-            for line in text.splitlines() if isinstance(error, ConfigError) else [text]:
-                errors.append(f"{key}: {' '.join(line.split())}")
-
-    replace = msgspec.structs.replace
+    errors = _Errors()
     registry = ModelRegistry(cache_directory(config.node), announces=False)
-    applications: dict[str, list[str]] = {}
-    cards: dict[str, ModelCard] = {}
-    for name, camera in config.cameras.items():
-        with checking(f"cameras.{name}"):
-            resolve(Config(), cameras={name: camera.uri}, standing=True).sources[name].check()
-    for name, app in config.apps.items():
-        with checking(f"apps.{name}"):
-            applications[name], used_cards = _check_application(
-                replace(config, apps={name: app}), registry
-            )
-            cards |= {card.name: card for card in used_cards}
+    _check_cameras(config, errors)
+    applications, cards = _check_applications(config, registry, errors)
 
     if config.serve is not None and config.serve.http is not None:
-        with checking("serve.model"):
+        with errors.under("serve.model"):
             card = registry.resolve(config.serve.model)
             cards[card.name] = card
-
-    downloads = []
-    loader = ModelLoader(backends=config.node.backends)
-    for name, card in cards.items():
-        with checking(f"model {name}"):
-            present = [variant for variant in card.variants if card.is_present(variant)]
-            has_source = any(variant.source for variant in card.variants)
-            # A cluster node leaves a model without a file or a runtime to its peers.
-            if present or not (has_source or config.cluster):
-                card.check_file((present or card.variants)[0])
-            elif has_source and not (config.cluster and loader.obstacle(card, assume_files=True)):
-                downloads.append(name)
+    downloads = _check_models(config, cards, errors)
 
     try:
         check_notifications(config)
     except ConfigError as error:
-        errors.append(str(error))
-    if config.cluster is not None:
-        with checking("cluster.bundle"):
-            node_credentials(config.cluster)
-    if config.effective_authority is not None:
-        from edgesdk.cluster.pki.authority import Authority
-
-        table = "cluster" if config.cluster and config.cluster.authority else "serve"
-        with checking(f"{table}.authority"):
-            Authority(config.effective_authority)
+        errors.lines.append(str(error))  # it names its own keys
+    _check_certificates(config, errors)
     for key, folder in _folders(config):
-        with checking(key):
+        with errors.under(key):
             _check_writable(folder)
 
-    if errors:
-        raise ConfigError("\n".join(errors))
+    if errors.lines:
+        raise ConfigError("\n".join(errors.lines))
     return ConfigReport(
         node=node_name(config.node),
         cameras=list(config.cameras),
@@ -122,6 +83,47 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         models=sorted(cards),
         downloads=sorted(downloads),
     )
+
+
+class _Errors:
+    """Collects the errors of a configuration, so that all of them are reported at once."""
+
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    @contextmanager
+    def under(self, key: str) -> Iterator[None]:
+        """Catches an EdgeError in the block, and records it as an error of *key*."""
+        try:
+            yield
+        except EdgeError as error:
+            # A ConfigError has one line per error.
+            messages = str(error).splitlines() if isinstance(error, ConfigError) else [str(error)]
+            for message in messages:
+                self.lines.append(f"{key}: {' '.join(message.split())}")
+
+
+def _check_cameras(config: Config, errors: _Errors) -> None:
+    for name, camera in config.cameras.items():
+        with errors.under(f"cameras.{name}"):
+            node_spec = resolve(Config(), cameras={name: camera.uri}, standing=True)
+            node_spec.sources[name].check()
+
+
+def _check_applications(
+    config: Config, registry: ModelRegistry, errors: _Errors
+) -> tuple[dict[str, list[str]], dict[str, ModelCard]]:
+    """Returns the cameras of each valid application, and the models that these use, by name."""
+    cameras_by_application = {}
+    cards = {}
+    for name, app in config.apps.items():
+        with errors.under(f"apps.{name}"):
+            single_app_config = msgspec.structs.replace(config, apps={name: app})
+            cameras, used_cards = _check_application(single_app_config, registry)
+            cameras_by_application[name] = cameras
+            for card in used_cards:
+                cards[card.name] = card
+    return cameras_by_application, cards
 
 
 def _check_application(
@@ -144,6 +146,39 @@ def _check_application(
     return list(placement.cameras), used_cards
 
 
+def _check_models(config: Config, cards: Mapping[str, ModelCard], errors: _Errors) -> list[str]:
+    """Checks a file of each of *cards*. Returns the names of those that the node would download."""
+    downloads = []
+    loader = ModelLoader(backends=config.node.backends)
+    for name, card in cards.items():
+        with errors.under(f"model {name}"):
+            present_variants = [variant for variant in card.variants if card.is_present(variant)]
+            has_source = any(variant.source for variant in card.variants)
+
+            # A cluster node leaves a model without a file or a runtime to its peers.
+            if present_variants:
+                card.check_file(present_variants[0])
+            elif has_source:
+                if config.cluster is None or not loader.obstacle(card, assume_files=True):
+                    downloads.append(name)
+            elif config.cluster is None:
+                card.check_file(card.variants[0])  # raises the error for a missing file
+    return downloads
+
+
+def _check_certificates(config: Config, errors: _Errors) -> None:
+    if config.cluster is not None:
+        with errors.under("cluster.bundle"):
+            node_credentials(config.cluster)
+
+    if config.effective_authority is not None:
+        from edgesdk.cluster.pki.authority import Authority
+
+        table = "cluster" if config.cluster and config.cluster.authority else "serve"
+        with errors.under(f"{table}.authority"):
+            Authority(config.effective_authority)
+
+
 def _folders(config: Config) -> Iterator[tuple[str, Path]]:
     yield "node.state", state_directory(config.node)
     if config.history is not None:
@@ -153,8 +188,8 @@ def _folders(config: Config) -> Iterator[tuple[str, Path]]:
 
 
 def _check_writable(folder: Path) -> None:
-    nearest = next(
-        candidate for candidate in (folder, *folder.absolute().parents) if os.path.exists(candidate)
-    )
+    """Raises UsageError unless *folder*, or its nearest parent that exists, is writable."""
+    candidates = (folder, *folder.absolute().parents)
+    nearest = next(filter(os.path.exists, candidates))
     if not nearest.is_dir() or not os.access(nearest, os.W_OK | os.X_OK):
         raise UsageError(f"{nearest} is not a writable folder; choose another path")
