@@ -49,11 +49,11 @@ class CheckedSession(ABC):
         self._checker = InputChecker(spec)
         self._parallel = parallel
         # A semaphore that runs no Python code: it holds one token per inference that may start.
-        self._places: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self._free(parallel)
+        self._run_tokens: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._return_tokens(parallel)
         self._unloaded = False
         self._stats = Stats(0, 0, 0, 0)
-        self._counts = threading.Lock()
+        self._stats_lock = threading.Lock()
         self._tickets = 0
         self._pending: queue.Queue[tuple[Ticket, Tensors, int] | None] = queue.Queue()
         self._slots = threading.Semaphore(self.max_inflight)
@@ -126,13 +126,13 @@ class CheckedSession(ABC):
         if thread is not None and thread is not threading.current_thread():
             thread.join()
         for _ in range(self._parallel):  # waits for running inferences
-            self._places.get()
+            self._run_tokens.get()
         self._release()
-        self._free(self._parallel)
+        self._return_tokens(self._parallel)
 
-    def _free(self, places: int) -> None:
-        for _ in range(places):
-            self._places.put(None)
+    def _return_tokens(self, count: int) -> None:
+        for _ in range(count):
+            self._run_tokens.put(None)
 
     def _end_queue(self) -> None:
         """Stops the session's thread after the submitted inferences."""
@@ -153,7 +153,7 @@ class CheckedSession(ABC):
                 self._slots.release()
 
     def _counted_run(self, inputs: Tensors, batch: int, submitted: bool = False) -> Tensors:
-        self._places.get()
+        self._run_tokens.get()
         try:
             if self._unloaded and not submitted:
                 raise self._unloaded_error()
@@ -175,11 +175,11 @@ class CheckedSession(ABC):
             self._count(batch, time.perf_counter_ns() - start)
             return outputs
         finally:
-            self._places.put(None)
+            self._run_tokens.put(None)
 
     def _count(self, batch: int = 0, busy_ns: int = 0) -> None:
         """Counts an inference of *batch* rows. A failed inference has 0 rows."""
-        with self._counts:
+        with self._stats_lock:
             previous = self._stats
             self._stats = Stats(
                 previous.inferences + (1 if batch > 0 else 0),
@@ -250,12 +250,13 @@ class InputChecker:
 
     def __init__(self, spec: IOSpec) -> None:
         self._spec = spec
-        self._dtypes = {s.name: np.dtype(s.dtype) for s in spec.inputs}
-        self._names = {s.name: s for s in spec.inputs}
+        self._dtypes = {tensor.name: np.dtype(tensor.dtype) for tensor in spec.inputs}
         self._batches: dict[tuple[str, tuple[int, ...]], int] = {}  # of shapes that have passed
-        for s in spec.inputs:
-            for alias in s.aliases:
-                self._names.setdefault(alias, s)
+
+        self._inputs_by_name = {tensor.name: tensor for tensor in spec.inputs}
+        for tensor in spec.inputs:
+            for alias in tensor.aliases:
+                self._inputs_by_name.setdefault(alias, tensor)
 
     def check(self, inputs: Mapping[str, NDArray[Any]]) -> tuple[Tensors, int]:
         """Returns the inputs by canonical name, C-contiguous, and their batch size.
@@ -265,7 +266,7 @@ class InputChecker:
         arrays: Tensors = {}
         batch = 0
         for name, array in inputs.items():
-            spec = self._names.get(name)
+            spec = self._inputs_by_name.get(name)
             if spec is None:
                 raise self._error(f"no input is named {name!r}; the model has {self._listing()}")
             if not isinstance(array, np.ndarray):
@@ -310,14 +311,13 @@ class InputChecker:
                 f"{_alternatives(self._spec.batches)}"
             )
         raise self._error(
-            f"input {spec.name!r} has shape {list(shape)}; the model takes "
-            f"{['any' if size is None else size for size in expected]}"
+            f"input {spec.name!r} has shape {list(shape)}; the model takes {_shape_text(expected)}"
         )
 
     def _listing(self) -> str:
         return ", ".join(
-            f"{s.name!r} {s.dtype} {['any' if n is None else n for n in s.shape]}"
-            for s in self._spec.inputs
+            f"{tensor.name!r} {tensor.dtype} {_shape_text(tensor.shape)}"
+            for tensor in self._spec.inputs
         )
 
     def _error(self, message: str) -> InputMismatch:
@@ -325,7 +325,11 @@ class InputChecker:
 
 
 def _alternatives(numbers: tuple[int, ...]) -> str:
-    return " or ".join(str(n) for n in numbers)
+    return " or ".join(map(str, numbers))
+
+
+def _shape_text(shape: Sequence[int | None]) -> str:
+    return str(["any" if size is None else size for size in shape])
 
 
 def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) -> list[Tensors]:
@@ -337,7 +341,7 @@ def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) ->
     for _ in range(count):
         sample: Tensors = {}
         for spec in inputs:
-            shape = tuple(n or 1 for n in spec.shape)
+            shape = tuple(size or 1 for size in spec.shape)
             dtype = np.dtype(spec.dtype)
             noise = rng.random(shape, np.float32)
             # Each sample gets a different gradient, because a network responds alike to all pure
@@ -367,12 +371,15 @@ def rows_agree(
     *same* compares two outputs, by default with :func:`close`.
     """
     same = same or close
-    if any(not s.shape or s.shape[0] is None for s in inputs):
+    if any(not spec.shape or spec.shape[0] is None for spec in inputs):
         return False
+
     singles = samples(inputs, batch)
     try:
         expected = [single(sample) for sample in singles]
-        stacked = {s.name: np.concatenate([sample[s.name] for sample in singles]) for s in inputs}
+        stacked = {
+            spec.name: np.concatenate([sample[spec.name] for sample in singles]) for spec in inputs
+        }
         batch_outputs = together(stacked)
     except EdgeError:
         return False

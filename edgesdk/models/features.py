@@ -87,9 +87,11 @@ def _image_size(card: ModelCard) -> tuple[int, int]:
     """Returns the width and height of the first backbone's image input; 1, 1 if unknown."""
     while card.backbone is not None:
         card = card.backbone
-    spec = next((s for s in card.inputs_of(card.variants[0]) if s.constant is None), None)
+    inputs = card.inputs_of(card.variants[0])
+    spec = next((tensor for tensor in inputs if tensor.constant is None), None)
     if spec is None or card.document.backbone:
         return 1, 1
+
     layout = layout_of(spec)
     if layout is None:
         raise CardError(f"{card.path}: neither NHWC nor NCHW; set layout")

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from edgesdk.errors import EdgeError, UsageError
 
 if TYPE_CHECKING:
+    from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.config import Config
-    from edgesdk.graph import Application
+    from edgesdk.graph import Application, ExecutionPlan
     from edgesdk.history.replay.segment_offload import Helpers
+    from edgesdk.history.store.location import HistoryNote
     from edgesdk.runtime import Node
 
+_OWN_NODE_TIMEOUT_S = 2
 _SEGMENT_TIMEOUT_S = 90.0
 
 
@@ -26,19 +32,14 @@ def enlist_peers(
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.history.store.location import read_note
 
-    if config is None:
+    if config is None or len(apps) != 1 or not isinstance(apps[0], str):
         return []
     note = read_note(config)
-    history = node.inference.history
-    plan = node.plan
-    if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
+    if note is None or not note.bundle:
         return []
-    assert isinstance(history, ReplayHistory)
-    assert plan is not None
-    from edgesdk.cluster.administration import ask_own_node
+
+    # Imported late, because a replay without a cluster does not need them.
     from edgesdk.cluster.pki.credentials import Credentials
-    from edgesdk.cluster.transport.endpoint import request
-    from edgesdk.errors import EdgeError, UsageError
     from edgesdk.history.replay.segment_offload import Helpers
 
     try:
@@ -46,61 +47,93 @@ def enlist_peers(
     except EdgeError:
         return []
 
-    def recipients(camera: str) -> list[Any]:
-        folder = str(history.folder(camera).absolute())
-        try:
-            return list(ask_own_node(note.bundle, note.listen, "history.recipients", folder, 2))
-        except EdgeError:
-            return []  # the node is not running, so the setting is unknown
+    history = node.inference.history
+    assert isinstance(history, ReplayHistory)
+    assert node.plan is not None
 
     helpers = []
     for camera in history.rows:
-        operators = [operator for operator in plan.operators if operator.camera == camera]
-        needs_pixels = any(
-            operator.custom is not None
-            and any(plan.operators[i].gives == "frames" for i in operator.inputs)
-            for operator in operators
-        )
         # The node may not have reloaded the file yet.
         is_local_only = camera in config.cameras and config.cameras[camera].frames == "node"
-        if needs_pixels or is_local_only:
-            continue
-        members = recipients(camera)
-        if not members:
+        if is_local_only or _needs_pixels(node.plan, camera):
             continue
 
-        def ask(member: Any, body: Any, camera: str = camera) -> Any:
-            node_id, *address = member
-            if node_id not in (name for name, *_ in recipients(camera)):
-                raise UsageError(f"{node_id} may no longer have the video of {camera}")
-            host_and_port = str(address[0]), int(address[1])
-            return request(
-                credentials,
-                host_and_port,
-                "history.fill",
-                body,
-                timeout=_SEGMENT_TIMEOUT_S,
-                expected=node_id,
+        peers = _CameraPeers(note, credentials, camera, history.folder(camera))
+        recipients = peers.recipients()
+        if recipients:
+            helpers.append(
+                Helpers(
+                    history.folder(camera),
+                    Path(node.spec.sources[camera].location),
+                    Path(apps[0]).name,
+                    _shareable_operator_ids(node.plan, camera),
+                    nodes=recipients,
+                    ask=peers.ask,
+                    local_progress=partial(_frames_done, node, camera),
+                )
             )
-
-        def frames_done(camera: str = camera) -> int:
-            return node.feeds[camera].frames if camera in node.feeds else 0
-
-        shareable = [operator for operator in operators if not operator.is_private]
-        operator_ids = [
-            operator.id
-            for operator in shareable
-            if operator.role == "inference" or operator.kind == "gate"
-        ]
-        helpers.append(
-            Helpers(
-                history.folder(camera),
-                Path(node.spec.sources[camera].location),
-                Path(apps[0]).name,
-                operator_ids,
-                nodes=members,
-                ask=ask,
-                local_progress=frames_done,
-            )
-        )
     return helpers
+
+
+class _CameraPeers(NamedTuple):
+    """Reaches the peers that may have the video of *camera*, whose history is in *folder*."""
+
+    note: HistoryNote
+    credentials: Credentials
+    camera: str
+    folder: Path
+
+    def recipients(self) -> list[Any]:
+        """Asks the running node for these peers. Returns the id, host and port of each."""
+        from edgesdk.cluster.administration import ask_own_node
+
+        note = self.note
+        folder = str(self.folder.absolute())
+        try:
+            reply = ask_own_node(
+                note.bundle, note.listen, "history.recipients", folder, _OWN_NODE_TIMEOUT_S
+            )
+        except EdgeError:
+            return []  # the node is not running, so the setting is unknown
+        return list(reply)
+
+    def ask(self, recipient: Any, body: Any) -> Any:
+        """Sends a segment's request to one of :meth:`recipients`. Raises EdgeError."""
+        from edgesdk.cluster.transport.endpoint import request
+
+        node_id, host, port, *_ = recipient
+        allowed_ids = [allowed_id for allowed_id, *_ in self.recipients()]
+        if node_id not in allowed_ids:
+            raise UsageError(f"{node_id} may no longer have the video of {self.camera}")
+
+        return request(
+            self.credentials,
+            (str(host), int(port)),
+            "history.fill",
+            body,
+            timeout=_SEGMENT_TIMEOUT_S,
+            expected=node_id,
+        )
+
+
+def _needs_pixels(plan: ExecutionPlan, camera: str) -> bool:
+    """Returns whether a custom operator takes the frames of *camera*."""
+    for operator in plan.operators:
+        is_custom = operator.camera == camera and operator.custom is not None
+        if is_custom and any(plan.operators[index].gives == "frames" for index in operator.inputs):
+            return True
+    return False
+
+
+def _shareable_operator_ids(plan: ExecutionPlan, camera: str) -> list[str]:
+    """Returns the ids of the models and gates on *camera* that peers may run."""
+    operator_ids = []
+    for operator in plan.operators:
+        is_model_or_gate = operator.role == "inference" or operator.kind == "gate"
+        if operator.camera == camera and is_model_or_gate and not operator.is_private:
+            operator_ids.append(operator.id)
+    return operator_ids
+
+
+def _frames_done(node: Node, camera: str) -> int:
+    return node.feeds[camera].frames if camera in node.feeds else 0

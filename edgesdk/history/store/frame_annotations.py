@@ -51,7 +51,6 @@ def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
                 annotation = msgspec.json.decode(line, type=Verdict)
             except msgspec.MsgspecError:
                 continue  # half a line of a killed process
-            latest[
-                annotation.camera, annotation.incarnation, annotation.sequence, annotation.box
-            ] = annotation
+            frame = annotation.camera, annotation.incarnation, annotation.sequence
+            latest[frame, annotation.box] = annotation
     return list(latest.values())

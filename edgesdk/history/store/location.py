@@ -62,7 +62,9 @@ def recorded_applications(
         if not config.apps or (is_deployed and name not in config.apps):
             entries.append((name, entry))
 
-    on_camera = [pair for pair in entries if pair[1].cameras is None or camera in pair[1].cameras]
+    on_camera = [
+        (name, entry) for name, entry in entries if entry.cameras is None or camera in entry.cameras
+    ]
     if not addresses and not entries:
         raise UsageError("specify the application: --app FILE.py:NAME")
     if not addresses:
@@ -70,7 +72,9 @@ def recorded_applications(
 
     chosen = []
     for address in addresses:
-        configured = [pair for pair in on_camera if _is_same_address(address, pair[1].app)]
+        configured = [
+            (name, entry) for name, entry in on_camera if _is_same_address(address, entry.app)
+        ]
         chosen += configured or [(None, ApplicationConfig(app=address))]
     return chosen
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -89,7 +89,12 @@ _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]
 _CONVINCING_ROWS = 10  # with fewer rows, centres and sizes can resemble ordered corners by chance
 _MAX_LOGIT = 60  # larger values are no class scores, but pixel coordinates of a face or a hand
 _MAX_GRID_CODE = 12  # larger box numbers are pixels, not encodings against a grid
+_MAX_NEGATIVE_DISTANCE_SHARE = 0.02  # offsets from a cell are negative far more often
+_DISTANCE_BINS = (16, 17, 8, 1)  # the usual numbers of values that encode one side of a box
 _FACE_POINT_COLUMNS = 10
+_FACE_STRIDES = (8, 16, 32)
+_COCO_CLASSES = 80
+_IMAGENET_CLASSES = (1000, 1001)  # without and with a background class
 
 
 class OutputFormatDetector:
@@ -111,7 +116,10 @@ class OutputFormatDetector:
         name: str = "",
     ) -> None:
         if not batched and len(arrays) == 1:  # no batch goes in, and none comes out
-            arrays = {n: a[None] if a.ndim == 2 else a for n, a in arrays.items()}
+            arrays = {
+                output: array[None] if array.ndim == 2 else array
+                for output, array in arrays.items()
+            }
         self._arrays = arrays
         self._facts = facts
         self._size = size
@@ -135,13 +143,18 @@ class OutputFormatDetector:
             if (output_format := recognise()) is not None:
                 return output_format
 
-        tensor_list = ", ".join(f"{n!r} {list(a.shape)}" for n, a in self._arrays.items()) or "none"
+        tensors = [f"{name!r} {list(array.shape)}" for name, array in self._arrays.items()]
+        tensor_list = ", ".join(tensors) or "none"
         return OutputFormat(
             "raw",
             assumption=f"[decode], if a kind in docs/reference/model-cards.md fits the outputs "
             f'({tensor_list}); with the current task = "raw", they are passed undecoded to your '
             "program or operator",
         )
+
+    def _arrays_where(self, condition: Callable[[NDArray[Any]], bool]) -> dict[str, NDArray[Any]]:
+        """Returns the outputs that meet *condition*, by name."""
+        return {name: array for name, array in self._arrays.items() if condition(array)}
 
     def _classifier_format(self) -> OutputFormat | None:
         """Recognises an embedding, or one row of scores per head. Axes of length 1 are ignored."""
@@ -150,25 +163,24 @@ class OutputFormatDetector:
             return None
 
         # A single number is an age, or the best class, which the scores also give.
-        arrays = {n: a for n, a in self._arrays.items() if a.size > 1}
-        matching_labels = [n for n, a in arrays.items() if a.size == len(facts.labels)]
+        arrays = self._arrays_where(lambda array: array.size > 1)
+        matching_labels = [name for name in arrays if arrays[name].size == len(facts.labels)]
         if len(matching_labels) == 1:  # features, or another head's scores, have no names
             arrays = {matching_labels[0]: arrays[matching_labels[0]]}
-        widths = {n: a.size for n, a in arrays.items() if a.size == max(a.shape, default=0)}
+        widths = {name: array.size for name, array in arrays.items() if _is_vector(array)}
 
         if len(widths) == 1 and not facts.labels:
             ((name, _),) = widths.items()
             if re.search("embed|feature|pooler", name.lower()):  # maybe beside what it was made of
                 return OutputFormat("embed", "embed", {"vector": name})
 
-        if not widths or len(widths) != len(arrays) or any("box" in n.lower() for n in arrays):
+        has_boxes = any("box" in name.lower() for name in arrays)
+        if not widths or len(widths) != len(arrays) or has_boxes:
             return None
-        float_arrays = [a for a in arrays.values() if a.dtype.kind == "f"]
-        if (
-            not facts.task
-            and not facts.labels
-            and any(abs(a).max() > _MAX_LOGIT for a in float_arrays)
-        ):
+
+        float_arrays = [array for array in arrays.values() if array.dtype.kind == "f"]
+        has_coordinates = any(abs(array).max() > _MAX_LOGIT for array in float_arrays)
+        if has_coordinates and not facts.task and not facts.labels:
             return None
 
         if len(arrays) > 1:
@@ -182,7 +194,7 @@ class OutputFormatDetector:
         ((name, width),) = widths.items()
         values = arrays[name].astype(np.float64)
         are_probabilities = self._tried and values.min() >= 0 and abs(values.sum() - 1) < 0.01
-        if facts.task or are_probabilities or width in (len(facts.labels), 1000, 1001):
+        if facts.task or are_probabilities or width in (len(facts.labels), *_IMAGENET_CLASSES):
             return OutputFormat("classify", "classify", {"scores": name})
         if width >= 128 and width % 32 == 0:
             assumption = (
@@ -194,9 +206,9 @@ class OutputFormatDetector:
 
     def _row_format(self) -> OutputFormat | None:
         """Recognises boxes after built-in NMS, one row per box with its score and class."""
-        tables = {
-            n: a for n, a in self._arrays.items() if a.ndim in (2, 3) or _is_detection_output(a)
-        }
+        tables = self._arrays_where(
+            lambda array: array.ndim in (2, 3) or _is_detection_output(array)
+        )
         if len(tables) != 1 or self._facts.task == "classify":  # masks and counts may be beside it
             return None
         ((name, array),) = tables.items()
@@ -224,10 +236,13 @@ class OutputFormatDetector:
 
         if _is_detection_output(array):
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
-        columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
+
+        columns = fitting[0]
+        if "flat" in name:
+            columns = next((layout for layout in fitting if "score class" in layout), columns)
         keypoints, assumption = self._keypoints(width - len(columns.split()))
         layouts = [columns]
-        layouts += [c for c in fitting if c != columns and len(c.split()) == width]
+        layouts += [other for other in fitting if other != columns and len(other.split()) == width]
         if array.ndim == 3 and columns == CORNER_COLUMNS and width == len(columns.split()):
             layouts = _corners_or_centres(rows)
         columns, *alternatives = layouts
@@ -242,7 +257,7 @@ class OutputFormatDetector:
     def _dense_format(self) -> OutputFormat | None:
         """Recognises all boxes of a YOLO in one tensor, possibly beside masks or feature maps."""
         # YOLOv4's boxes [n, boxes, 1, 4] count as such a tensor.
-        dense = {n: a for n, a in self._arrays.items() if a.ndim < 4 or a.shape[-2:] == (1, 4)}
+        dense = self._arrays_where(lambda array: array.ndim < 4 or array.shape[-2:] == (1, 4))
         if len(dense) != 1:
             return None
         ((name, array),) = dense.items()
@@ -304,29 +319,43 @@ class OutputFormatDetector:
 
     def _stride_format(self) -> OutputFormat | None:
         """Recognises separate box and score tensors per stride, as face detectors have them."""
-        boxes = [a for a in self._arrays.values() if a.ndim in (2, 3) and a.shape[-1] == 4]
-        boxes.sort(key=lambda a: -a.shape[-2])
-        width, height = self._size
-        cells = [(width // s) * (height // s) for s in (8, 16, 32)]
-        anchors_per_cell = {a.shape[-2] / n for a, n in zip(boxes, cells, strict=False) if n}
-        if len(boxes) != 3 or len(anchors_per_cell) != 1 or not min(anchors_per_cell).is_integer():
+        box_tensors = self._arrays_where(
+            lambda array: array.ndim in (2, 3) and array.shape[-1] == 4
+        )
+        if len(box_tensors) != len(_FACE_STRIDES):
             return None
-        are_distances = float(np.mean([(a < 0).mean() for a in boxes])) < 0.02
+
+        width, height = self._size
+        box_counts = sorted((array.shape[-2] for array in box_tensors.values()), reverse=True)
+        anchors_per_cell = set()
+        for box_count, stride in zip(box_counts, _FACE_STRIDES, strict=True):
+            cell_count = (width // stride) * (height // stride)
+            if cell_count:
+                anchors_per_cell.add(box_count / cell_count)
+        if len(anchors_per_cell) != 1 or not min(anchors_per_cell).is_integer():
+            return None
+
+        negative_shares = [(array < 0).mean() for array in box_tensors.values()]
+        are_distances = float(np.mean(negative_shares)) < _MAX_NEGATIVE_DISTANCE_SHARE
         coding = {"box_coding": "distances"} if are_distances else {}
         return OutputFormat("detect", "anchor-free", options=coding)
 
     def _map_format(self) -> OutputFormat | None:
         """Recognises undecoded maps per stride, which exporters for NPUs leave of a YOLO."""
-        maps = maps_of([a[0] for a in self._arrays.values() if a.ndim > 3], self._size)
-        layers = [[m.reshape(-1, math.prod(m.shape[2:])) for m in layer] for layer in maps.values()]
-        widths = {tuple(sorted(a.shape[1] for a in layer)) for layer in layers}
+        maps = maps_of([array[0] for array in self._arrays.values() if array.ndim > 3], self._size)
+        layers = []  # for each stride, its maps as tables with one row per cell
+        for stride_maps in maps.values():
+            layers.append([grid.reshape(-1, math.prod(grid.shape[2:])) for grid in stride_maps])
+        widths = {tuple(sorted(table.shape[1] for table in layer)) for layer in layers}
         if len(layers) < 2 or len(widths) != 1:
             return None
 
         (width, *other_widths) = widths.pop()
-        label_count = len(self._facts.labels) or 80
+        label_count = len(self._facts.labels) or _COCO_CLASSES
         if other_widths or width == 64 + label_count:
-            return self._distance_format([a for layer in layers for a in layer], label_count)
+            tables = [table for layer in layers for table in layer]
+            return self._distance_format(tables, label_count)
+
         boxes_per_cell = 1 if width == 5 + label_count else 3
         if width % boxes_per_cell or width < 6 * boxes_per_cell:
             return None
@@ -357,14 +386,20 @@ class OutputFormatDetector:
     def _distance_format(self, arrays: list[NDArray[Any]], label_count: int) -> OutputFormat | None:
         """Recognises a map of distances to the four sides, one of scores, and optionally one of
         their sum. Distances and scores may also share a map."""
-        widths = {a.shape[1] for a in arrays}
-        bins = next((n for n in (16, 17, 8, 1) if {4 * n, 4 * n + label_count} & widths), 0)
+        widths = {array.shape[1] for array in arrays}
+        for bins in _DISTANCE_BINS:
+            if 4 * bins in widths or 4 * bins + label_count in widths:
+                break
+        else:
+            return None
+
         classes = max(widths - {4 * bins}, default=0)
         first_score_column = 0 if 4 * bins in widths else 4 * bins
-        scores = [a[:, first_score_column:] for a in arrays if a.shape[1] == classes]
-        activation = _activation_of(np.concatenate(scores), "none") if bins and scores else None
+        scores = [array[:, first_score_column:] for array in arrays if array.shape[1] == classes]
+        activation = _activation_of(np.concatenate(scores), "none") if scores else None
         if activation is None:
             return None
+
         options = {"box_coding": "distances", "offset": 0.5, **activation}
         options |= {"bins": bins} if bins > 1 else {}
         classes -= first_score_column
@@ -389,15 +424,15 @@ class OutputFormatDetector:
 
     def _anchor_format(self) -> OutputFormat | None:
         """Recognises encodings against the anchors of well-known detectors, by their count."""
-        arrays = {n: a for n, a in self._arrays.items() if a.ndim == 3}
-        boxes = [n for n, a in arrays.items() if a.shape[-1] == 4]
+        arrays = self._arrays_where(lambda array: array.ndim == 3)
+        boxes = [name for name, array in arrays.items() if array.shape[-1] == 4]
         if len(boxes) != 1:
             return None
 
         for anchors, options, pixels in _ANCHORS:
             count = len(make_anchors(msgspec.convert(anchors, Anchors), *self._size))
-            per_anchor = [n for n, a in arrays.items() if a.shape[1] == count]
-            fitting = [n for n in per_anchor if arrays[n].shape[-1] != _FACE_POINT_COLUMNS]
+            per_anchor = [name for name, array in arrays.items() if array.shape[1] == count]
+            fitting = [name for name in per_anchor if arrays[name].shape[-1] != _FACE_POINT_COLUMNS]
             if len(fitting) != 2 or boxes[0] not in fitting:
                 continue
 
@@ -448,7 +483,7 @@ class OutputFormatDetector:
         if len(arrays) != 2 or not self._tried:
             return None
         boxes_name = roles["boxes"]
-        scores_name = next(n for n in arrays if n != boxes_name)
+        scores_name = next(name for name in arrays if name != boxes_name)
         boxes = arrays[boxes_name].reshape(-1, arrays[boxes_name].shape[-1]).astype(np.float32)
         scores = arrays[scores_name]
         if scores.ndim == 3 and scores.shape[2] == len(boxes):
@@ -470,7 +505,7 @@ class OutputFormatDetector:
         # Most boxes in a noise image have no real class. In DETR, "nothing" is the last class.
         medians = np.median(scores.reshape(-1, last_column + 1), axis=0)
         is_mostly_high = medians > (0 if are_logits else 0.5)
-        background_columns = [c for c in (0, last_column) if is_mostly_high[c]]
+        background_columns = [column for column in (0, last_column) if is_mostly_high[column]]
         if are_logits and last_column + 1 in (92, len(self._facts.labels) + 1):
             background_columns = [last_column]
         if background_columns and last_column:
@@ -546,6 +581,11 @@ def _activation_of(scores: NDArray[Any], default: str) -> dict[str, object] | No
         return None
     activation = "none" if are_probabilities else "sigmoid"
     return {} if activation == default else {"activation": activation}
+
+
+def _is_vector(array: NDArray[Any]) -> bool:
+    """Returns whether all axes of *array* but one have length 1."""
+    return array.size == max(array.shape, default=0)
 
 
 def _is_detection_output(array: NDArray[Any]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import platform
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -19,6 +19,10 @@ from edgesdk.node.diagnostics.conformance import check_conformance
 from edgesdk.node.diagnostics.system import check_machine, interpreter
 from edgesdk.support.records import Check, CheckState
 
+if TYPE_CHECKING:
+    from edgesdk.models.validation.verify import VerifyResult
+
+_ESSENTIAL_AREAS = ("core", "capture")
 _TRIAL_FIELDS = (
     "backend",
     "device",
@@ -47,22 +51,13 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
         step = "uninstall one of the two"
         findings.append(Check("backends", "broken", str(error), step, area="extras"))
 
-    has_backend = any(backend["available"] for backend in backends)
-    devices = {b["name"]: [d.name for d in b["devices"] if d.kind != "cpu"] for b in backends}
     cache = cache_directory(NodeConfig())
-    trials = try_devices(devices, cache)
-    unavailable = {
-        b["name"]: f"{b['detail']}; next: {b['next_step']}" for b in backends if b["reason"]
-    }
-    agreeing = {(t.backend, t.device) for t in trials if t.outcome == "agrees"}
-    located = [(d.pci, (b["name"], d.name)) for b in backends for d in b["devices"] if d.pci]
-    # Of several backends for one PCI address, one with a correct result sorts last and wins.
-    device_by_pci = dict(sorted(located, key=lambda entry: entry[1] in agreeing))
-    checks = check_accelerators(Path("/"), unavailable, devices, trials, places=device_by_pci)
-    findings += [msgspec.structs.replace(finding, area="accelerators") for finding in checks]
+    trials, accelerator_checks = _examine_accelerators(backends, cache)
+    findings += accelerator_checks
 
+    has_backend = any(backend["available"] for backend in backends)
     is_essential_broken = any(
-        f.area in ("core", "capture") and f.state == "broken" for f in findings
+        finding.area in _ESSENTIAL_AREAS and finding.state == "broken" for finding in findings
     )
     document = {
         "schema": 1,
@@ -76,7 +71,7 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
         "ready": has_backend and not is_essential_broken,  # a model can run on frames here
         "backends": backends,
         "findings": findings,
-        "trials": [{"model": t.file, **{k: getattr(t, k) for k in _TRIAL_FIELDS}} for t in trials],
+        "trials": [_describe_trial(trial) for trial in trials],
     }
     if conformance:
         document["conformance"] = [
@@ -87,12 +82,69 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
     return document
 
 
+def _examine_accelerators(
+    backends: list[dict[str, Any]], cache: Path
+) -> tuple[list[VerifyResult], list[Check]]:
+    """Tries the accelerators of *backends* with the models in *cache*.
+
+    Returns the trials, and a check for each accelerator, whether or not a backend can use it.
+    """
+    accelerator_names = {}
+    unavailable_reasons = {}
+    for backend in backends:
+        name = backend["name"]
+        accelerator_names[name] = [
+            device.name for device in backend["devices"] if device.kind != "cpu"
+        ]
+        if backend["reason"]:
+            unavailable_reasons[name] = f"{backend['detail']}; next: {backend['next_step']}"
+
+    trials = try_devices(accelerator_names, cache)
+    checks = check_accelerators(
+        Path("/"),
+        unavailable_reasons,
+        accelerator_names,
+        trials,
+        places=_devices_by_pci_address(backends, trials),
+    )
+    return trials, [msgspec.structs.replace(check, area="accelerators") for check in checks]
+
+
+def _devices_by_pci_address(
+    backends: list[dict[str, Any]], trials: list[VerifyResult]
+) -> dict[str, tuple[str, str]]:
+    """Returns the backend and device at each PCI address. Of several, one with a correct result
+    wins."""
+    agreeing = {(trial.backend, trial.device) for trial in trials if trial.outcome == "agrees"}
+    devices: dict[str, tuple[str, str]] = {}
+    for backend in backends:
+        for device in backend["devices"]:
+            route = backend["name"], device.name
+            if device.pci and (route in agreeing or devices.get(device.pci) not in agreeing):
+                devices[device.pci] = route
+    return devices
+
+
+def _describe_trial(trial: VerifyResult) -> dict[str, Any]:
+    fields = {name: getattr(trial, name) for name in _TRIAL_FIELDS}
+    return {"model": trial.file, **fields}
+
+
+def _agreeing_devices(document: dict[str, Any]) -> set[tuple[str, str]]:
+    """Returns the backend and device of each trial in *document* that gave a correct result."""
+    return {
+        (trial["backend"], trial["device"])
+        for trial in document["trials"]
+        if trial["outcome"] == "agrees"
+    }
+
+
 def backend_checks(document: dict[str, Any]) -> list[Check]:
     """Returns one check for each backend in *document*, a result of :func:`examine`.
 
     It is ``ok`` if a device gave a correct result: a CPU in the probe, or another one in a trial.
     """
-    agreeing = {(t["backend"], t["device"]) for t in document["trials"] if t["outcome"] == "agrees"}
+    agreeing = _agreeing_devices(document)
     return [_backend_check(backend, agreeing) for backend in document["backends"]]
 
 
@@ -107,15 +159,21 @@ def _backend_check(backend: dict[str, Any], agreeing: set[tuple[str, str]]) -> C
             detail = f"{version_list}: {detail}"
         return Check(name, "missing", detail, backend["next_step"])
 
-    working = [d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing]
-    unconfirmed = ", ".join(d.name for d in backend["devices"] if d not in working)
+    working = []
+    unconfirmed = []
+    for device in backend["devices"]:
+        if device.kind == "cpu" or (name, device.name) in agreeing:
+            working.append(f"{device.name} ({device.full_name})")
+        else:
+            unconfirmed.append(device.name)
+
     detail = version_list or backend["version"]
     state: CheckState = "limited" if unconfirmed else "missing"
     if working:
         state = "ok"
-        detail += " on " + ", ".join(f"{d.name} ({d.full_name})" for d in working)
+        detail += " on " + ", ".join(working)
     if unconfirmed:
-        detail += f"; unconfirmed, see accelerators: {unconfirmed}"
+        detail += f"; unconfirmed, see accelerators: {', '.join(unconfirmed)}"
     return Check(name, state, detail, backend["warning"] if unconfirmed else "")
 
 
@@ -131,11 +189,9 @@ def conformance_checks(document: dict[str, Any]) -> list[Check]:
             continue
 
         # Consistent results may still be wrong ones.
-        is_confirmed = any("the cpu" in check["name"] for check in result["checks"]) or any(
-            (t["backend"], t["device"], t["outcome"])
-            == (result["backend"], result["device"], "agrees")
-            for t in document["trials"]
-        )
+        has_agreeing_trial = (result["backend"], result["device"]) in _agreeing_devices(document)
+        was_compared = any("the cpu" in check["name"] for check in result["checks"])
+        is_confirmed = has_agreeing_trial or was_compared
         detail = f"{count} checks passed with {result['model']}"
         if not is_confirmed:
             detail += "; agreement with the CPU is not confirmed"

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 # The number of installed models to try on a device before giving up on a comparison.
 _MAX_MODELS = 3
-_BY_EVIDENCE = ("agrees", "disagrees", "runs", "failed", "unavailable", "absent")
+# From the trial that got furthest to the one that failed earliest.
+_OUTCOME_ORDER = ("agrees", "disagrees", "runs", "failed", "unavailable", "absent")
 
 
 def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[VerifyResult]:
@@ -32,7 +33,7 @@ def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[Verif
 
 def best_trial(trials: Iterable[VerifyResult]) -> VerifyResult | None:
     """Returns the one of *trials* that got furthest."""
-    return min(trials, key=lambda trial: _BY_EVIDENCE.index(trial.outcome), default=None)
+    return min(trials, key=lambda trial: _OUTCOME_ORDER.index(trial.outcome), default=None)
 
 
 def installed_for(
@@ -46,12 +47,13 @@ def installed_for(
     runnable_backends = {backend.name, *getattr(backend, "runs_variants_of", ())}
     cards = [entry.card for entry in ModelRegistry(cache).list() if entry.card is not None]
     for card in sorted(cards, key=lambda card: -len(card.variants)):
-        variants = (
-            v for v in card.variants if runnable_backends & set(v.backends) and card.is_present(v)
-        )
-        files = (file for file in map(card.model_file, variants) if backend.supports(file, device))
-        if (file := next(files, None)) is not None:
-            yield card, file
+        for variant in card.variants:
+            if runnable_backends.isdisjoint(variant.backends) or not card.is_present(variant):
+                continue
+            file = card.model_file(variant)
+            if backend.supports(file, device):
+                yield card, file
+                break
 
 
 def _try_device(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
@@ -60,6 +62,7 @@ def _try_device(backend: Backend, device: str, cache: Path) -> list[VerifyResult
 
     if (result := run_self_test(backend, device)) is not None:
         return [VerifyResult(backend=backend.name, device=device, **result._asdict())]
+
     trials = []
     try:
         for card, file in installed_for(backend, device, cache):

@@ -20,23 +20,43 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 MEMORY_BYTES = 2 << 30
-_THREADS = 64
-_FILES = 256
+_MAX_THREADS = 64
+_MAX_OPEN_FILES = 256
 
-_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
-_LOAD, _EQUAL, _GREATER_OR_EQUAL, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
-_ALLOW, _REFUSE, _UNKNOWN, _KILL = 0x7FFF0000, 0x00050001, 0x00050026, 0x80000000
+# The arguments of prctl.
+_PR_SET_SECCOMP = 22
+_PR_SET_NO_NEW_PRIVS = 38
+_SECCOMP_MODE_FILTER = 2
+
+# The instructions of classic BPF.
+_LOAD = 0x20
+_EQUAL = 0x15
+_GREATER_OR_EQUAL = 0x35
+_ANY_BIT = 0x45
+_RETURN = 0x06
+
+# The offsets in struct seccomp_data, which the filter loads from.
+_CALL_NUMBER_OFFSET = 0
+_ARCHITECTURE_OFFSET = 4
+_FIRST_ARGUMENT_OFFSET = 16
+
+# The filter's results.
+_ALLOW = 0x7FFF0000
+_REFUSE = 0x00050001  # the call fails with EPERM
+_UNKNOWN = 0x00050026  # the call fails with ENOSYS
+_KILL = 0x80000000
+
 _CLONE_THREAD = 0x00010000
-_X32 = 0x40000000
+_X32 = 0x40000000  # this bit marks the call numbers of x86-64's 32-bit ABI
 
 # OpenCV's window functions, which are stubbed so that scripts run unchanged.
-_WINDOWS = (
+_WINDOW_FUNCTIONS = (
     *("namedWindow", "moveWindow", "resizeWindow", "destroyWindow", "destroyAllWindows"),
     *("setWindowTitle", "setWindowProperty", "setMouseCallback", "setTrackbarPos"),
 )
 
 
-class _Numbers(NamedTuple):
+class _SystemCalls(NamedTuple):
     """Holds an architecture's audit id and system call numbers."""
 
     architecture: int
@@ -48,13 +68,13 @@ _CLONE3 = 435
 # fork, vfork, sched_setaffinity, ptrace, unshare, setns; calls that allocate memory outside the
 # limits (shmget, semget, msgget); and calls that run kernel work or inspect other processes
 # (io_uring_setup, bpf, perf_event_open, userfaultfd, keyctl, add_key, request_key).
-_NUMBERS: Mapping[str, _Numbers] = {
-    "x86_64": _Numbers(
+_SYSTEM_CALLS: Mapping[str, _SystemCalls] = {
+    "x86_64": _SystemCalls(
         0xC000003E,
         56,
         (57, 58, 203, 101, 272, 308, 29, 64, 68, 425, 321, 298, 323, 250, 248, 249),
     ),
-    "aarch64": _Numbers(
+    "aarch64": _SystemCalls(
         0xC00000B7, 220, (122, 117, 97, 268, 194, 190, 186, 425, 280, 241, 282, 219, 217, 218)
     ),
 }
@@ -64,8 +84,9 @@ def main() -> None:
     """Runs the script ``sys.argv[1]`` on the CPU ``sys.argv[2]``. On an exception, prints the
     traceback and exits with code 1.
     """
-    script, processor = sys.argv[1], int(sys.argv[2])
-    confine(processor)
+    script = sys.argv[1]
+    confine(processor=int(sys.argv[2]))
+
     import cv2
 
     from edgesdk import camera
@@ -77,6 +98,7 @@ def main() -> None:
     folder = os.path.dirname(script)
     sys.path.insert(0, folder)
     os.chdir(folder)  # scripts often open neighbouring files by relative path
+
     try:
         runpy.run_path(script, run_name="__main__")
     except SystemExit as error:
@@ -100,23 +122,25 @@ def confine(processor: int) -> None:
         (resource.RLIMIT_AS, MEMORY_BYTES),
         (resource.RLIMIT_FSIZE, 0),
         (resource.RLIMIT_CORE, 0),
-        (resource.RLIMIT_NOFILE, _FILES),
+        (resource.RLIMIT_NOFILE, _MAX_OPEN_FILES),
     ):
         resource.setrlimit(limit_kind, (limit, limit))
+
     release = tuple(int(part) for part in platform.release().split(".")[:2])
     if release >= (5, 14):  # older kernels count all processes of the user
-        resource.setrlimit(resource.RLIMIT_NPROC, (_THREADS, _THREADS))
-    _filter_system_calls(_NUMBERS[platform.machine()])
+        resource.setrlimit(resource.RLIMIT_NPROC, (_MAX_THREADS, _MAX_THREADS))
+
+    _filter_system_calls(_SYSTEM_CALLS[platform.machine()])
 
 
-def _filter_system_calls(numbers: _Numbers) -> None:
+def _filter_system_calls(numbers: _SystemCalls) -> None:
     # Each instruction is: code, jump if true, jump if false, operand. The filter cannot read
     # clone3's flags, so it reports clone3 as unknown, and glibc falls back to clone.
     program = [
-        (_LOAD, 0, 0, 4),
+        (_LOAD, 0, 0, _ARCHITECTURE_OFFSET),
         (_EQUAL, 1, 0, numbers.architecture),
         (_RETURN, 0, 0, _KILL),
-        (_LOAD, 0, 0, 0),
+        (_LOAD, 0, 0, _CALL_NUMBER_OFFSET),
         (_GREATER_OR_EQUAL, 0, 1, _X32),
         (_RETURN, 0, 0, _REFUSE),
         (_EQUAL, 0, 1, _CLONE3),
@@ -128,13 +152,16 @@ def _filter_system_calls(numbers: _Numbers) -> None:
         ),
         (_EQUAL, 1, 0, numbers.clone),
         (_RETURN, 0, 0, _ALLOW),
-        (_LOAD, 0, 0, 16),
+        (_LOAD, 0, 0, _FIRST_ARGUMENT_OFFSET),
         (_ANY_BIT, 0, 1, _CLONE_THREAD),
         (_RETURN, 0, 0, _ALLOW),
         (_RETURN, 0, 0, _REFUSE),
     ]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *i) for i in program))
+
+    instructions = [struct.pack("=HBBI", *instruction) for instruction in program]
+    code = ctypes.create_string_buffer(b"".join(instructions))
     header = struct.pack("@HP", len(program), ctypes.addressof(code))
+
     libc = ctypes.CDLL(None, use_errno=True)
     for arguments in (
         (_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0),
@@ -193,16 +220,26 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             own = cv2.data.haarcascades + re.split(r"[\\/]", path)[-1]
             return bool(super().load(path if os.path.exists(path) else own))
 
-    cv2.VideoCapture, cv2.VideoWriter, cv2.CascadeClassifier = camera.open, Writer, Cascade
-    cv2.imshow, cv2.imwrite = show, write
-    positions: dict[str, int] = {}
-    cv2.waitKey = cv2.waitKeyEx = cv2.pollKey = lambda delay=0: -1
-    cv2.getWindowProperty = lambda *arguments: 1.0  # nobody closes it
-    cv2.createTrackbar = lambda name, window, value, *rest: positions.update({name: value or 0})
-    cv2.getTrackbarPos = lambda name, window: positions.get(name, 0)
+    cv2.VideoCapture = camera.open
+    cv2.VideoWriter = Writer
+    cv2.CascadeClassifier = Cascade
+    cv2.imshow = show
+    cv2.imwrite = write
     # The video file that the script was written for is neither present nor needed.
     cv2.samples.findFile = lambda path, *rest, **keywords: cv2.samples.findFileOrKeep(path)
-    for name in _WINDOWS:
+    _replace_user_input(cv2)
+
+
+def _replace_user_input(cv2: Any) -> None:
+    """Makes OpenCV's windows behave as if nobody touched them."""
+    positions: dict[str, int] = {}
+    cv2.createTrackbar = lambda name, window, value, *rest: positions.update({name: value or 0})
+    cv2.getTrackbarPos = lambda name, window: positions.get(name, 0)
+
+    for name in ("waitKey", "waitKeyEx", "pollKey"):
+        setattr(cv2, name, lambda delay=0: -1)  # no key was pressed
+    cv2.getWindowProperty = lambda *arguments: 1.0  # nobody closes it
+    for name in _WINDOW_FUNCTIONS:
         setattr(cv2, name, lambda *arguments: None)
 
 
