@@ -24,7 +24,8 @@
 set -eu
 native=$(cd "$(dirname "$0")" && pwd)
 build=$(realpath -m "${BUILD:-$native/build-check}")
-clang=${CLANG:-$(command -v clang || command -v clang-14)}
+# Most checks need no clang, so its absence is an error only where it is called.
+clang=${CLANG:-$(command -v clang || command -v clang-14 || echo clang)}
 
 # NAME OPTION...: builds, then runs the tests.
 tested() {
