@@ -405,6 +405,10 @@ class Publisher:
 
     def _wait_for_capture_time(self, decoded: DecodedFrame) -> int:
         """Returns the capture time of *decoded*. A frame with a media time waits until then."""
+        if self._source.kind is Kind.RECORDING:
+            # The stored time identifies the frame, and goes back where the machine has rebooted.
+            return decoded.taken_ns
+
         if decoded.media_ns is None:
             # A new connection may begin with video from before the end of the last one.
             self._capture_ns = max(decoded.taken_ns or time.monotonic_ns(), self._capture_ns + 1)
