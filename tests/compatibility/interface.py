@@ -17,6 +17,7 @@ import importlib.metadata
 import importlib.util
 import inspect
 import ipaddress
+import itertools
 import json
 import re
 import sys
@@ -350,6 +351,70 @@ def client_protocol() -> Facts:
     return facts
 
 
+def sharing_protocol() -> Facts:
+    """Verbs, claim states and message fields of the nodes that share cameras."""
+    import msgspec
+
+    from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
+    from edgesdk.history.operations import NodeEvents
+    from edgesdk.integrations.clients import relay
+    from edgesdk.node import peer_cameras, watch_editor
+    from edgesdk.node.sharing import claims, edits, entries, handover
+
+    facts: Facts = {f"ClaimState.{state.name}": state.value for state in claims.ClaimState}
+    (message,) = claims.pack_announcement(claims.Announcement(), itertools.count())
+    facts["announcement prefix"] = message[:2].hex()
+
+    requests = (
+        *(handover.HANDOVER, edits._INDEX, edits._BLOB, relay.FRAMES),
+        *(peer_cameras._CAMERAS, peer_cameras._IMAGES, watch_editor._READ),
+    )
+    facts |= {f"verb {request.verb}": None for request in requests}
+
+    messages = {
+        "announcement": claims.Announcement,
+        "handover": handover.CameraHandover,
+        "signed index": entries.SignedIndex,
+        "index": entries.CameraIndex,
+        "entry": entries.CameraEntry,
+        "frame poll": relay.FramePoll,
+        "relayed frames": relay.RelayedFrames,
+        "live camera": peer_cameras.PeerCamera,
+        "images request": peer_cameras._ImagesRequest,
+        "images": peer_cameras._Images,
+        "watch request": watch_editor._PeerRequest,
+        "watch settings": watch_editor.WatchSettings,
+        "count request": CountRequest,
+        "counts": NodeCounts,
+        "events": NodeEvents,
+    }
+    for name, kind in messages.items():
+        facts |= _message_fields(name, msgspec.inspect.type_info(kind))
+    return facts
+
+
+def _message_fields(path: str, kind: Any) -> Facts:
+    """Describes each struct within the msgspec type *kind* as the call that its sender makes: by
+    position if it travels as an array, and by name otherwise. So a new field needs a default."""
+    import msgspec
+
+    facts: Facts = {}
+    if hasattr(kind, "fields"):
+        is_array = getattr(kind, "array_like", isinstance(kind, msgspec.inspect.NamedTupleType))
+        words = []
+        for field in kind.fields:
+            default = "" if field.required else "=..."
+            words.append(f"{'' if is_array else ':'}{field.encode_name}{default}")
+            facts |= _message_fields(f"{path}.{field.encode_name}", field.type)
+        facts[path] = {"parameters": words}
+
+    parts = [getattr(kind, name, None) for name in ("type", "item_type", "value_type")]
+    for part in (*parts, *getattr(kind, "types", ()), *getattr(kind, "item_types", ())):
+        if part is not None:
+            facts |= _message_fields(path, part)
+    return facts
+
+
 def parameters() -> Facts:
     """Parameters of the built-in applications, which configurations set by name."""
     from edgesdk import programs
@@ -423,7 +488,7 @@ PARTS: dict[str, Callable[[], Facts]] = {
     part.__name__: part
     for part in (
         *(python, commands, routes, metrics, mqtt, home_assistant, c, c_client, client_protocol),
-        *(parameters, operators, documents, environment),
+        *(sharing_protocol, parameters, operators, documents, environment),
     )
 }
 

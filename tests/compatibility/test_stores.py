@@ -32,6 +32,7 @@ from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
+from edgesdk.history.counts.silences import read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.frame_annotations import read_verdicts
 from edgesdk.history.store.location import recorded_applications
@@ -41,8 +42,12 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import read_choices
 from edgesdk.models.registry import pin_of
+from edgesdk.node.sharing.entries import decode_entry
+from edgesdk.node.sharing.entry_store import EntryStore
+from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.agent import recall
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
@@ -72,6 +77,7 @@ def except_releases(*releases: str) -> pytest.MarkDecorator:
 
 since_7956fbe8 = except_releases("9540f5f")
 since_c324fc69 = except_releases("9540f5f", "7956fbe8")
+since_0cce74c7 = except_releases("9540f5f", "7956fbe8", "c324fc69")
 
 
 @pytest.fixture(params=ARCHIVES, ids=release_of)
@@ -401,3 +407,61 @@ def test_a_clients_certificate_is_still_a_clients(written) -> None:
     certificate = x509.load_pem_x509_certificate(bundle)
     assert subject_of(certificate).role == "client"
     Credentials.load("state/pool/node.bundle", now=now).check(certificate, now)
+
+
+@since_0cce74c7
+def test_a_standby_still_runs_the_editors_camera_and_program(written) -> None:
+    was = written["shared_cameras"]
+    now = msgspec.convert(was["now"], datetime)
+    node = Credentials.load("shared/authority/standby.bundle", now=now)
+    store = EntryStore(Path("shared/standby/state"), node)
+    store.applied.signed.check_signature(node, now)
+    index = store.applied.signed.index()
+    assert_whole(index, was["index"])
+    assert_whole(decode_entry(store.applied.blobs, index.cameras["door"].entry), was["entry"])
+
+    config = store.merged_into(Config(node=NodeConfig(programs=True)))
+    assert not store.warnings
+    assert_whole(config.cameras["door"], was["entry"]["camera"])
+    assert config.notifications["phone"].covers("door")
+    assert load_application(config.apps["walkers"].app).name == "walkers"
+
+
+@since_0cce74c7
+def test_earlier_owners_of_a_shared_camera(written) -> None:
+    periods = OwnerLog(Path("shared/standby/state")).periods()
+    assert_whole(periods, written["shared_cameras"]["owners"])
+
+
+@since_0cce74c7
+def test_totals(written) -> None:
+    store = TotalsStore(Path("shared/standby/state"))
+    store.open()
+    store.close(PATIENCE)
+    assert_whole(store.totals(), written["shared_cameras"]["totals"])
+
+
+@since_0cce74c7
+@pytest.mark.parametrize("node", ["editor", "standby"])
+def test_counts_and_crossings(written, in_process, node: str) -> None:
+    was = written["shared_cameras"]
+    where = ("--history", f"shared/{node}/history", "--json")
+    code, out, err = in_process("counts", *was["days"], *where)
+    assert code == 0, err
+    assert_whole(json.loads(out)["counters"], was[node]["counters"])
+
+    code, out, err = in_process("query", was["sql"], *where)
+    assert code == 0, err
+    assert_whole([json.loads(line) for line in out.splitlines()], was[node]["crossings"])
+
+
+@since_0cce74c7
+def test_silences_of_a_clients_camera(written) -> None:
+    was = written["silences"]
+    silences = read_silences(Path("state"), "door", was["period"])
+    assert_whole(silences["watch", "gate"], was["spans"])
+
+
+@since_0cce74c7
+def test_web_accounts_keep_the_right_to_edit(written) -> None:
+    assert existing_accounts(Path("state")).rights() == {"admin": True, "guard": False}

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``c324fc69`` or later, with its
+Run it with the Python of an installation of the release, ``0cce74c7`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -24,6 +24,7 @@ import tarfile
 import tempfile
 import time
 import zipfile
+from contextlib import closing
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ import httpx
 import msgspec
 import numpy as np
 
+from edgesdk import start_node
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
@@ -55,6 +57,7 @@ from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
+from edgesdk.history.counts.silences import SilenceStore, read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.location import HistoryNote, leave_note
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
@@ -63,9 +66,13 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.registry import pin_of
 from edgesdk.models.score_head import ScoreHead
+from edgesdk.node.sharing.entries import decode_entry
+from edgesdk.node.sharing.entry_store import EntryStore
+from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.accounting.totals import saved_totals
 from edgesdk.runtime.pipeline import ladders, score_heads
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_state import OperatorState, StateBundle
@@ -75,10 +82,12 @@ from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
 from edgesdk.support.durations import DiskSpace
+from edgesdk.support.listen import free_port
 
 # Last, so that edgesdk is the installed one.
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from tests.conftest import CELLS_CARD, SIDE, cells_model
+from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.waiting import PATIENCE, wait_for
 
 EDGESDK = str(Path(sys.executable).with_name("edgesdk"))
@@ -139,6 +148,40 @@ regions = "frame"
 zones = { "Süd porch" = [[0, 0], [0.5, 0], [0.5, 1], [0, 1]] }
 lines = { gate = [[0.5, 0], [0.5, 1]] }
 """
+WALKERS = """import numpy as np
+
+import edgesdk as edge
+
+@edge.operator(version=1, state=dict)
+def walker(state, frame) -> edge.Detections:
+    state["step"] = state.get("step", 0) + 1
+    left = 10 + 5 * abs(state["step"] % 40 - 20)  # to and fro
+    box = np.array([[left, 40, left + 40, 120]], np.float32)
+    return edge.Detections(box, np.ones(1, np.float32), np.zeros(1, np.int32), ("person",))
+
+@edge.app(deadline="30s")
+def walkers(camera: edge.Camera):
+    tracks = camera.apply(walker).track()
+    gate = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
+    porch = tracks.zone_count(polygon=[(0, 0), (0.5, 0), (0.5, 1), (0, 1)])
+    return {"tracks": tracks, "gate": gate, "porch": porch}
+"""
+SHARING_NODE = """schema = 1
+node = {{ name = "{name}", state = "{name}/state", programs = true }}
+history = {{ path = "{name}/history", free = "0%" }}
+{tables}
+[cluster]
+bundle = "authority/{name}.bundle"
+listen = "127.0.0.1:{port}"
+seeds = ["127.0.0.1:{seed}"]
+discovery = false
+"""
+SHARED_CAMERA = """
+cameras.door = {{ uri = "{uri}", title = "Süd door", nodes = ["editor", "standby"] }}
+apps.walkers.app = "walkers.py:walkers"
+notifications.phone = {{ url = "https://ntfy.example/door", classes = ["cat"] }}
+"""
+CROSSINGS_SQL = "SELECT camera, epoch_us(time) AS us, label, direction FROM crossings ORDER BY 2"
 WATCH_SQL = """SELECT sequence, "Süd porch".now AS inside, gate FROM watch ORDER BY 1"""
 SQL = (
     "SELECT camera, incarnation, sequence, state, epoch_us(time) AS us, "
@@ -396,10 +439,79 @@ def roster() -> dict[str, Any]:
     return {"members": peers.members()}
 
 
+def run_shared_camera(folder: Path) -> None:
+    """Lets the node ``editor`` count on a shared camera, and hand it over to ``standby``."""
+    authority = Authority.create(folder / "authority", "site")
+    (folder / "walkers.py").write_text(WALKERS)
+
+    def start(name: str, port: int, seed: int, tables: str = "", cluster_keys: str = "") -> Any:
+        authority.add(name)
+        text = SHARING_NODE.format(name=name, port=port, seed=seed, tables=tables)
+        (folder / f"{name}.toml").write_text(text + cluster_keys, "utf-8")
+        return start_node(folder / f"{name}.toml")
+
+    def crossings(name: str) -> int:
+        totals = saved_totals(folder / name / "state")
+        return sum(sum(total.counts.values()) for total in totals if total.name.output == "gate")
+
+    here, there = free_port(), free_port()
+    with closing(MockCamera()) as camera:
+        tables = SHARED_CAMERA.format(uri=camera.url)
+        with start("editor", here, there, tables, 'authority = "authority"\n') as editor:
+            wait_for(lambda: crossings("editor"))
+            with start("standby", there, here):
+                wait_for(lambda: crossings("standby") >= 3)
+                editor.close()
+                wait_for(lambda: crossings("standby") >= crossings("editor") + 2)
+
+
+def shared_cameras() -> dict[str, Any]:
+    """A standby's entries, programs, earlier owners and totals, and both nodes' counts."""
+    folder = Path("shared")
+    run_shared_camera(folder)
+
+    state = folder / "standby/state"
+    revision = EntryStore(state, Credentials.load(folder / "authority/standby.bundle")).applied
+    index = revision.signed.index()
+    found = {
+        "now": datetime.now(timezone.utc),
+        "index": index,
+        "entry": decode_entry(revision.blobs, index.cameras["door"].entry),
+        "owners": OwnerLog(state).periods(),
+        "totals": saved_totals(state),
+        "sql": CROSSINGS_SQL,
+        "days": ["--from", moment(time.time() - 86_400), "--to", moment(time.time() + 86_400)],
+    }
+    for name in ("editor", "standby"):
+        where = ("--history", f"shared/{name}/history", "--json")
+        found[name] = {
+            "crossings": lines(edgesdk("query", CROSSINGS_SQL, *where)),
+            "counters": [
+                {key: counter[key] for key in ("camera", "app", "name", "kind")}
+                | {"total": {key: counter["total"][key] for key in ("in", "out", "classes")}}
+                for counter in json.loads(edgesdk("counts", *found["days"], *where))["counters"]
+            ],
+        }
+    return found
+
+
+def silences() -> dict[str, Any]:
+    """Two periods in which a client's camera sent nothing."""
+    store = SilenceStore(Path("state"))
+    for start_us in (10**15, 10**15 + 10**9):
+        store.add({"door": [("watch", "gate")]}, (start_us, start_us + 30 * 10**6), 0)
+    period = 0, 2 * 10**15
+    return {
+        "period": period,
+        "spans": read_silences(Path("state"), "door", period)["watch", "gate"],
+    }
+
+
 def web_accounts() -> dict[str, Any]:
-    """An account with a password and a session, an open invitation, and the web UI's address."""
+    """An editor with a password and a session, an open invitation, and the web UI's address."""
     accounts = NodeAccounts(Path("state"))
     session = accounts.accept(accounts.add("admin"), PASSWORD)
+    accounts.allow_edits("admin", True)
     accounts.advertise("https://cam1.example:8443", "ab" * 32)
     return {
         "now": time.time(),
@@ -413,7 +525,7 @@ def web_accounts() -> dict[str, Any]:
 def home_assistant() -> dict[str, Any]:
     """A device id with a suffix, which a node cannot derive from its name."""
     identity = DeviceIdentity("cam1", Path("state"))
-    identity.take_unique_id()
+    identity.take_other_id()
     return {"id": identity.id, "since": identity.claim()}
 
 
@@ -465,6 +577,10 @@ def portal() -> dict[str, Any]:
             ]
             wait_for(lambda later=later: call("GET", f"jobs/{later}").json()["ended"], every=0.5)
         call("DELETE", f"jobs/{later}")
+        params = {"model": "cells", "classes": ["bright"], "lines": {"Süd": [[0.5, 0], [0.5, 1]]}}
+        watch = job | {"program": "watch", "seconds": 1, "params": params}
+        with_params = call("POST", "jobs", json=watch).json()["id"]
+        wait_for(lambda: call("GET", f"jobs/{with_params}").json()["ended"], every=0.5)
         call("DELETE", "cameras/3")
         tiles = {"url": "https://tiles.example/{z}/{x}/{y}.png", "attribution": "Example"}
         call("POST", "tiles", json=tiles)
@@ -499,7 +615,11 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return member
 
-    stores = ("history", "agent/history-owner", "state", "manager", "portal", "watch", "watch.toml")
+    stores = (
+        *("history", "agent/history-owner", "state", "manager", "portal", "watch", "watch.toml"),
+        *("shared/authority/standby.bundle", "shared/editor/history", "shared/standby/history"),
+        *("shared/standby/state/site", "shared/standby/state/totals"),
+    )
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
             out.add(name, filter=anonymous)
@@ -512,7 +632,8 @@ def main(archive: Path) -> None:
         Path("name.toml").write_text('schema = 1\n[node]\nname = "cam1"\n')
         parts = (
             history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
-            programs, roster, web_accounts, home_assistant, kubernetes, portal,
+            programs, roster, shared_cameras, silences, web_accounts, home_assistant, kubernetes,
+            portal,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
