@@ -20,17 +20,27 @@ T = TypeVar("T")
 
 
 def wait_for(
-    condition: Callable[[], T], what: str = "what was waited for", *, every: float = 0.01
+    condition: Callable[[], T],
+    what: str = "what was waited for",
+    *,
+    every: float = 0.01,
+    skip_s: float = 0.0,
 ) -> T:
     """Polls until *condition* returns something true, and returns that.
 
     *every*: seconds between two looks, more where a look itself costs time: it takes that from
-    what is waited for.
+    what is waited for. *skip_s*: seconds by which each look advances the clock of this process's
+    background loops, so that their polls and retries come early.
     """
     end = (began := time.monotonic()) + PATIENCE
     while not (found := condition()):
         now = time.monotonic()
         assert now < end, f"{what} did not happen within {PATIENCE:g} s"
+        if skip_s:
+            # Not at the top: write_stores.py uses this module with earlier releases.
+            from edgesdk.support.background import advance_loop_time
+
+            advance_loop_time(skip_s)
         time.sleep(max(every, min(0.2, 4 * (now - began))))
         began = time.monotonic()
     return found

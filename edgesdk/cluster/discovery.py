@@ -18,10 +18,9 @@ import select
 import socket
 import struct
 import threading
-import time
 import zlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -34,6 +33,7 @@ from edgesdk.cluster.interfaces import (
 )
 from edgesdk.cluster.pki.credentials import NODE_ID, Credentials
 from edgesdk.errors import UsageError
+from edgesdk.support.background import BackgroundLoop, loop_time
 
 if TYPE_CHECKING:
     from zeroconf import ServiceInfo, Zeroconf
@@ -111,21 +111,24 @@ class Discovery:
         self._nodes: dict[str, DiscoveredNode] = {}
         self._foreign_nodes: dict[tuple[str, str], DiscoveredNode] = {}
         self._lock = threading.Lock()
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="edgesdk-discovery", daemon=True)
         self._session: _Session | None = None
+        self._bindings: _Bindings = ()
         self._last_failure = ""
-        self._closer: socket.socket | None = None  # closing it wakes the thread
+        self._remind_at_s = loop_time() + _REMIND_POLLS * poll_seconds
+        # The pause also lets a burst of changes cause one restart.
+        self._loop = BackgroundLoop("discovery", self._poll, poll_seconds, on_stop=self._stop)
+        self._changes: _AddressChanges | None = None
 
     def start(self) -> None:
-        self._thread.start()
+        with suppress(OSError):  # without netlink, the addresses are polled
+            self._changes = _AddressChanges()
+        self._loop.start()
 
     def close(self) -> None:
-        self._closed.set()
-        if self._closer is not None:
-            self._closer.close()
-        if self._thread.is_alive():
-            self._thread.join(5)
+        self._loop.stop()
+        if self._changes is not None:
+            self._changes.interrupt()
+        self._loop.join(5)
 
     def members(self) -> list[DiscoveredNode]:
         with self._lock:
@@ -136,22 +139,17 @@ class Discovery:
         with self._lock:
             return list(self._foreign_nodes.values())
 
-    def _run(self) -> None:
-        bindings: _Bindings = ()
-        remind_s = _REMIND_POLLS * self._poll_seconds
-        remind_at = time.monotonic() + remind_s
-        self._closer, close_signal = socket.socketpair()
-        with self._closer, close_signal, _address_changes() or nullcontext() as changes:
-            while not self._closed.is_set():
-                bindings = self._follow_addresses(bindings)
-                if time.monotonic() >= remind_at:
-                    remind_at = time.monotonic() + remind_s
-                    for node in self.members():
-                        self._notify(node)
-                # The pause also lets a burst of changes cause one restart.
-                if not self._closed.wait(self._poll_seconds) and changes is not None and bindings:
-                    _wait_and_drain(changes, close_signal, remind_at - time.monotonic())
-        self._stop()
+    def _poll(self) -> None:
+        if self._changes is not None and self._bindings:
+            self._changes.wait(self._remind_at_s - loop_time())
+        if self._loop.is_stopped:
+            return
+
+        self._bindings = self._follow_addresses(self._bindings)
+        if loop_time() >= self._remind_at_s:
+            self._remind_at_s = loop_time() + _REMIND_POLLS * self._poll_seconds
+            for node in self.members():
+                self._notify(node)
 
     def _follow_addresses(self, bindings: _Bindings) -> _Bindings:
         """Restarts the library if the addresses differ from *bindings*; returns those used now."""
@@ -173,7 +171,7 @@ class Discovery:
             names = ", ".join(sorted({interface.name for interface in omitted}))
             log.log(level, _OMITTED, len(chosen), len(usable), names)
 
-        self._stop()
+        self._end_session()
         addresses = tuple(address for address, _ in current)
         try:
             if current:
@@ -187,6 +185,11 @@ class Discovery:
             return ()
 
     def _stop(self) -> None:
+        self._end_session()
+        if self._changes is not None:
+            self._changes.close()
+
+    def _end_session(self) -> None:
         if self._session is not None:
             self._session.close()
             self._session = None
@@ -456,24 +459,31 @@ def unpack_address(data: bytes) -> tuple[str, int] | None:
     return str(ipaddress.IPv4Address(host)), port
 
 
-def _address_changes() -> socket.socket | None:
-    """Returns a socket that is readable after an interface has changed; None if it is denied."""
-    changes = None
-    try:
-        changes = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
-        changes.bind((0, _LINK_AND_ADDRESS_EVENTS))
-        return changes
-    except OSError:
-        if changes is not None:
-            changes.close()
-        return None
+class _AddressChanges:
+    """Waits for a change of this machine's interfaces. Raises OSError if that is denied."""
 
+    def __init__(self) -> None:
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        try:
+            self._socket.bind((0, _LINK_AND_ADDRESS_EVENTS))
+            self._interrupter, self._interrupted = socket.socketpair()
+        except OSError:
+            self._socket.close()
+            raise
 
-def _wait_and_drain(changes: socket.socket, closed: socket.socket, seconds: float) -> None:
-    events = select.poll()
-    for source in (changes, closed):
-        events.register(source, select.POLLIN)
-    events.poll(max(0.0, seconds) * 1000)
-    with suppress(OSError):  # it is empty, or has overflowed
-        while changes.recv(65536, socket.MSG_DONTWAIT):
-            pass
+    def wait(self, seconds: float) -> None:
+        events = select.poll()
+        for source in (self._socket, self._interrupted):
+            events.register(source, select.POLLIN)
+        events.poll(max(0.0, seconds) * 1000)
+        with suppress(OSError):  # it is empty, or has overflowed
+            while self._socket.recv(65536, socket.MSG_DONTWAIT):
+                pass
+
+    def interrupt(self) -> None:
+        """Ends this and every later :meth:`wait`, from any thread."""
+        self._interrupter.close()
+
+    def close(self) -> None:
+        for end in (self._socket, self._interrupter, self._interrupted):
+            end.close()

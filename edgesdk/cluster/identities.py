@@ -8,7 +8,6 @@ application is unknown.
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any
@@ -21,6 +20,7 @@ from edgesdk.cluster.transport.endpoint import Caller, Peer
 from edgesdk.errors import EdgeError, WireError
 from edgesdk.graph.identity.directory import Person
 from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
@@ -69,17 +69,16 @@ class IdentityExchange:
         self._call = call
         self._peers = peers
         self._ask = ask
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="identities", daemon=True)
+        self._loop = BackgroundLoop("identity exchange", self._send_once_in_use, _PERIOD_S)
 
     def start(self) -> None:
         """Starts the exchange."""
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
         """Stops the exchange. Idempotent."""
-        self._closed.set()
-        if self._thread.is_alive():
+        self._loop.stop()
+        if self._loop.is_running:
             self._identities().in_use.set()  # which the thread may be waiting for
 
     def answer(self, caller: Caller, body: Any) -> Any:
@@ -179,9 +178,9 @@ class IdentityExchange:
             self._call(learn, _DISPATCHER_TIMEOUT_S)
         return arrived is not None
 
-    def _run(self) -> None:
+    def _send_once_in_use(self) -> None:
         self._identities().in_use.wait()
-        while not self._closed.wait(_PERIOD_S):
+        if not self._loop.is_stopped:
             self.send_departures()
 
 

@@ -6,7 +6,6 @@ import logging
 import math
 import random
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
@@ -28,6 +27,7 @@ from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
 from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -63,7 +63,9 @@ class DeploymentService(NodeService):
         self._agent = agent
         self._started = threading.Event()
         self._stopping = threading.Event()
-        self._wake = threading.Event()
+        self._loop = BackgroundLoop(
+            "deployments", self._round, _PULL_INTERVAL_S, gather_s=_GATHER_S
+        )
 
         state = state_directory(agent.own_config.node)
         self._store = DeploymentStore(state, credentials)
@@ -91,6 +93,7 @@ class DeploymentService(NodeService):
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
         self._reselect_at = -math.inf
         self._prune_at = -math.inf
+        self._has_checked_secrets = False
 
     def verbs(self) -> dict[str, Verb]:
         return {
@@ -109,47 +112,38 @@ class DeploymentService(NodeService):
             log.error("deployed applications cannot run: %s", self._store.problem)
         self._installer.restore()
         # By then, the peers' cameras are known.
-        self._reselect_at = time.monotonic() + _PULL_INTERVAL_S
+        self._reselect_at = loop_time() + _PULL_INTERVAL_S
         self._started.set()
-        self._wake.set()
-        threading.Thread(target=self._follow, name="deployment", daemon=True).start()
+        self._loop.wake()
+        self._loop.start()
 
     def peer_joined(self, peer: Addressee) -> None:
         """Schedules asking *peer* for its records. Never blocks."""
         with self._lock:
             if len(self._new_peers) < _MAX_NEW_PEERS:
                 self._new_peers[peer.node_id] = peer
-        self._wake.set()
+        self._loop.wake()
 
     def reload(self) -> None:
         """Schedules evaluating the queries again, because the cameras may have changed."""
         self._reselect_at = -math.inf
-        self._wake.set()
+        self._loop.wake()
 
     def close(self) -> None:
         """Aborts a change in progress. Does not wait."""
+        self._loop.stop()
         self._stopping.set()
-        self._wake.set()
-
-    def _follow(self) -> None:
-        for warning in self._secret_warnings():
-            log.warning("%s", warning)
-        while True:
-            self._wake.wait(_PULL_INTERVAL_S)
-            if self._stopping.wait(_GATHER_S):
-                return
-            self._wake.clear()
-            try:
-                self._round()
-            except Exception:
-                if not self._stopping.is_set():
-                    log.exception("catching up with the cluster's deployments failed")
 
     def _round(self) -> None:
+        if not self._has_checked_secrets:  # not in start(), because it reads every program
+            self._has_checked_secrets = True
+            for warning in self._secret_warnings():
+                log.warning("%s", warning)
+
         self._pull_records()
         self._reconcile_applications()
-        if not self._store.problem and time.monotonic() >= self._prune_at:
-            self._prune_at = time.monotonic() + _PRUNE_INTERVAL_S
+        if not self._store.problem and loop_time() >= self._prune_at:
+            self._prune_at = loop_time() + _PRUNE_INTERVAL_S
             self._prune_models()
 
     def _pull_records(self) -> None:
@@ -163,9 +157,9 @@ class DeploymentService(NodeService):
             self._exchange.pull(list(peers_by_id.values()))
 
     def _reconcile_applications(self) -> None:
-        should_reselect = time.monotonic() >= self._reselect_at
+        should_reselect = loop_time() >= self._reselect_at
         if should_reselect:
-            self._reselect_at = time.monotonic() + _RESELECT_INTERVAL_S
+            self._reselect_at = loop_time() + _RESELECT_INTERVAL_S
         for app in self._store.entries:
             try:
                 self._installer.reconcile(app, reselect=should_reselect)
@@ -238,7 +232,7 @@ class DeploymentService(NodeService):
             raise ProgramError(f"a later command has changed {record.name} on this node")
         if record.removed and not record.pins:
             self._installer.reconcile(record.name)
-        self._wake.set()
+        self._loop.wake()
 
     def _wait_for_start(self) -> None:
         if not self._started.wait(_START_TIMEOUT_S):

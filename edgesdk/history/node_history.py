@@ -38,6 +38,7 @@ from edgesdk.history.store.ownership import (
 from edgesdk.history.store.values import ValueWriter
 from edgesdk.runtime.loader import encode_entries
 from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space
 from edgesdk.support.files import is_disk_full
@@ -79,7 +80,7 @@ class LiveHistory(BlankHistory):
         results_ns: int | None,
         free: float | DiskSpace,
         config: Config | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = loop_time,
         *,
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
     ) -> None:
@@ -110,9 +111,9 @@ class LiveHistory(BlankHistory):
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
 
-        self._changed = threading.Event()
-        self._closed = False
-        self._thread = threading.Thread(target=self._run_retention, name="retention", daemon=True)
+        self._has_changed = False  # the settings, since the last sweep
+        self._sweep_at = 0.0
+        self._loop = BackgroundLoop("retention", self._tend, _TEND_SECONDS, retry_s=_TEND_SECONDS)
 
     def open(self) -> None:
         """Creates and marks the folder, makes room if its disk is full, and notes it for
@@ -199,9 +200,9 @@ class LiveHistory(BlankHistory):
         if self._follows(config):
             self._config = config
             self._has_note = False  # the applications may have changed
-        self._changed.set()
-        if self._thread.ident is None:
-            self._thread.start()
+        self._has_changed = True
+        self._loop.wake()
+        self._loop.start()
 
     @property
     def wants_retry(self) -> bool:
@@ -247,12 +248,10 @@ class LiveHistory(BlankHistory):
 
     def close(self) -> None:
         """Flushes pending data for up to a second. Idempotent."""
-        self._closed = True
+        self._loop.stop()
         deadline_s = time.monotonic() + _CLOSE_SECONDS
-        self._changed.set()
         self._writer.close(_CLOSE_SECONDS)
-        if self._thread.is_alive():
-            self._thread.join(max(0.0, deadline_s - time.monotonic()))
+        self._loop.join(max(0.0, deadline_s - time.monotonic()))
 
         self._refresher.close()
         self._packer.close()
@@ -303,33 +302,25 @@ class LiveHistory(BlankHistory):
             self._incarnations[camera] = archive.incarnation(self._folders.claim(camera).name)
         self._incarnations.setdefault(camera, 0)
 
-    def _run_retention(self) -> None:
+    def _tend(self) -> None:
         """Checks the free space often, and the age of recordings seldom: there are many hours."""
-        sweep_at = 0.0
         with self._tending:  # a slow disk may still be making room for the start
-            pass
-        while not self._closed:
-            if self._changed.is_set():
-                self._changed.clear()
-                sweep_at = 0.0
             self._observe_clock()
-            with suppress(OSError):
-                self._store_state()
-            if self._is_absent:
-                with suppress(OSError, HistoryError):
-                    self._mark_root()
-                    self._is_absent = False  # the sweep claims the cameras' folders
-            elif self._clock() >= sweep_at or self._housekeeper.is_full():
-                sweep_at = self._clock() + _SWEEP_SECONDS
-                try:
-                    self._start_idle_work(self._housekeeper.sweep())
-                except Exception:
-                    log.exception("retention failed and will be retried")
-            if not self._closed:
-                self._changed.wait(_TEND_SECONDS)
+        with suppress(OSError):
+            self._store_state()
+
+        if self._is_absent:
+            with suppress(OSError, HistoryError):
+                self._mark_root()
+                self._is_absent = False  # the sweep claims the cameras' folders
+        elif self._has_changed or self._clock() >= self._sweep_at or self._housekeeper.is_full():
+            self._has_changed = False
+            self._sweep_at = 0.0  # a failed sweep stays due
+            self._start_idle_work(self._housekeeper.sweep())
+            self._sweep_at = self._clock() + _SWEEP_SECONDS
 
     def _start_idle_work(self, hours: Sequence[Hour]) -> None:
-        if self._closed:
+        if self._loop.is_stopped:
             return
         newest_first = sorted(hours, key=lambda hour: -hour.begins_ns)
         complete_ns = time.time_ns() - HOUR - _LATE_NS  # earlier hours get no more results

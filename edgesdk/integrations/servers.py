@@ -12,6 +12,7 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
 from edgesdk.integrations.pool.monitor import PoolMonitor
 from edgesdk.runtime.node_spec import state_directory
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import Backoff
 
 if TYPE_CHECKING:
@@ -40,7 +41,8 @@ class IntegrationServers:
         self._config = config
         self._default: ModelCard | None = None
         self._no_default_reason = "the model is still downloading; try again in a minute"
-        self._closed = threading.Event()
+        retry_delays = Backoff(first=5.0, cap=300.0)
+        self._download = BackgroundLoop("default model", self._fetch_default, retry_delays.next)
         self._closing = ExitStack()
         with ExitStack() as on_failure:
             on_failure.callback(self._closing.close)
@@ -48,7 +50,7 @@ class IntegrationServers:
             on_failure.pop_all()
 
     def close(self) -> None:
-        self._closed.set()
+        self._download.stop()
         self._closing.close()
 
     def _start(self) -> None:
@@ -84,7 +86,7 @@ class IntegrationServers:
                 loopback=host if is_local else None,
             )
             self._closing.callback(_serve_http(app, config.http))
-            threading.Thread(target=self._fetch_default, name="fetch", daemon=True).start()
+            self._download.start()
 
     def _default_model(self) -> ModelCard:
         if self._default is None:
@@ -92,34 +94,30 @@ class IntegrationServers:
         return self._default
 
     def _fetch_default(self) -> None:
-        """Downloads and loads the default model, retrying indefinitely.
+        """Downloads and loads the default model, and stops the attempts once it has that.
 
         No outputs are stored for clients, so a fallback can serve until the preferred model
         arrives.
         """
-        backoff = Backoff(first=5.0, cap=300.0)
-        while True:
-            try:
-                obtained = self._node.registry.obtain(self._config.model)
-                self.detection.no_default = ""
-                self.detection.load(obtained.card)
-                warning = f"{obtained.fallback} The download is retried while serving."
-                self._node.fallbacks["pool"] = [warning] if obtained.fallback else []
-                if obtained.fallback and self._default is None:
-                    log.warning("%s", warning)
-                elif not obtained.fallback and self._default is not None:
-                    log.warning("HTTP clients are now served by %s", obtained.card.name)
-                self._default = obtained.card
-                if not obtained.fallback:
-                    return
-            except EdgeError as error:
-                message = f"the model for HTTP clients is not available: {error}"
-                if message != self._no_default_reason:
-                    log.warning("%s", message)
-                self._no_default_reason = message
-                self.detection.no_default = message if self._default is None else ""
-            if self._closed.wait(backoff.next()):
-                return
+        try:
+            obtained = self._node.registry.obtain(self._config.model)
+            self.detection.no_default = ""
+            self.detection.load(obtained.card)
+            warning = f"{obtained.fallback} The download is retried while serving."
+            self._node.fallbacks["pool"] = [warning] if obtained.fallback else []
+            if obtained.fallback and self._default is None:
+                log.warning("%s", warning)
+            elif not obtained.fallback and self._default is not None:
+                log.warning("HTTP clients are now served by %s", obtained.card.name)
+            self._default = obtained.card
+            if not obtained.fallback:
+                self._download.stop()
+        except EdgeError as error:
+            message = f"the model for HTTP clients is not available: {error}"
+            if message != self._no_default_reason:
+                log.warning("%s", message)
+            self._no_default_reason = message
+            self.detection.no_default = message if self._default is None else ""
 
 
 def _serve_http(app: ASGIApp, listen: str) -> Any:

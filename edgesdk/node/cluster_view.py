@@ -13,6 +13,7 @@ from edgesdk.errors import UsageError, WireError
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
 
@@ -66,17 +67,17 @@ class ClusterOverview(NodeService):
         self._collect_lock = threading.Lock()
         self._latest: ClusterActivity | None = None
         self._collected_at = 0.0
-        self._closed = threading.Event()
+        self._loop = BackgroundLoop("activity log", self._record, STEP_S, retry_s=STEP_S)
 
     def start(self) -> None:
         """Starts to record the node's activity."""
-        threading.Thread(target=self._record, name="activity", daemon=True).start()
+        self._loop.start()
 
     def reload(self) -> None:
         """Does nothing: it has no settings."""
 
     def close(self) -> None:
-        self._closed.set()
+        self._loop.stop()
         self._diagnoses.close()
 
     def verbs(self) -> dict[str, Verb]:
@@ -112,13 +113,10 @@ class ClusterOverview(NodeService):
         return self._node.name if self._member is None else self._member.credentials.node_id
 
     def _record(self) -> None:
-        while True:
-            groups_sent = {} if self._member is None else self._member.groups_sent()
-            counters = counters_of(self._node.snapshot(), groups_sent, self._pool_latency())
-            with self._log_lock:
-                self._log.add(time.monotonic(), counters)
-            if self._closed.wait(STEP_S):
-                return
+        groups_sent = {} if self._member is None else self._member.groups_sent()
+        counters = counters_of(self._node.snapshot(), groups_sent, self._pool_latency())
+        with self._log_lock:
+            self._log.add(time.monotonic(), counters)
 
     def _own_activity(self) -> NodeActivity:
         snapshot = self._node.snapshot()

@@ -19,6 +19,7 @@ from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.sinks.mqtt_broker import MqttBroker
+from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
@@ -157,27 +158,28 @@ class ConfigRefresher(NodeService):
     def __init__(self, agent: Agent, source: ConfigSource) -> None:
         self._agent = agent
         self._source = source
-        self._closed = threading.Event()
+        self._loop = BackgroundLoop(
+            "configuration refresh", self._refresh, _REFRESH_S, delay_s=_REFRESH_S
+        )
 
     def start(self) -> None:
         if self._agent.standing:
-            threading.Thread(target=self._refresh, name="refresh", daemon=True).start()
+            self._loop.start()
 
     def reload(self) -> None:
         """Does nothing: the source has just been read."""
 
     def close(self) -> None:
-        self._closed.set()
+        self._loop.stop()
 
     def _refresh(self) -> None:
-        while not self._closed.wait(_REFRESH_S):
-            try:
-                if self._source.is_outdated(self._agent.node):
-                    with self._source.reloading(None):
-                        self._agent.reload(keep_quarantine=True)
-            except Exception as error:  # noqa: PERF203
-                if not self._closed.is_set():
-                    log_failed_reload(error)
+        try:
+            if self._source.is_outdated(self._agent.node):
+                with self._source.reloading(None):
+                    self._agent.reload(keep_quarantine=True)
+        except EdgeError as error:
+            if not self._loop.is_stopped:
+                log_failed_reload(error)
 
 
 def log_failed_reload(error: Exception) -> None:

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import logging
-import threading
 import time
 from typing import TYPE_CHECKING
 
 from edgesdk.capture import CameraState
-from edgesdk.errors import EdgeError
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.counts.silences import CHECK_US, SilenceStore
 from edgesdk.history.store.ownership import DEFAULT_RESULTS_NS
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.time_units import MICROSECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
-log = logging.getLogger(__name__)
+_CHECK_S = CHECK_US * MICROSECOND / SECOND
 
 
 class SilenceRecorder(NodeService):
@@ -30,17 +28,22 @@ class SilenceRecorder(NodeService):
         self._store = SilenceStore(state_directory(node.config.node))
         self._frames: dict[str, int] = {}  # of the cameras that were connected at the last check
         self._checked_us = 0
-        self._problem = ""
-        self._closed = threading.Event()
+        self._loop = BackgroundLoop(
+            "silence log",
+            lambda: self.check(time.time_ns() // MICROSECOND),
+            _CHECK_S,
+            delay_s=_CHECK_S,
+            retry_s=_CHECK_S,
+        )
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="silences", daemon=True).start()
+        self._loop.start()
 
     def reload(self) -> None:
         """Does nothing: each check reads the current cameras."""
 
     def close(self) -> None:
-        self._closed.set()
+        self._loop.stop()
 
     def check(self, now_us: int) -> None:
         """Records the cameras that have sent nothing since the last check. Raises EdgeError."""
@@ -69,14 +72,3 @@ class SilenceRecorder(NodeService):
             if camera in self._node.supervisor.inlets and is_leased and is_streaming:
                 frames[camera] = feed.status.frames
         return frames
-
-    def _run(self) -> None:
-        while not self._closed.wait(CHECK_US * MICROSECOND / SECOND):
-            problem = ""
-            try:
-                self.check(time.time_ns() // MICROSECOND)
-            except EdgeError as error:
-                problem = str(error)
-            if problem and problem != self._problem:
-                log.warning("%s", problem)
-            self._problem = problem

@@ -23,6 +23,7 @@ from typing import Any
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
 from edgesdk.support import deprecated
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.records import ResultRecord, SinkState, SinkStats, encode, record_id
 from edgesdk.support.redaction import redact, redact_url
@@ -134,10 +135,12 @@ class Sink:
         self._discards_logged = 0
         self._written_at = 0.0
         self._quick_writes = 0
-        self._closing = threading.Event()
+        self._failures = 0  # of deliveries in a row
         self._try_now = threading.Event()
         self._empty = threading.Condition(self._lock)
-        self._thread = threading.Thread(target=self._run, name=f"{THREAD_NAME}{name}", daemon=True)
+        self._loop = BackgroundLoop(
+            f"{THREAD_NAME}{name}", self._deliver_next, 0.0, on_stop=writer.close
+        )
 
     @property
     def paces_files(self) -> bool:
@@ -147,7 +150,7 @@ class Sink:
     def start(self) -> None:
         """Starts the delivery thread. Raises SinkError or UsageError if it can never work."""
         self._writer.open()
-        self._thread.start()
+        self._loop.start()
 
     def put(self, record: Record) -> None:
         """Queues a record for delivery. Thread-safe; never blocks or raises."""
@@ -174,7 +177,7 @@ class Sink:
         with self._empty:
             while self._counts().pending:
                 remaining_s = deadline - time.monotonic()
-                if remaining_s <= 0 or not self._thread.is_alive():
+                if remaining_s <= 0 or not self._loop.is_running:
                     return False
                 self._empty.wait(min(remaining_s, 0.05))
         return True
@@ -184,12 +187,12 @@ class Sink:
         deadline = time.monotonic() + timeout
         if self._state == "delivering" or not self._retries:
             self.flush(timeout / 2)
-        self._closing.set()
+        self._loop.stop()
         self._try_now.set()
         self.outbox.wake()
-        if self._thread.is_alive():
+        if self._loop.is_running:
             self._writer.abort()
-            self._thread.join(max(0.0, deadline - time.monotonic()))
+            self._loop.join(max(0.0, deadline - time.monotonic()))
         self.outbox.close(max(0.1, deadline - time.monotonic()))
         with self._lock:
             self._state = "closed"
@@ -218,19 +221,17 @@ class Sink:
         counts = self.outbox.counts()
         return replace(counts, pending=max(counts.pending, self._being_removed))
 
-    def _run(self) -> None:
-        failures = 0
-        while not self._closing.is_set():
-            if self.outbox.wait(_IDLE_S):
-                self._log_discards()
-                delivery = self._deliver()
-                if delivery.away is None:
-                    failures = 0
-                    self._collect()
-                else:
-                    failures = 1 if delivery.done or delivery.refused else failures + 1
-                    self._pause(failures, delivery.away)
-        self._writer.close()
+    def _deliver_next(self) -> None:
+        if not self.outbox.wait(_IDLE_S):
+            return
+        self._log_discards()
+        delivery = self._deliver()
+        if delivery.away is None:
+            self._failures = 0
+            self._collect()
+        else:
+            self._failures = 1 if delivery.done or delivery.refused else self._failures + 1
+            self._pause(self._failures, delivery.away)
 
     def _collect(self) -> None:
         """Lets a steady stream of records accumulate between writes to a file: waking this thread
@@ -285,7 +286,7 @@ class Sink:
             self._refused += refused
             if delivery.away is None:
                 self._state = "delivering"
-            elif not self._closing.is_set():
+            elif not self._loop.is_stopped:
                 self._state = "retrying"
                 self._retries += 1
                 self._last_error = redact(str(delivery.away), self._writer.secrets)
@@ -294,7 +295,7 @@ class Sink:
             self._empty.notify_all()
 
     def _pause(self, failures: int, unavailable: WriterUnavailable) -> None:
-        if self._closing.is_set():
+        if self._loop.is_stopped:
             return
         self._record_error(str(unavailable), log=failures == 1)
         pause = backoff_delay(failures, _BACKOFF_FIRST_S, self._writer.longest_pause_s)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import SinkError
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import is_disk_full
 from edgesdk.support.locks import lock_descriptor
 from edgesdk.support.redaction import redact
@@ -264,7 +265,7 @@ class DiskOutbox(Outbox):
 
         with self._disk:
             self._try_open()
-        self._writer = threading.Thread(target=self._write, name="outbox", daemon=True)
+        self._writer = BackgroundLoop("outbox", self._write, 0.0)
         self._writer.start()
 
     def peek(self, records: int, size: int) -> list[OutboxEntry]:
@@ -307,7 +308,7 @@ class DiskOutbox(Outbox):
     def close(self, timeout: float) -> None:
         super().close(timeout)
         self._writer.join(timeout)
-        if self._writer.is_alive():  # the disk hangs; the daemon thread exits with the process
+        if self._writer.is_running:  # the disk hangs; the daemon thread exits with the process
             return
         with self._disk:
             with self._changed:
@@ -324,19 +325,21 @@ class DiskOutbox(Outbox):
         return self._stored > 0 or (self._error is not None and len(self._queue) > 0)
 
     def _write(self) -> None:
-        """Moves records to the disk until the outbox is closed. Runs on the writer thread."""
-        while True:
-            with self._changed:
-                self._changed.wait_for(
-                    lambda: self._closed or len(self._queue) > 0 or self._error is not None
-                )
-                if self._error is not None:
-                    self._changed.wait_for(lambda: self._closed, _RETRY_DISK_S)
-                is_closed = self._closed
+        """Waits for records, and moves them to the disk. The last ones end the writer thread."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._closed or len(self._queue) > 0 or self._error is not None
+            )
+            if self._error is not None:
+                self._changed.wait_for(lambda: self._closed, _RETRY_DISK_S)
+            is_closed = self._closed
 
+        is_stored = False
+        try:
             is_stored = self._store_tail()
+        finally:
             if is_closed and (not is_stored or not len(self._queue)):
-                return
+                self._writer.stop()
 
     def _store_tail(self) -> bool:
         """Moves the oldest in-memory records to the disk. Returns False if the write fails."""

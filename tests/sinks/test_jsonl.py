@@ -184,8 +184,8 @@ def test_putting_never_waits_for_a_reader_that_does_not_read(tmp_path, record):
     closing.join(PATIENCE)
     assert not closing.is_alive()
     drain = os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK)
-    while sink._thread.is_alive():  # let the writer go, so that no thread outlives the test
+    while sink._loop.is_running:  # let the writer go, so that no thread outlives the test
         with contextlib.suppress(BlockingIOError):
             os.read(drain, 1 << 20)
-        sink._thread.join(0.01)
+        sink._loop.join(0.01)
     os.close(drain)

@@ -5,7 +5,7 @@ import io
 
 import pytest
 
-from edgesdk.support.spreadsheet import csv_chunks
+from edgesdk.support.web.spreadsheet import csv_chunks
 
 
 def cells(data: bytes, delimiter: str = ",") -> list[list[str]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -28,6 +27,7 @@ from edgesdk.cluster.pki.credentials import (
 )
 from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
 from edgesdk.errors import BundleError, EdgeError, PeerError
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.backoff import Backoff
 from edgesdk.support.snapshot import MembershipView
 
@@ -87,7 +87,7 @@ class CertificateKeeper:
         self._expiring_s: dict[int, float] = {}  # since when a peer's certificate is due, by serial
         self._skew_warning = ""
         self._logged: set[str] = set()
-        self._closed = threading.Event()
+        self._loop = BackgroundLoop("certificate renewal", lambda: self.poll(_now()), _PERIOD_S)
         self._view = self._inspect(_now())
 
     def copy_if_mounted(self, state: Path) -> None:
@@ -136,22 +136,13 @@ class CertificateKeeper:
             self._maintain(self._authority, _now())
             self._reload()
         self._view = self._inspect(_now())
-        threading.Thread(target=self._run, name="certificates", daemon=True).start()
+        self._loop.start()
 
     def close(self) -> None:
-        self._closed.set()
+        self._loop.stop()
 
     def view(self) -> MembershipView:
         return self._view
-
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            try:
-                self.poll(_now())
-            except Exception:
-                log.exception("unexpected error while checking certificates (a bug in edgesdk)")
-                self._closed.wait(_UPKEEP_S)
-            self._closed.wait(_PERIOD_S)
 
     def poll(self, now: datetime) -> None:
         """Does what is due at *now*, and logs new warnings."""
@@ -172,7 +163,7 @@ class CertificateKeeper:
         own = self._credentials
         peers = self._peers()
         self._expiring_s = {
-            peer.serial: self._expiring_s.get(peer.serial, time.monotonic())
+            peer.serial: self._expiring_s.get(peer.serial, loop_time())
             for peer in peers
             if peer.expires - now < WARN_BEFORE
         }
@@ -192,8 +183,8 @@ class CertificateKeeper:
             if not _EARLIEST_PLAUSIBLE_TIME < now < authority.certificate.not_valid_before_utc:
                 self._early_since = None
             elif self._early_since is None:
-                self._early_since = time.monotonic()
-            elif time.monotonic() - self._early_since > _SETTLE_S:
+                self._early_since = loop_time()
+            elif loop_time() - self._early_since > _SETTLE_S:
                 authority.backdate(now)
             authority.renew_bundle(self._file, now)
             peer_certificates = [
@@ -235,16 +226,16 @@ class CertificateKeeper:
         max_pause_s = _URGENT_RETRY_S if is_urgent else _RETRY_S
         has_new_candidate = not self._tried_addresses.issuperset(candidates)
         if (
-            time.monotonic() - self._last_request_s < min(self._pause_s, max_pause_s)
+            loop_time() - self._last_request_s < min(self._pause_s, max_pause_s)
             and not has_new_candidate
         ):
             return
 
-        self._last_request_s = time.monotonic()
+        self._last_request_s = loop_time()
         self._tried_addresses = set(candidates)
         self._pause_s = self._backoff.next()
         for address in candidates:
-            if self._closed.is_set() or self._ask_one(address):
+            if self._loop.is_stopped or self._ask_one(address):
                 return
 
     def _ask_one(self, address: Address) -> bool:
@@ -381,7 +372,7 @@ class CertificateKeeper:
             )
         for peer in peers.values():
             # A node that has just returned renews within moments.
-            if time.monotonic() - self._expiring_s.get(peer.serial, math.inf) > _GRACE_S:
+            if loop_time() - self._expiring_s.get(peer.serial, math.inf) > _GRACE_S:
                 yield (
                     f"peer {peer.serial}",
                     f"the certificate of {peer.node_id} expires on {peer.expires:%Y-%m-%d} and "

@@ -24,6 +24,7 @@ from edgesdk.cluster.transport.connection import (
 from edgesdk.cluster.transport.limits import RateLimiter, TokenBucket
 from edgesdk.cluster.transport.tls import TlsContexts, anonymous_server_context
 from edgesdk.errors import ClusterError, PeerError
+from edgesdk.support.background import BackgroundLoop
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +65,6 @@ class Listener:
         self._accepted = accepted
         self._refused = refused
         self.renew: Callable[[ssl.SSLSocket], object] | None = None
-        self._closed = False
         self._lock = threading.Lock()
         self._handshaking: OrderedDict[ssl.SSLSocket, str] = OrderedDict()
         self._member_hosts: OrderedDict[str, None] = OrderedDict()
@@ -91,14 +91,17 @@ class Listener:
         self._poll.register(self._socket, select.POLLIN)
         name = self._socket.getsockname()
         self.address: Address = (name[0], name[1])
-        self._thread = threading.Thread(target=self._accept, name="cluster-accept", daemon=True)
+        self._silent: dict[int, _Silent] = {}  # by descriptor, oldest first
+        self._loop = BackgroundLoop(
+            "cluster listener", self._accept, 0.0, on_stop=self._drop_silent
+        )
 
     def start(self) -> None:
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
         """Accepts no more, frees the port and ends the handshakes under way. Idempotent."""
-        self._closed = True
+        self._loop.stop()
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)  # or the port stays taken until accept returns
         self._socket.close()
@@ -115,38 +118,35 @@ class Listener:
 
         A flood of silent connections therefore costs only a few descriptors.
         """
-        poll = self._poll
-        silent: dict[int, _Silent] = {}  # by descriptor, oldest first
+        for descriptor, _ in self._poll.poll(1000 if self._silent else _IDLE_MS):
+            if descriptor in self._silent:
+                client = self._unwatch(descriptor)
+                self._begin(client.sock, client.address)
+            else:
+                for client in self._accept_pending():
+                    self._watch(client)
 
-        def unwatch(descriptor: int) -> _Silent:
-            poll.unregister(descriptor)
-            return silent.pop(descriptor)
+        now = time.monotonic()
+        expired = [descriptor for descriptor, client in self._silent.items() if client.until < now]
+        for descriptor in expired:
+            self.counts["refused_silent"] += 1
+            self._unwatch(descriptor).sock.close()
 
-        def watch(newcomer: _Silent) -> None:
-            hosts = {descriptor: client.address[0] for descriptor, client in silent.items()}
-            oldest = _client_to_evict(hosts, newcomer.address[0])
-            if oldest is not None:
-                self.counts["crowded"] += 1
-                unwatch(oldest).sock.close()
-            silent[newcomer.sock.fileno()] = newcomer
-            poll.register(newcomer.sock, select.POLLIN)
+    def _watch(self, newcomer: _Silent) -> None:
+        hosts = {descriptor: client.address[0] for descriptor, client in self._silent.items()}
+        oldest = _client_to_evict(hosts, newcomer.address[0])
+        if oldest is not None:
+            self.counts["crowded"] += 1
+            self._unwatch(oldest).sock.close()
+        self._silent[newcomer.sock.fileno()] = newcomer
+        self._poll.register(newcomer.sock, select.POLLIN)
 
-        while not self._closed:
-            for descriptor, _ in poll.poll(1000 if silent else _IDLE_MS):
-                if descriptor in silent:
-                    client = unwatch(descriptor)
-                    self._begin(client.sock, client.address)
-                else:
-                    for client in self._accept_pending():
-                        watch(client)
+    def _unwatch(self, descriptor: int) -> _Silent:
+        self._poll.unregister(descriptor)
+        return self._silent.pop(descriptor)
 
-            now = time.monotonic()
-            expired = [descriptor for descriptor, client in silent.items() if client.until < now]
-            for descriptor in expired:
-                self.counts["refused_silent"] += 1
-                unwatch(descriptor).sock.close()
-
-        for client in silent.values():
+    def _drop_silent(self) -> None:
+        for client in self._silent.values():
             client.sock.close()
 
     def _accept_pending(self) -> Iterator[_Silent]:
@@ -157,7 +157,7 @@ class Listener:
             except BlockingIOError:
                 return
             except OSError:
-                if not self._closed:
+                if not self._loop.is_stopped:
                     time.sleep(0.05)  # out of descriptors: others may close some
                 return
             if self._may_begin(name[0]):

@@ -15,6 +15,7 @@ from edgesdk.fleet.providers.interface import Ask, Host, Provider
 from edgesdk.runtime.accounting.ledger import key_of, read_tail
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.sinks.jsonl import JsonLinesSink
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.records import ResultRecord
 
@@ -78,11 +79,12 @@ class ResultProvider:
         self._write_lock = threading.Lock()
         self._stop_deadlines_s: dict[str, float] = {}  # until when a stop may be put off
         self._stopped: set[str] = set()  # since the last listing
-        self._stop = threading.Event()
         self.discarded: dict[tuple[str, str], int] = {}
         """Results discarded for lack of space, by machine and job."""
-        self._thread = threading.Thread(target=self._run, name="results", daemon=True)
-        self._thread.start()
+        self._loop = BackgroundLoop(
+            "result collection", self._fetch_all, _FETCH_INTERVAL_S, delay_s=_FETCH_INTERVAL_S
+        )
+        self._loop.start()
 
     def hosts(self) -> Mapping[str, Host]:
         self._hosts = self._source.hosts()
@@ -110,7 +112,7 @@ class ResultProvider:
     def close(self, within_s: float = 1.6) -> None:
         """Fetches the remaining results for up to half of the timeout, then closes the source."""
         end_s = time.monotonic() + within_s
-        self._stop.set()
+        self._loop.stop()
         for host in self._hosts.values():
             self.fetch(host, end_s - within_s / 2)
         self._source.close(max(0.1, end_s - time.monotonic()))
@@ -168,11 +170,10 @@ class ResultProvider:
             log.warning("%s discarded %d results of %s", host.id, batch.discarded, job)
         return bool(records)
 
-    def _run(self) -> None:
+    def _fetch_all(self) -> None:
         def fetch(host: Host) -> None:
-            if not self._stop.is_set():
+            if not self._loop.is_stopped:
                 self.fetch(host, time.monotonic() + _FETCH_TIMEOUT_S)
 
         # In parallel, so that a machine that has just died does not hold back the others' results.
-        while not self._stop.wait(_FETCH_INTERVAL_S):
-            fan_out(fetch, list(self._hosts.values()))
+        fan_out(fetch, list(self._hosts.values()))

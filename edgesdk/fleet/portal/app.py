@@ -22,6 +22,7 @@ from edgesdk.fleet.portal.accounts import User
 from edgesdk.fleet.portal.api import ROUTES, Call, Portal, Route
 from edgesdk.fleet.portal.cameras.errors import without_addresses
 from edgesdk.fleet.portal.map_tiles import TILE_HEADER, TilePolicy, load_tiles
+from edgesdk.support.background import failing_loops
 from edgesdk.support.records import encode
 from edgesdk.support.redaction import redact
 from edgesdk.support.web.guard import HostGuard
@@ -82,6 +83,13 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
         return _file(name)
 
+    async def ready(request: Request) -> Response:
+        """Readiness check, without authentication. ``degraded`` names each background task that
+        keeps failing; the portal's log has the errors.
+        """
+        degraded = [f"background task {task!r} keeps failing" for task in sorted(failing_loops())]
+        return _json({"schema": 1, "ready": True, "not_ready": [], "degraded": degraded})
+
     async def error_response(request: Request, error: Exception) -> Response:
         if isinstance(error, PortalError):
             return _json({"error": redact(str(error))}, error.status)
@@ -94,6 +102,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         routes=[
             *(routing.Route(path, page(name)) for path, name in _PAGES.items()),
             routing.Route("/login", login_page),
+            routing.Route("/readyz", ready),
             routing.Route("/page/{name}", static),
             routing.Route("/page/vendor/{name}", static),
             *sign_in_routes(portal.accounts, _COOKIE, proxy_hosts),

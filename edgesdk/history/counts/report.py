@@ -13,7 +13,7 @@ import numpy as np
 from edgesdk.history.counts.logs import CounterKind
 from edgesdk.history.counts.node_counts import SECOND_US, NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.periods import ReportPeriods, with_offset
-from edgesdk.support.spreadsheet import csv_chunks
+from edgesdk.support.web.spreadsheet import csv_chunks
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.support.spreadsheet import csv_chunks
+from edgesdk.support.web.spreadsheet import csv_chunks
 
 # The query process returns times as JSON text, in the node's zone.
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?(Z|[+-]\d\d:\d\d)?")

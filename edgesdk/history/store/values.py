@@ -191,7 +191,7 @@ class ValueWriter:
         try:
             folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
             self.lost += write_values(folder, entries, live=self._live)
-        except (OSError, sqlite3.Error, HistoryError) as error:
+        except Exception as error:  # also a value that cannot be packed must not end the thread
             self._count_lost(len(entries), error)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +19,7 @@ from edgesdk.integrations.clients.relay import (
     Subscriptions,
 )
 from edgesdk.runtime.pipeline.results import FrameResult, measurements_of
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -46,18 +46,20 @@ class ClientCameras:
         self._subscriptions = Subscriptions(self._connected_here)
         self._inlets: Mapping[str, FrameInlet] = {}  # by camera, as the thread has last seen them
         self._pollers: Mapping[str, PeerPoller] = {}  # by node; replaced, never mutated
-        self._woken = threading.Event()
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="client-cameras", daemon=True)
+        self._loop = BackgroundLoop(
+            "client cameras",
+            self._follow_connections,
+            lambda: _CHECK_S if self._inlets else None,
+            on_stop=lambda: self._poll(()),
+        )
 
     def start(self) -> None:
         self._node.dispatcher.listeners.append(self._notice_new_cameras)
         self._node.result_store.listeners.append(self._send_measurements)
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
-        self._is_closed = True
-        self._woken.set()
+        self._loop.stop()
 
     def verbs(self) -> Mapping[str, Verb]:
         verb = Verb(self._answer_poll, for_nodes=True, max_bytes=MAX_POLL_BYTES, with_caller=True)
@@ -65,12 +67,12 @@ class ClientCameras:
 
     def connections_changed(self) -> None:
         """Is called when a client or a peer has connected or disconnected. Never blocks."""
-        self._woken.set()
+        self._loop.wake()
         self._subscriptions.connections_changed()
 
     def peer_left(self, peer: Peer) -> None:
         self._subscriptions.forget(peer.node_id)
-        self._woken.set()
+        self._loop.wake()
 
     def has_camera(self, client: str) -> bool:
         """Returns whether any node runs a camera of *client*."""
@@ -96,20 +98,16 @@ class ClientCameras:
 
     def _notice_new_cameras(self) -> None:
         if self._node.supervisor.inlets is not self._inlets:
-            self._woken.set()
+            self._loop.wake()
 
-    def _run(self) -> None:
-        while not self._is_closed:
-            self._woken.clear()
-            self._inlets = self._node.supervisor.inlets
-            self._poll(self._member.peers() if self._inlets else ())
+    def _follow_connections(self) -> None:
+        self._inlets = self._node.supervisor.inlets
+        self._poll(self._member.peers() if self._inlets else ())
 
-            connected = self._connected_here()
-            for poller in self._pollers.values():
-                connected |= poller.connected
-            self._node.supervisor.set_connected_clients(connected)
-            self._woken.wait(_CHECK_S if self._inlets else None)
-        self._poll(())
+        connected = self._connected_here()
+        for poller in self._pollers.values():
+            connected |= poller.connected
+        self._node.supervisor.set_connected_clients(connected)
 
     def _poll(self, peers: Sequence[Peer]) -> None:
         """Keeps one poller running for each of *peers*, and no others."""
@@ -121,7 +119,7 @@ class ClientCameras:
                 del previous[peer.node_id]
             else:
                 poller = PeerPoller(
-                    self._member, peer, self._clients_with_cameras, self._feed_here, self._woken.set
+                    self._member, peer, self._clients_with_cameras, self._feed_here, self._loop.wake
                 )
                 poller.start()
             pollers[peer.node_id] = poller

@@ -22,6 +22,7 @@ from edgesdk.cluster.transport.endpoint import NodeClient
 from edgesdk.cluster.transport.requests import MAX_ANSWER_BYTES
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.clients.protocol import MAX_MESSAGE_BYTES
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import UNKNOWN_VERB, NodeRequest
 
 if TYPE_CHECKING:
@@ -141,7 +142,7 @@ class Subscriptions:
         ]
 
 
-class PeerPoller(threading.Thread):
+class PeerPoller:
     """Polls *peer* for the frames of the clients that *clients* returns, until it is stopped.
 
     Attributes:
@@ -156,7 +157,6 @@ class PeerPoller(threading.Thread):
         on_frame: Callable[[ClientFrame], object],
         on_connections: Callable[[], object],
     ) -> None:
-        super().__init__(name="client-frames", daemon=True)
         self.peer = peer
         self.connected: frozenset[str] = frozenset()
         self._member = member
@@ -164,47 +164,57 @@ class PeerPoller(threading.Thread):
         self._on_frame = on_frame
         self._on_connections = on_connections
         self._records: deque[tuple[str, bytes]] = deque(maxlen=_MAX_RECORDS)
-        self._stopped = threading.Event()
+        self._connection: NodeClient | None = None
+        self._has_warned = False
+        name = f"client frames from {peer.node_id}"
+        self._loop = BackgroundLoop(name, self._poll_or_pause, 0.0, on_stop=self._disconnect)
+
+    def start(self) -> None:
+        self._loop.start()
 
     def pass_on(self, client: str, record: bytes) -> None:
         """Sends a *record* of measurements with the next poll, so within about a second."""
         self._records.append((client, record))
 
     def stop(self) -> None:
-        self._stopped.set()
+        self._loop.stop()
 
-    def run(self) -> None:
+    def _poll_or_pause(self) -> None:
         node_id = self.peer.node_id
-        has_warned = False
-        while not self._stopped.is_set():
-            pause_s = _RETRY_S
-            try:
-                self._poll_until_stopped()
-            except EdgeError as error:
-                log.debug("clients' frames cannot be fetched from %s: %s", node_id, error)
-                if UNKNOWN_VERB in str(error):
-                    pause_s = _OLD_PEER_RETRY_S
-                    if not has_warned:
-                        log.warning("%s cannot pass on the frames of clients: upgrade it", node_id)
-                    has_warned = True
-            self._set_connected(frozenset())
-            self._stopped.wait(pause_s)
+        try:
+            self._poll()
+        except EdgeError as error:
+            log.debug("clients' frames cannot be fetched from %s: %s", node_id, error)
+            is_old_peer = UNKNOWN_VERB in str(error)
+            if is_old_peer and not self._has_warned:
+                self._has_warned = True
+                log.warning("%s cannot pass on the frames of clients: upgrade it", node_id)
+            self._disconnect()
+            self._loop.sleep(_OLD_PEER_RETRY_S if is_old_peer else _RETRY_S)
 
-    def _poll_until_stopped(self) -> None:
-        credentials = self._member.credentials
-        with NodeClient(
-            credentials, self.peer.address, timeout=FRAMES.timeout_s, expected=self.peer.node_id
-        ) as connection:
-            while not self._stopped.is_set():
-                records = [self._records.popleft() for _ in range(len(self._records))]
-                poll = FramePoll(self._clients(), self.connected, records)
-                reply = FRAMES.read_reply(connection.request(FRAMES.verb, poll))
+    def _poll(self) -> None:
+        if self._connection is None:
+            self._connection = NodeClient(
+                self._member.credentials,
+                self.peer.address,
+                timeout=FRAMES.timeout_s,
+                expected=self.peer.node_id,
+            )
+        records = [self._records.popleft() for _ in range(len(self._records))]
+        poll = FramePoll(self._clients(), self.connected, records)
+        reply = FRAMES.read_reply(self._connection.request(FRAMES.verb, poll))
 
-                now_ns = time.monotonic_ns()
-                self._set_connected(reply.connected)
-                for frame in reply.frames:
-                    if frame.capture_ns <= 0:  # one from the future would overtake all others
-                        self._on_frame(frame.shifted(now_ns))
+        now_ns = time.monotonic_ns()
+        self._set_connected(reply.connected)
+        for frame in reply.frames:
+            if frame.capture_ns <= 0:  # one from the future would overtake all others
+                self._on_frame(frame.shifted(now_ns))
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
+        self._set_connected(frozenset())
 
     def _set_connected(self, clients: frozenset[str]) -> None:
         if clients != self.connected:

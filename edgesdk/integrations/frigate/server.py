@@ -42,6 +42,7 @@ from edgesdk.integrations.frigate.protocol import (
 )
 from edgesdk.integrations.frigate.protocol import rows_of as rows_of
 from edgesdk.integrations.frigate.unix_socket import restrict_socket, socket_file
+from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import Answer, DetectionService
@@ -118,7 +119,6 @@ class FrigateServer:
         self._numbers = count(1)
         self._finished: deque[Callable[[], object]] = deque()
         self._logged_ns: dict[str, int] = {}
-        self._stopping = False
         self._wake_sender, self._wake_receiver = socket.socketpair()
         self._wake_sender.setblocking(False)
         self._wake_receiver.setblocking(False)
@@ -127,7 +127,12 @@ class FrigateServer:
         self._monitors: list[Any] = []
         self._descriptors: set[int] = set()  # of the open connections
         self._empty_ns: dict[int, int] = {}  # by socket: the last time its queue was empty
-        self._thread = threading.Thread(target=self._run, name="frigate", daemon=True)
+        # Waiting on the sockets' descriptors, not in ZeroMQ, leaves the sockets to other threads.
+        self._poller = select.poll()
+        self._poller.register(self._wake_receiver, select.POLLIN)
+        self._monitor_descriptors: set[int] = set()
+        self._has_connection_events = True
+        self._loop = BackgroundLoop("Frigate server", self._serve, 0.0, on_stop=self._stop_serving)
 
     def start(self) -> None:
         """Starts listening. Raises UsageError if an endpoint is in use or invalid."""
@@ -156,15 +161,18 @@ class FrigateServer:
                     "stop the program that uses it, or choose another address with --frigate"
                 ) from None
 
+        self._monitor_descriptors = {monitor.get(_FD) for monitor in self._monitors}
+        for zmq_socket in (*self._monitors, *self._sockets):
+            self._poller.register(zmq_socket.get(_FD), select.POLLIN)
+        self._empty_ns = dict.fromkeys(range(len(self._sockets)), time.monotonic_ns())
         self._bindings.start()
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
-        self._stopping = True
+        self._loop.stop()
         self._bindings.close()
         self._wake_thread()
-        if self._thread.is_alive():
-            self._thread.join(2)
+        self._loop.join(2)
 
     def _finish(self, work: Callable[[], object]) -> None:
         """Runs *work* with the lock: at once if it is free, and otherwise on the server's thread.
@@ -194,30 +202,23 @@ class FrigateServer:
         self._sockets.clear()
         self._monitors.clear()
 
-    def _run(self) -> None:
-        # Waiting on the sockets' descriptors, not in ZeroMQ, leaves the sockets to other threads.
-        poller = select.poll()
-        wake_descriptor = self._wake_receiver.fileno()
-        monitors = {monitor.get(_FD) for monitor in self._monitors}
-        routers = [router.get(_FD) for router in self._sockets]
-        for descriptor in (wake_descriptor, *monitors, *routers):
-            poller.register(descriptor, select.POLLIN)
-        self._empty_ns = dict.fromkeys(range(len(self._sockets)), time.monotonic_ns())
+    def _serve(self) -> None:
+        """Does all that is due, and then waits for the next event."""
+        self._bindings.confirm_overdue()
+        with self._lock:
+            if self._has_connection_events:
+                self._follow_connections()
+            while self._serve_sockets() and not self._loop.is_stopped:
+                pass
+            timeout_ms = self._poll_timeout_ms()
 
-        ready = monitors
-        while not self._stopping:
-            self._bindings.confirm_overdue()
-            with self._lock:
-                if ready & monitors:
-                    self._follow_connections()
-                while self._serve_sockets() and not self._stopping:
-                    pass
-                timeout_ms = self._poll_timeout_ms()
-            ready = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
-            if wake_descriptor in ready:
-                self._wake_receiver.recv(4096)
-            self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
+        ready = {descriptor for descriptor, _ in self._poller.poll(timeout_ms)}
+        self._has_connection_events = not ready.isdisjoint(self._monitor_descriptors)
+        if self._wake_receiver.fileno() in ready:
+            self._wake_receiver.recv(4096)
+        self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
 
+    def _stop_serving(self) -> None:
         with self._lock:
             self._close_sockets()
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import sys
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
@@ -40,6 +39,7 @@ from edgesdk.integrations.home_assistant.shared_cameras import (
 from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.integrations.problems import StreamName
 from edgesdk.sinks.mqtt_broker import MqttBroker
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.redaction import redact_url
 
 if TYPE_CHECKING:
@@ -108,14 +108,13 @@ class HomeAssistant:
         self._inbox: deque[MQTTMessage | None] = deque(maxlen=4096)  # None: a new connection
         self._problem = ""
         self._has_responded = False
-        self._closing = threading.Event()
         self._client: Client | None = None
-        self._thread = threading.Thread(target=self._run, name="home-assistant", daemon=True)
+        self._loop = BackgroundLoop("Home Assistant", self._exchange_messages, _POLL_S)
 
     def start(self) -> None:
         """Connects in the background. Raises SinkError if paho-mqtt is not installed."""
         self._connect()
-        self._thread.start()
+        self._loop.start()
 
     def problem(self) -> str:
         """Returns why publishing currently fails, or an empty string if it works."""
@@ -129,9 +128,7 @@ class HomeAssistant:
 
         Set *delete_images* if this node will not return to the broker to delete them later.
         """
-        self._closing.set()
-        if self._thread.is_alive():
-            self._thread.join(1)
+        self._loop.stop(timeout_s=1.0)
         client = self._client
         device = self._device
         if client is not None and device is not None:
@@ -203,18 +200,13 @@ class HomeAssistant:
                 "cannot publish to Home Assistant: the MQTT broker %s %s", self._target, problem
             )
 
-    def _run(self) -> None:
-        while not self._closing.wait(_POLL_S):
-            try:
-                while self._inbox:
-                    self._take(self._inbox.popleft())
-                client = self._client
-                device = self._device
-                if client and device and client.is_connected():
-                    self._publish(client, device)
-            except Exception:  # noqa: PERF203
-                log.exception("cannot publish the status to Home Assistant")
-                self._closing.wait(HEARTBEAT_S)
+    def _exchange_messages(self) -> None:
+        while self._inbox:
+            self._take(self._inbox.popleft())
+        client = self._client
+        device = self._device
+        if client and device and client.is_connected():
+            self._publish(client, device)
 
     def _take(self, message: MQTTMessage | None) -> None:
         device = self._device

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
@@ -29,6 +28,7 @@ from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, tr
 from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
 from edgesdk.sinks import Sink
 from edgesdk.sinks.outbox import Outbox
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.time_units import SECOND
 
@@ -63,9 +63,11 @@ class Notifier:
         self._problems = ProblemWatch()
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
         self._unencoded = deque(maxlen=_MAX_UNENCODED)
-        self._wake = threading.Event()
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="notifications", daemon=True)
+        self._loop = BackgroundLoop(
+            "notifications",
+            self._send_due,
+            lambda: _CHECK_S if self._watches_problems else None,
+        )
         node.result_store.listeners.append(self._on_result)
 
     def update(self) -> None:
@@ -92,14 +94,12 @@ class Notifier:
         self._node.result_store.service_sinks = [sink for _, sink in sinks.values()]
 
         self._warn_of_unknown_outputs(rules)
-        self._wake.set()
-        if self._thread.ident is None:
-            self._thread.start()
+        self._loop.wake()
+        self._loop.start()
 
     def close(self) -> None:
         """Stops. The node closes the sinks."""
-        self._is_closed = True
-        self._wake.set()
+        self._loop.stop()
 
     def _warn_of_unknown_outputs(self, rules: Rules) -> None:
         plan = self._node.plan
@@ -168,21 +168,17 @@ class Notifier:
         self, notification: Notification, view: FrameView | None, box: list[float] | None
     ) -> None:
         self._unencoded.append((notification, None if view is None else marked_copy(view, [box])))
-        self._wake.set()
+        self._loop.wake()
 
-    def _run(self) -> None:
-        while not self._is_closed:
-            rules = self._node.config.notifications
-            watches_problems = any(rule.problems for rule in rules.values())
-            self._wake.wait(_CHECK_S if watches_problems else None)
-            self._wake.clear()
-            try:
-                while self._unencoded:
-                    self._send(*self._unencoded.popleft())
-                if watches_problems and not self._is_closed:
-                    self._check_problems(rules)
-            except Exception as error:
-                _seldom.warn("cannot prepare a notification", error, time.monotonic_ns())
+    @property
+    def _watches_problems(self) -> bool:
+        return any(rule.problems for rule in self._node.config.notifications.values())
+
+    def _send_due(self) -> None:
+        while self._unencoded:
+            self._send(*self._unencoded.popleft())
+        if self._watches_problems and not self._loop.is_stopped:
+            self._check_problems(self._node.config.notifications)
 
     def _send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
         if image is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from edgesdk.integrations.pool.devices import too_slow, with_device_status
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.snapshot import BoxView, ClientView, PoolView
 
 if TYPE_CHECKING:
@@ -51,25 +51,20 @@ class PoolMonitor:
         self._samples: deque[_CounterSample] = deque(maxlen=_MINUTE_PERIODS + 1)
         self._peer_views: dict[str, BoxView] = {}
         self._view = PoolView()
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="pool", daemon=True)
+        self._loop = BackgroundLoop("pool monitor", self.poll, _PERIOD_S, delay_s=_PERIOD_S)
 
     def start(self) -> None:
         """Starts polling. :meth:`view` is complete when this returns."""
         self.poll()
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
         """Stops polling without waiting. Idempotent."""
-        self._stop.set()
+        self._loop.stop()
 
     def view(self) -> PoolView:
         """Returns the latest status. Thread-safe; never blocks."""
         return self._view
-
-    def _run(self) -> None:
-        while not self._stop.wait(_PERIOD_S):
-            self.poll()
 
     def poll(self) -> None:
         """Samples the counters of the clients and nodes, and updates :meth:`view`."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
@@ -18,6 +17,7 @@ from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.node.sharing.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
 from edgesdk.node.sharing.entry_store import EntryStore
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.time_units import MILLISECOND
 from edgesdk.support.verbs import Verb
@@ -63,26 +63,24 @@ class SharedEdits(NodeService):
         self._peer_revisions: dict[str, int] = {}
         self._problem = ""
         self._may_overrule = True
-        self._due = threading.Event()
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="shared-edits", daemon=True)
+        self._loop = BackgroundLoop(
+            "shared camera edits", self._step, lambda: _RETRY_S if self._problem else None
+        )
 
     @property
     def warnings(self) -> list[str]:
         return [*self._store.warnings, *filter(None, [self._problem])]
 
     def start(self) -> None:
-        self._due.set()
-        self._thread.start()
+        self._loop.start()
 
     def reload(self) -> None:
-        if threading.current_thread() is not self._thread:
+        if not self._loop.is_current:
             self._may_overrule = True
-            self._due.set()
+            self._loop.wake()
 
     def close(self) -> None:
-        self._is_closed = True
-        self._due.set()
+        self._loop.stop()
 
     def verbs(self) -> Mapping[str, Verb]:
         return {
@@ -98,7 +96,7 @@ class SharedEdits(NodeService):
         is_new = self._peer_revisions.get(node) != revision
         self._peer_revisions[node] = revision
         if is_new and revision > self.revision:
-            self._due.set()
+            self._loop.wake()
 
     def _latest(self) -> SharedRevision:
         if self._store.latest is None:
@@ -113,20 +111,11 @@ class SharedEdits(NodeService):
             raise UsageError(f"this node has no such entry for {caller or 'an administrator'}")
         return latest.blobs[digest]
 
-    def _run(self) -> None:
-        while True:
-            self._due.wait(_RETRY_S if self._problem else None)
-            self._due.clear()
-            if self._is_closed:
-                return
-            try:
-                problem = self._update()
-            except Exception:
-                log.exception("unexpected error while updating shared cameras (a bug in edgesdk)")
-                continue
-            if problem and problem != self._problem and not self._is_closed:
-                log.warning("%s", problem)
-            self._problem = problem
+    def _step(self) -> None:
+        problem = self._update()
+        if problem and problem != self._problem and not self._loop.is_stopped:
+            log.warning("%s", problem)
+        self._problem = problem
 
     def _update(self) -> str:
         """Does what is due, and returns why that has failed."""

@@ -5,11 +5,11 @@ The balancer connects to a few peers only, and gives up on an address after some
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from edgesdk.cluster.verbs import CONNECTED_PEERS
+from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -17,31 +17,20 @@ if TYPE_CHECKING:
 _INTERVAL_S = 20.0
 
 
-class NeighbourDialer:
-    """Dials the nodes that *names* returns, at their last address and where peers see them."""
+class NeighbourDialer(BackgroundLoop):
+    """Dials the nodes that *names* returns, at their last address and where peers see them.
+
+    Wake it when the names or the peers have changed.
+    """
 
     def __init__(self, member: Member, names: Callable[[], Collection[str]]) -> None:
+        super().__init__(
+            "neighbour connections",
+            self._dial_absent_nodes,
+            lambda: _INTERVAL_S if names() else None,
+        )
         self._member = member
         self._names = names
-        self._due = threading.Event()
-        self._is_closed = False
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name="neighbours", daemon=True).start()
-
-    def hurry(self) -> None:
-        """Dials now, because the names or the peers have changed. Never blocks."""
-        self._due.set()
-
-    def close(self) -> None:
-        self._is_closed = True
-        self._due.set()
-
-    def _run(self) -> None:
-        while not self._is_closed:
-            self._due.clear()
-            self._dial_absent_nodes()
-            self._due.wait(_INTERVAL_S if self._names() else None)
 
     def _dial_absent_nodes(self) -> None:
         member = self._member

@@ -30,6 +30,7 @@ from edgesdk.node.sharing.reports import SharingReports
 from edgesdk.node.sharing.switcher import CameraSwitcher
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.time_units import SECOND
 from edgesdk.support.verbs import Verb
 
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_STEP_S = STEP_NS / SECOND
 _OPENING_STEP_S = 0.04  # a camera's first frame is noticed by polling
 _IDLE_STEP_S = 5.0
 # With the 2 s of the node's own stop, this leaves room within systemd's 15 s.
@@ -74,10 +76,15 @@ class CameraSharing(NodeService):
         self._announced: dict[str, tuple[ClaimState, str]] = {}
         self._announced_ns = 0
         self._sequences = itertools.count()
-        self._woken = threading.Event()
         self._has_left = threading.Event()
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="claims", daemon=True)
+        # No back-off: the leases of the running cameras would expire.
+        self._loop = BackgroundLoop(
+            "camera sharing",
+            self._step_now,
+            self._step_interval_s,
+            retry_s=_STEP_S,
+            max_retry_s=_STEP_S,
+        )
 
         self._pipelines.shares_cameras = True
         edits.on_revision = self._announce_soon
@@ -91,43 +98,42 @@ class CameraSharing(NodeService):
         self._node.dispatcher.listeners.append(self._notice_new_cameras)
         self._switcher.start()
         self._dialer.start()
-        self._thread.start()
+        self._loop.start()
 
     def reload(self) -> None:
         """Does nothing: deployments change the cameras too, so it watches the pipelines."""
 
     def close(self) -> None:
         """Hands the running cameras over first, which takes a few seconds at most."""
-        if self._thread.is_alive():
+        if self._loop.is_running:
             with self._lock:
                 self._coordinator.is_leaving = True
             self._announce_soon()
             self._has_left.wait(_LEAVE_S)
             self.reports.owner_log.save()
-        self._is_closed = True
-        self._woken.set()
+        self._loop.stop()
         self._switcher.close()
-        self._dialer.close()
+        self._dialer.stop()
 
     def verbs(self) -> Mapping[str, Verb]:
         return {HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True)}
 
     def peer_joined(self, peer: Peer) -> None:
         self._announce_soon()
-        self._dialer.hurry()
+        self._dialer.wake()
 
     def peer_left(self, peer: Peer) -> None:
         with self._lock:
             self._coordinator.forget(peer.node_id)
-        self._woken.set()
+        self._loop.wake()
 
     def _notice_new_cameras(self) -> None:
         if self._pipelines.shared and not self._coordinator.cameras:
-            self._woken.set()
+            self._loop.wake()
 
     def _announce_soon(self) -> None:
         self._announced_ns = 0
-        self._woken.set()
+        self._loop.wake()
 
     def _listed_nodes(self) -> set[str]:
         return {node for nodes in self._coordinator.cameras.values() for node in nodes}
@@ -139,7 +145,7 @@ class CameraSharing(NodeService):
         with self._lock:
             now_ns = time.monotonic_ns()
             if coordinator.receive(peer.node_id, announcement, now_ns):
-                self._woken.set()
+                self._loop.wake()
             for claim in announcement.claims:
                 if coordinator.lists(claim.camera, peer.node_id):
                     lease = self._pipelines.lease(claim.camera)
@@ -152,28 +158,22 @@ class CameraSharing(NodeService):
                         self._owners_progress[total.name] = total.progress
         self._edits.note_revision(peer.node_id, announcement.revision)
 
-    def _run(self) -> None:
-        while not self._is_closed:
-            self._woken.clear()
-            try:
-                with self._lock:
-                    self._step(time.monotonic_ns())
-            except Exception:
-                log.exception("unexpected error while sharing cameras (a bug in edgesdk)")
-            self._woken.wait(self._step_interval_s())
+    def _step_now(self) -> None:
+        with self._lock:
+            self._step(time.monotonic_ns())
 
     def _step_interval_s(self) -> float | None:
         if not self._coordinator.cameras:
             return _IDLE_STEP_S if self._edits.revision or self.reports.warnings else None
         states = {role.state for role in list(self._coordinator.roles.values())}
-        return _OPENING_STEP_S if ClaimState.OPENING in states else STEP_NS / SECOND
+        return _OPENING_STEP_S if ClaimState.OPENING in states else _STEP_S
 
     def _step(self, now_ns: int) -> None:
         coordinator = self._coordinator
         cameras = self._pipelines.shared
         if cameras != coordinator.cameras:
             coordinator.configure(cameras, self._pipelines.open_cameras, now_ns)
-            self._dialer.hurry()
+            self._dialer.wake()
         is_revoked = bool(cameras) and self._member.is_revoked
         if is_revoked:
             coordinator.stand_by(now_ns)
@@ -270,7 +270,7 @@ class CameraSharing(NodeService):
                 now_ns = time.monotonic_ns()
                 self._coordinator.handover_ended(camera, now_ns, has_succeeded=has_succeeded)
                 self._in_handover.discard(camera)
-            self._woken.set()
+            self._loop.wake()
 
     def _take_over(self, request: tuple[str, Any]) -> None:
         """Answers a handover. Raises EdgeError unless it comes from the camera's owner."""
@@ -293,4 +293,4 @@ class CameraSharing(NodeService):
                 rests = not handover.is_leaving
                 self._coordinator.took_over(camera, time.monotonic_ns(), rests=rests)
                 self._in_handover.discard(camera)
-            self._woken.set()
+            self._loop.wake()

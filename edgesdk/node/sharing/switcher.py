@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-import threading
-import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from edgesdk.errors import Cancelled
-from edgesdk.support.log import ThrottledLogger
+from edgesdk.errors import Cancelled, EdgeError
+from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
-
-_throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
 _RETRY_S = 5.0
 
@@ -25,21 +21,21 @@ class CameraSwitcher:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._is_open: Mapping[str, bool] = {}
-        self._requested = threading.Event()
-        self._closed = threading.Event()
+        self._loop = BackgroundLoop(
+            "shared camera switching", self._apply_request, None, retry_s=_RETRY_S
+        )
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="camera-switch", daemon=True).start()
+        self._loop.start()
 
     def close(self) -> None:
-        self._closed.set()
-        self._requested.set()
+        self._loop.stop()
 
     def request(self, is_open: Mapping[str, bool]) -> None:
         """Sets whether each camera should be open. Never blocks."""
         self._is_open = is_open
         if any(self._differences()):
-            self._requested.set()
+            self._loop.wake()
 
     def _differences(self) -> tuple[list[str], list[str]]:
         """Returns the cameras to open, and those to close."""
@@ -53,28 +49,24 @@ class CameraSwitcher:
                 closing.append(camera)
         return opening, closing
 
-    def _run(self) -> None:
-        while self._requested.wait() and not self._closed.is_set():
-            self._requested.clear()
-            opening, closing = self._differences()
-            if not self._switch(opening, closing):
-                # One camera that cannot start must not hold up the others.
+    def _apply_request(self) -> None:
+        opening, closing = self._differences()
+        try:
+            self._switch(opening, closing)
+        except Exception:
+            # One camera that cannot start must not hold up the others.
+            with suppress(Exception):
                 self._switch([], closing)
-                for camera in opening:
+            for camera in opening:
+                with suppress(Exception):
                     self._switch([camera], [])
-                self._closed.wait(_RETRY_S)
+            raise
 
-    def _switch(self, opening: list[str], closing: list[str]) -> bool:
-        """Returns whether it has succeeded."""
+    def _switch(self, opening: list[str], closing: list[str]) -> None:
         try:
             if opening or closing:
                 self._node.switch_cameras(opening, closing)
         except Cancelled:
-            return True
-        except Exception as error:
-            names = ", ".join([*opening, *closing])
-            _throttled_log.warn(
-                f"switching the shared cameras {names} failed", error, time.monotonic_ns()
-            )
-            return False
-        return True
+            pass  # the node is stopping
+        except (EdgeError, OSError) as error:
+            raise EdgeError(f"camera {', '.join([*opening, *closing])}: {error}") from None

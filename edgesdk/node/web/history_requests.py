@@ -15,7 +15,7 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.snapshot import HistoryView
-from edgesdk.support.spreadsheet import CSV_MEDIA_TYPE
+from edgesdk.support.web.spreadsheet import CSV_MEDIA_TYPE
 
 _BODY_BYTES = 16 << 10
 _LATEST_MS = 1 << 42

@@ -12,6 +12,7 @@ from starlette.types import ASGIApp
 from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.metrics import make_registry
 from edgesdk.node.web.routing import application, json_response
+from edgesdk.support.background import failing_loops
 from edgesdk.support.snapshot import NodeView
 
 
@@ -40,8 +41,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
         with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
         problem, with the operator, each camera that is analysed at well under its configured rate,
-        and each shared camera that no node runs. The node stays ready while it has other work that
-        it can do.
+        each shared camera that no node runs, and each background task that keeps failing. The node
+        stays ready while it has other work that it can do.
         """
         snapshot = view.snapshot()
         not_ready = list(snapshot.not_ready)
@@ -66,6 +67,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         if is_down:
             not_ready += degraded
         degraded += snapshot.slow_analyses()
+        for task, error in sorted(failing_loops().items()):
+            degraded.append(f"background task {task!r} keeps failing: {error}")
 
         is_ready = snapshot.ready and not blind and not is_down
         document = {"schema": 1, "ready": is_ready, "not_ready": not_ready, "degraded": degraded}

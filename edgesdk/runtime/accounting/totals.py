@@ -20,13 +20,12 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import open_locked
-from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.stores import DamagedDocument, read_document
 
 log = logging.getLogger(__name__)
-_throttled_log = ThrottledLogger(log)
 
 _FORMAT = 1
 _FOLDER = "totals"
@@ -117,9 +116,16 @@ class TotalsStore:
         self._totals: dict[TotalName, Total] = {}
         self._is_open = False
         self._carried_out: set[Path] = set()
-        self._changed = threading.Event()
-        self._closing = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._saved: list[Total] = []
+        self._lock_descriptor = -1
+        self._loop = BackgroundLoop(
+            "totals",
+            self._save_and_pause,
+            _REQUEST_POLL_S,
+            retry_s=_WRITE_INTERVAL_S,
+            max_retry_s=_REQUEST_POLL_S,
+            on_stop=self._save_and_unlock,
+        )
 
     def open(self) -> None:
         """Reads the saved totals, and starts saving. It waits for the disk. Idempotent."""
@@ -130,7 +136,7 @@ class TotalsStore:
 
     def _open(self) -> None:
         try:
-            descriptor = self._take_ownership()
+            self._lock_descriptor = self._take_ownership()
         except BlockingIOError:
             log.warning(
                 "totals start at 0 and are not saved, because another node uses %s; give each node "
@@ -140,18 +146,14 @@ class TotalsStore:
         except (OSError, UsageError) as error:
             log.warning("totals start at 0 and are not saved: %s", error)
         else:
-            saved = self._update(self.totals())  # resets that were requested meanwhile
-            self._thread = threading.Thread(
-                target=self._run, args=(descriptor, saved), name="edge-totals", daemon=True
-            )
-            self._thread.start()
+            self._saved = self.totals()
+            with suppress(EdgeError):  # the loop reports it
+                self._save()  # resets that were requested meanwhile
+            self._loop.start()
 
     def close(self, timeout: float) -> None:
         """Saves the last changes, waiting up to *timeout* seconds. Idempotent."""
-        self._closing.set()
-        self._changed.set()
-        if self._thread is not None:
-            self._thread.join(timeout)
+        self._loop.stop(timeout)
 
     def get(self, name: TotalName) -> Total | None:
         """Returns the total *name*, which the caller must not change; None if it has not begun."""
@@ -177,7 +179,7 @@ class TotalsStore:
                 day_counts = _incremented(total.on_day(day), increments)
                 total = msgspec.structs.replace(total, day=day, day_counts=day_counts)
             self._totals[name] = msgspec.structs.replace(total, counts=counts, now=now)
-        self._changed.set()
+        self._loop.wake()
         return counts
 
     def merge(self, total: Total, *, is_current: bool) -> None:
@@ -195,7 +197,7 @@ class TotalsStore:
             if not is_taken or total == own:
                 return
             self._totals[total.name] = total
-        self._changed.set()
+        self._loop.wake()
         self._on_replaced(total)
 
     def totals(self) -> list[Total]:
@@ -223,24 +225,20 @@ class TotalsStore:
             log.warning("totals start at 0: %s is damaged (%s); it is now %s", file, fault, damaged)
             return []
 
-    def _run(self, descriptor: int, saved: list[Total]) -> None:
+    def _save_and_pause(self) -> None:
+        previously_saved = self._saved
+        self._save()
+        if self._saved is not previously_saved:
+            self._loop.sleep(_WRITE_INTERVAL_S)
+
+    def _save_and_unlock(self) -> None:
         try:
-            while not self._closing.is_set():
-                self._changed.wait(_REQUEST_POLL_S)
-                self._changed.clear()
-                previously_saved = saved
-                saved = self._update(saved)
-                if saved is not previously_saved:
-                    self._closing.wait(_WRITE_INTERVAL_S)
-            self._update(saved)
+            self._save()
         finally:
-            os.close(descriptor)
+            os.close(self._lock_descriptor)
 
-    def _update(self, saved: list[Total]) -> list[Total]:
-        """Carries out resets, and writes the totals unless they equal the *saved* ones.
-
-        Returns the totals that are on disk.
-        """
+    def _save(self) -> None:
+        """Carries out resets, and writes the totals if they have changed. Raises EdgeError."""
         try:
             requests = _requests(self._folder)
             for request, selection in requests.items():
@@ -249,15 +247,14 @@ class TotalsStore:
             self._carried_out = set(requests)
 
             totals = self.totals()
-            if totals != saved:
+            if totals != self._saved:
                 document = msgspec.json.encode(_Document(schema=1, totals=totals))
                 write_atomically(self._folder / _FILE, document, durable=True)
-                saved = totals
+                self._saved = totals
             for request in requests:
                 request.unlink(missing_ok=True)
         except OSError as error:
-            _throttled_log.warn("totals cannot be saved", error, time.monotonic_ns())
-        return saved
+            raise EdgeError(f"totals cannot be saved: {error}") from None
 
     def _reset(self, selection: TotalSelection) -> None:
         with self._lock:

@@ -31,6 +31,7 @@ from edgesdk.runtime.models.session import (
     ModelLoader,
     RemoteModel,
 )
+from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.runtime.executor_pool import ExecutorPool
@@ -184,6 +185,7 @@ class ModelManager:
         self._threads: dict[LoadedModel, int] = {}  # of the models that were adjusted
         self._adjusting: threading.Thread | None = None
         self._stop = threading.Event()
+        self._seeker = BackgroundLoop("device search", self._seek, SEEK_S, delay_s=SEEK_S)
         self._deferred = DeferredBatches(self._install_batches, self._stop, EXIT_S)
         executor_pool.on_backlog = self._deferred.note_backlog
 
@@ -473,33 +475,32 @@ class ModelManager:
         with self._lock:
             self._own = own
             self.remote = {digest: model for digest, model in self.remote.items() if digest in own}
-            if not self._started and self._device is None:
-                threading.Thread(target=self._seek, name="seek-devices", daemon=True).start()
+            if self._device is None:
+                self._seeker.start()
             self._started = True
 
     def _seek(self) -> None:
         """Loads models on devices that appear while the node runs."""
-        while not self._stop.wait(SEEK_S):
-            for remote in self.remote.values():
-                with suppress(EdgeError):  # it stays with the peers
-                    if not self._sessions.obstacle(remote.card):
-                        self.load_soon(remote.card)
+        for remote in self.remote.values():
+            with suppress(EdgeError):  # it stays with the peers
+                if not self._sessions.obstacle(remote.card):
+                    self.load_soon(remote.card)
 
-            for model in list(self.models.values()):
-                with self._one_at_a_time:
-                    if self.models.get(model.digest) is not model:
-                        continue
-                    try:
-                        has_spread = self._sessions.spread(model, model.batches)
-                    except EdgeError as error:
-                        log.debug("no additional devices for %s: %s", model.name, error)
-                        continue
-                if self._stop.is_set():
-                    model.unload()  # the node may have unloaded it in the meantime
-                elif has_spread:
-                    names = ", ".join(instance.runs_on for instance in model.instances)
-                    log.warning("model %s now runs on %s", model.name, names)
-                    self._executor_pool.executor.spread(model)
+        for model in list(self.models.values()):
+            with self._one_at_a_time:
+                if self.models.get(model.digest) is not model:
+                    continue
+                try:
+                    has_spread = self._sessions.spread(model, model.batches)
+                except EdgeError as error:
+                    log.debug("no additional devices for %s: %s", model.name, error)
+                    continue
+            if self._stop.is_set():
+                model.unload()  # the node may have unloaded it in the meantime
+            elif has_spread:
+                names = ", ".join(instance.runs_on for instance in model.instances)
+                log.warning("model %s now runs on %s", model.name, names)
+                self._executor_pool.executor.spread(model)
 
     def unload(self, digest: str, *, timeout: float = 2.0, force: bool = False) -> bool:
         """Unloads a model that no application of this node needs, once its work has ended.
@@ -555,6 +556,7 @@ class ModelManager:
         return unloaded
 
     def interrupt(self) -> None:
+        self._seeker.stop()
         self._stop.set()
 
     def close(self) -> None:

@@ -1,1 +1,1 @@
-"""The HTTP server, and the sign-in that a node's web UI and the portal share."""
+"""The HTTP server, the sign-in and the CSV files that a node's web UI and the portal share."""

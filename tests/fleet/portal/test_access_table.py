@@ -44,6 +44,7 @@ class Rule:
 
 RULES = {
     "GET /login": Rule(""),
+    "GET /readyz": Rule(""),
     "GET /page/{name}": Rule("", "/page/common.js"),
     "GET /page/vendor/{name}": Rule("", "/page/vendor/leaflet.css"),
     "POST /api/login": Rule("", status=400),

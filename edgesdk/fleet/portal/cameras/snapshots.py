@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from edgesdk.errors import CaptureError, EdgeError, PortalError
 from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg, with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 __all__ = ["Snapshots"]
@@ -33,16 +34,18 @@ class Snapshots:
         self._cache: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
         self._lock = threading.Lock()
         self._host_locks: dict[str, threading.Lock] = {}
-        self._ended = threading.Event()
         self._decoder_slots = threading.Semaphore(2)
-        self._thread = threading.Thread(target=self._check_all, name="health", daemon=True)
+        self._checkers = ThreadPoolExecutor(_WORKERS, thread_name_prefix="health")
+        self._loop = BackgroundLoop(
+            "camera checks", self._check_due_cameras, 0.0, on_stop=self._checkers.shutdown
+        )
 
     def start(self) -> None:
         """Starts checking each camera once a day, and failed cameras more often."""
-        self._thread.start()
+        self._loop.start()
 
     def close(self) -> None:
-        self._ended.set()
+        self._loop.stop()
 
     def jpeg(self, camera: int) -> bytes:
         """Returns a JPEG from *camera* that is at most a minute old. May block for seconds.
@@ -95,15 +98,13 @@ class Snapshots:
         with self._decoder_slots:
             return _first_frame(address if trusted else with_option(address, "private=0"))
 
-    def _check_all(self) -> None:
-        with ThreadPoolExecutor(_WORKERS, thread_name_prefix="health") as pool:
-            while not self._ended.is_set():
-                start_s = time.monotonic()
-                list(pool.map(self._check_camera, self._cameras.due(_CHECKS_PER_PERIOD)))
-                self._ended.wait(max(0.0, start_s + _PERIOD_S - time.monotonic()))
+    def _check_due_cameras(self) -> None:
+        end_s = loop_time() + _PERIOD_S
+        list(self._checkers.map(self._check_camera, self._cameras.due(_CHECKS_PER_PERIOD)))
+        self._loop.sleep(end_s - loop_time())
 
     def _check_camera(self, camera: int) -> None:
-        if not self._ended.is_set():
+        if not self._loop.is_stopped:
             try:
                 self.jpeg(camera)
             except EdgeError:

@@ -7,7 +7,6 @@ continue while the portal is down.
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -20,7 +19,7 @@ import msgspec
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.status import MemberStatus
 from edgesdk.cluster.transport.endpoint import request
-from edgesdk.errors import EdgeError, SinkError
+from edgesdk.errors import SinkError
 from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.programs import ProgramSender, timeout_of
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
@@ -29,6 +28,7 @@ from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
 from edgesdk.fleet.providers.existing import ExistingNodes
 from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, Resource, StreamClass
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.records import ResultRecord
 
 __all__ = ["ClusterJob", "JobCluster"]
@@ -61,19 +61,15 @@ class JobCluster:
         self._programs = ProgramSender(self._ask, _log.warning)
         self._fleet: FleetController | None = None
         self._placed_for: tuple[object, ...] = ()  # the nodes and jobs of the current placement
-        self._closed = threading.Event()
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="cluster jobs", daemon=True)
+        self._loop = BackgroundLoop("cluster jobs", lambda: self._step(time.monotonic()), _POLL_S)
 
     def start(self) -> None:
-        self._thread.start()
+        """Starts managing the jobs. Idempotent."""
+        self._loop.start()
 
     def close(self) -> None:
         """Leaves the jobs running on the nodes. A restarted portal reattaches to them."""
-        self._closed.set()
-        self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join(_CLOSE_TIMEOUT_S)  # a node may be loading models
+        self._loop.stop(_CLOSE_TIMEOUT_S)  # a node may be loading models
         self._results.close()
         for job in self._jobs.values():
             job.close()
@@ -93,11 +89,11 @@ class JobCluster:
     def add(self, job: ClusterJob) -> None:
         self._jobs[job.name] = job
         self._job_names.append(job.name)
-        self._wake.set()
+        self._loop.wake()
 
     def wake(self) -> None:
         """Wakes the thread that manages the jobs."""
-        self._wake.set()
+        self._loop.wake()
 
     def states(self, job: str) -> dict[str, str]:
         """Returns the state of the cameras of *job*, by their names there."""
@@ -107,17 +103,6 @@ class JobCluster:
                 if stream.app == job:
                     states[stream.camera.rpartition(".")[2]] = stream.camera_state
         return states
-
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            try:
-                self._step(time.monotonic())
-            except EdgeError as error:
-                _log.warning("%s", error)
-            except Exception:
-                _log.exception("cannot manage the jobs on the cluster")
-            self._wake.wait(_POLL_S)
-            self._wake.clear()
 
     def _step(self, now: float) -> None:
         hosts = self._results.hosts()

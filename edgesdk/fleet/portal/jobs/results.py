@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.support.spreadsheet import csv_chunks
+from edgesdk.support.web.spreadsheet import csv_chunks
 
 __all__ = [
     "FrameCounter",

@@ -33,6 +33,7 @@ from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.inference.host import memory_bytes
 from edgesdk.planner.prices import builtin_prices
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.redaction import redact
 
 __all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
@@ -107,19 +108,15 @@ class Jobs:
         self._measurements: dict[int, _Measurement] = {}
         self._lock = threading.Lock()
         self._adding = threading.Lock()
-        self._ended = threading.Event()
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._supervise, name="jobs", daemon=True)
+        self._next_cleanup_s = 0.0
+        self._loop = BackgroundLoop("job supervisor", self._supervise, _POLL_S)
 
     def start(self) -> None:
-        self._thread.start()
+        self._loop.start()
 
     def close(self, *, end_jobs: bool = False) -> None:
         """Stops the supervisor thread. Jobs keep running unless *end_jobs* is true."""
-        self._ended.set()
-        self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join()
+        self._loop.stop(timeout_s=None)
         if end_jobs:
             processes = [self.process(row["id"]) for row in self._active()]
             for process in processes:
@@ -186,7 +183,7 @@ class Jobs:
                     json.dumps(new_job.params),
                 ],
             )
-        self._wake.set()
+        self._loop.wake()
         return cursor.lastrowid or 0
 
     def _check_account_limits(self, user: User, camera_count: int, price: float) -> None:
@@ -240,7 +237,7 @@ class Jobs:
                 "AND state IN ('starting', 'running')",
                 [time.time(), job],
             )
-        self._wake.set()
+        self._loop.wake()
 
     def delete(self, job: int) -> None:
         """Hides a job and deletes its files. A running one is stopped first, in the background.
@@ -336,24 +333,20 @@ class Jobs:
         return Need(row["camera_cpu"], row["frame_cpu"], row["camera_memory"], row["base_memory"])
 
     def _supervise(self) -> None:
-        next_cleanup_s = 0.0
+        for row in self._active():
+            self._advance_or_fail(row)
         if self._cluster is not None:
-            for row in self._active():
-                self._advance_or_fail(row)  # or the cluster would stop them as leftovers
-            self._cluster.start()
-        while not self._ended.is_set():
-            for row in self._active():
-                self._advance_or_fail(row)
-            if time.monotonic() > next_cleanup_s:
-                next_cleanup_s = time.monotonic() + _CLEANUP_INTERVAL_S
-                self._delete_expired_files()
-            self._wake.wait(_POLL_S)
-            self._wake.clear()
+            self._cluster.start()  # any earlier, it would stop the running jobs as leftovers
+        if loop_time() > self._next_cleanup_s:
+            self._delete_expired_files()
+            self._next_cleanup_s = loop_time() + _CLEANUP_INTERVAL_S
 
     def _advance_or_fail(self, row: sqlite3.Row) -> None:
-        """Advances a job. An exception fails only that job."""
+        """Advances a job. An exception fails only that job, unless it is the database's."""
         try:
             self._advance(row)
+        except sqlite3.Error:
+            raise
         except Exception as error:
             _log.exception("job %s", row["id"])
             if not self.process(row["id"]).owes():

@@ -25,7 +25,7 @@ from edgesdk.fleet.portal.jobs.view import job_document, job_log, names_of
 from edgesdk.fleet.portal.ownership import Owned
 from edgesdk.fleet.portal.programs import script_name
 from edgesdk.fleet.portal.routes.call import Call, Route
-from edgesdk.support.spreadsheet import CSV_MEDIA_TYPE
+from edgesdk.support.web.spreadsheet import CSV_MEDIA_TYPE
 
 
 def _named_script(call: Call) -> Owned:

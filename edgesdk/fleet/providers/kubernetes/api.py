@@ -26,6 +26,7 @@ from edgesdk.fleet.providers.kubernetes.client import open_client
 from edgesdk.fleet.providers.kubernetes.kubeconfig import current_context, kubeconfig_files
 from edgesdk.fleet.providers.kubernetes.objects import Document
 from edgesdk.fleet.providers.kubernetes.pods import printable
+from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.backoff import Backoff
 
 T = TypeVar("T")
@@ -323,12 +324,14 @@ class Mirror(Generic[T]):
         self._report = report
         self._lock = threading.Lock()
         self._objects: dict[str, T] = {}
-        self._closed = threading.Event()
+        self._backoff = Backoff(random.random, first=0.5, cap=10.0)
+        self._reported_reason: str | None = None
         self._stale = threading.Event()
         self.listed_s = 0.0
         """When the last complete list was requested, on the monotonic clock."""
-        version = self._list()
-        threading.Thread(target=self._run, args=(version,), name=kind, daemon=True).start()
+        self._version: str | None = self._list()  # from which the next watch starts
+        self._loop = BackgroundLoop(f"{kind} watch", self._watch, 0.0)
+        self._loop.start()
 
     def values(self) -> list[T]:
         with self._lock:
@@ -339,7 +342,7 @@ class Mirror(Generic[T]):
         self._stale.set()
 
     def close(self) -> None:
-        self._closed.set()
+        self._loop.stop()
         self._stale.set()
 
     def _list(self) -> str:
@@ -354,32 +357,29 @@ class Mirror(Generic[T]):
             self._on_change()
         return version
 
-    def _run(self, version: str | None) -> None:
-        """Watches from *version*, and lists the objects again whenever a watch ends."""
-        backoff = Backoff(random.random, first=0.5, cap=10.0)
-        reported_reason = None
-        while not self._closed.is_set():
-            start_s = time.monotonic()
-            try:
-                if version is None:
-                    version = self._list()
-                    if reported_reason is not None and reported_reason != "Forbidden":
-                        reported_reason = None
-                        self._report(f"kubernetes: {self._kind}s can be listed again")
-                self._follow(version)
-            except KubernetesError as error:
-                # A watch may break, or outlive its resource version, at any time.
-                has_list_failed = version is None
-                is_notable = has_list_failed or error.reason == "Forbidden"
-                if is_notable and reported_reason != error.reason:
-                    reported_reason = error.reason
-                    self._report(f"{error}; the fleet keeps running")
+    def _watch(self) -> None:
+        """Follows one watch to its end. All but the first begin with a new list."""
+        start_s = loop_time()
+        version, self._version = self._version, None
+        try:
+            if version is None:
+                version = self._list()
+                if self._reported_reason not in (None, "Forbidden"):
+                    self._reported_reason = None
+                    self._report(f"kubernetes: {self._kind}s can be listed again")
+            self._follow(version)
+        except KubernetesError as error:
+            # A watch may break, or outlive its resource version, at any time.
+            has_list_failed = version is None
+            is_notable = has_list_failed or error.reason == "Forbidden"
+            if is_notable and self._reported_reason != error.reason:
+                self._reported_reason = error.reason
+                self._report(f"{error}; the fleet keeps running")
 
-            version = None
-            if time.monotonic() - start_s > _STABLE_S:
-                backoff.reset()
-            else:
-                self._closed.wait(backoff.next())
+        if loop_time() - start_s > _STABLE_S:
+            self._backoff.reset()
+        else:
+            self._loop.sleep(self._backoff.next())
 
     def _follow(self, version: str) -> None:
         """Applies changes since *version* until a new list is due.
@@ -408,7 +408,7 @@ class Mirror(Generic[T]):
 
         with self._api.connect() as client:
             threading.Thread(target=watch, args=(client,), name="watch", daemon=True).start()
-            if not self._closed.is_set():
+            if not self._loop.is_stopped:
                 stale.wait(_RESYNC_S)
             with self._lock:
                 stale.set()

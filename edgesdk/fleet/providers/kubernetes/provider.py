@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -42,6 +43,7 @@ from edgesdk.fleet.providers.kubernetes.pods import (
     pod_facts,
     printable,
 )
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.locks import locked_file
 
 log = logging.getLogger(__name__)
@@ -156,8 +158,13 @@ class KubernetesJobs:
 
         self._tried_s = dict.fromkeys(self._authority.unfinished, time.monotonic())
         # In separate threads, so that an API outage delays no lease.
-        for work in (self._maintain, lambda: self._leases.renew(self.hosts())):
-            threading.Thread(target=self._repeat, args=(work,), name="pods", daemon=True).start()
+        self._reported_errors: dict[str, str] = {}  # the last one of each task
+        tasks = {"pod upkeep": self._maintain, "leases": lambda: self._leases.renew(self.hosts())}
+        for name, work in tasks.items():
+            step = partial(self._report_errors, name, work)
+            loop = BackgroundLoop(name, step, _TICK_S, delay_s=_TICK_S)
+            self._resources.callback(loop.stop)
+            loop.start()
 
     def hosts(self) -> Mapping[str, Host]:
         with self._lock:
@@ -320,20 +327,15 @@ class KubernetesJobs:
         with self._lock:
             self._stopped.add(name)
 
-    def _repeat(self, work: Callable[[], object]) -> None:
-        last_message = ""
-        while not self._closed.wait(_TICK_S):
-            try:
-                work()
-            except EdgeError as error:  # noqa: PERF203
-                # The mirrors report an outage.
-                is_outage = isinstance(error, KubernetesError) and not error.is_refusal
-                if not is_outage and str(error) != last_message:
-                    last_message = str(error)
-                    self._report(last_message)
-            except Exception:
-                log.exception("unexpected error while maintaining pods (a bug in edgesdk)")
-                self._closed.wait(60.0)
+    def _report_errors(self, task: str, work: Callable[[], object]) -> None:
+        try:
+            work()
+        except EdgeError as error:
+            # The mirrors report an outage.
+            is_outage = isinstance(error, KubernetesError) and not error.is_refusal
+            if not is_outage and str(error) != self._reported_errors.get(task):
+                self._reported_errors[task] = str(error)
+                self._report(str(error))
 
     def _maintain(self) -> None:
         hosts = self.hosts()
