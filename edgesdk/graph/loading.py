@@ -206,7 +206,7 @@ def _prepend_import_path(directory: str) -> None:
     """
     _application_folders.add(directory)
     # Located before the path changes, because namespace packages follow it.
-    files = {name: module_location(module) for name, module in list(sys.modules.items())}
+    files = {name: module_location(module) for name, module in sys.modules.copy().items()}
     if directory in sys.path:
         sys.path.remove(directory)
     sys.path.insert(0, directory)
@@ -219,9 +219,11 @@ def _prepend_import_path(directory: str) -> None:
 
 def _application_folder_of(file: str) -> str:
     """Returns the folder of the application that *file* belongs to; empty if there is none."""
-    folders = [folder for folder in _application_folders if file.startswith(folder + os.sep)]
     # The innermost folder: a node's state, with uploaded programs, may be beside its own.
-    return max(folders, key=len, default="")
+    folder = file.rpartition(os.sep)[0]
+    while folder and folder not in _application_folders:
+        folder = folder.rpartition(os.sep)[0]
+    return folder
 
 
 def _is_shadowed(name: str, file: str, directory: str) -> bool:

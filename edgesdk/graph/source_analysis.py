@@ -260,20 +260,22 @@ def module_location(module: object) -> str:
 
 def is_library(module: ModuleType | str | None) -> bool:
     """Returns whether a module, which need not be imported, is installed or part of Python."""
-    name = module.__name__ if isinstance(module, ModuleType) else module or "builtins"
+    if isinstance(module, ModuleType):
+        return is_library_at(module.__name__, module_location(module))
+
+    package = (module or "builtins").partition(".")[0]
+    if package in sys.modules:
+        return is_library_at(package, module_location(sys.modules[package]))
+    return is_library_at(package, _find_package(package))
+
+
+@lru_cache(maxsize=1 << 14)  # each load of an application asks about every imported module
+def is_library_at(name: str, location: str) -> bool:
+    """Returns :func:`is_library` for the module *name*, whose file or folder is *location*."""
     package = name.partition(".")[0]
-    if package == "edgesdk":
-        return True
     if package == "__main__" or package.startswith("edgesdk_app_"):
         return False
-
-    if isinstance(module, ModuleType):
-        location = module_location(module)
-    elif package in sys.modules:
-        location = module_location(sys.modules[package])
-    else:
-        location = _find_package(package)
-    if not os.path.isabs(location):  # built in, frozen or missing
+    if package == "edgesdk" or not os.path.isabs(location):  # built in, frozen or missing
         return True
 
     is_installed = not {"site-packages", "dist-packages"}.isdisjoint(location.split(os.sep))

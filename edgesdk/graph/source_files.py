@@ -11,10 +11,11 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from types import ModuleType
 
-from edgesdk.graph.source_analysis import is_library
+from edgesdk.graph.source_analysis import is_library, is_library_at
 
 SourceVersions = Mapping[str, str]
 """The SHA-256 of each file by its absolute path; empty for a file that cannot be read."""
@@ -52,12 +53,18 @@ def source_files(file: Path, root: Path, imported: Iterable[Path] = ()) -> set[P
 def user_modules() -> dict[str, Path]:
     """Returns the file of each imported Python module that is not installed, by name."""
     files = {}
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():  # other threads import meanwhile
         file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
-        is_source = isinstance(file, str) and file.endswith(".py")
-        if is_source and name != "__main__" and not is_library(module):
-            files[name] = Path(os.path.abspath(str(file)))
+        if not isinstance(file, str) or is_library_at(name, file):
+            continue
+        if file.endswith(".py") and name != "__main__":
+            files[name] = _absolute_path(file)
     return files
+
+
+@lru_cache(maxsize=1 << 12)
+def _absolute_path(file: str) -> Path:
+    return Path(os.path.abspath(file))
 
 
 def versions_of(files: Iterable[str | Path]) -> dict[str, str]:
