@@ -52,7 +52,7 @@ from edgesdk.inference import (
     open_session,
     rules,
 )
-from edgesdk.inference.host import resident_bytes
+from edgesdk.inference.host import release_memory, resident_bytes
 from edgesdk.inference.session import close, samples
 from edgesdk.support import deprecated
 from edgesdk.testing import models as small_models
@@ -130,6 +130,12 @@ def _write(
         paths[name] = directory / (name + suffix)
         paths[name].write_bytes(data)
     return paths
+
+
+def _live_bytes() -> int:
+    """Returns the resident set without the heap's freed pages, which look like growth."""
+    release_memory()
+    return resident_bytes()
 
 
 def _overrides(suite: type[BackendConformance], name: str) -> bool:
@@ -455,8 +461,8 @@ class BackendConformance:
             fresh.infer(inputs)
             fresh.submit(inputs).result(30)
             if iteration == self.inferences // 4:
-                early_bytes = resident_bytes()
-        assert resident_bytes() - early_bytes < self.growth_limit // 4
+                early_bytes = _live_bytes()
+        assert _live_bytes() - early_bytes < self.growth_limit // 4
 
     def test_loading_again_and_again_does_not_grow(
         self, backend: Backend, models: ConformanceModels, on: str
