@@ -101,11 +101,11 @@ def without_outdated_modules(
     *earlier* has the versions at the application's last load, for modules that it imported later.
     """
     old_modules = {name: sys.modules[name] for name in _outdated_modules(versions, earlier, root)}
-    for name in old_modules:
-        _set_module(name, None)
-    for file in versions:
+    for file in versions:  # first, because a running operator may import a module again at once
         discard_cached(file)
     importlib.invalidate_caches()
+    for name in old_modules:
+        _set_module(name, None)
 
     modules_before = user_modules()
     try:

@@ -1,5 +1,6 @@
 """An entry gives the same application in every process, from its source files as they are now."""
 
+import importlib
 import os
 import sys
 
@@ -10,6 +11,7 @@ import edgesdk as edge
 from edgesdk.config import load_config
 from edgesdk.errors import GraphError
 from edgesdk.fleet.profiling.profiler import Profiler
+from edgesdk.graph import source_files
 from edgesdk.graph.source_files import user_modules
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
@@ -128,7 +130,18 @@ def test_a_reload_applies_an_edited_module(write, form, address, isolation):
         wait_for_output(node, "third")
 
 
-def test_an_edit_within_a_second_is_not_hidden_by_bytecode(write):
+@pytest.mark.parametrize("is_imported_meanwhile", [False, True])
+def test_an_edit_within_a_second_is_not_hidden_by_bytecode(
+    write, monkeypatch, is_imported_meanwhile
+):
+    set_module = source_files._set_module
+
+    def unload_and_import(name, module):  # as an operator does that imports in its body
+        set_module(name, module)
+        importlib.import_module("rules")
+
+    if is_imported_meanwhile:
+        monkeypatch.setattr(source_files, "_set_module", unload_and_import)
     write_program(write, "neighbour")
     edge.load_application("app.py:site")
     (bytecode,) = os.scandir("__pycache__")
