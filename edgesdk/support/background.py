@@ -7,10 +7,12 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from traceback import format_exception_only
 
 from edgesdk.errors import EdgeError
 from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.redaction import redact
+from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +30,10 @@ _clock_offset_s = 0.0
 def loop_time() -> float:
     """Returns the seconds on the loops' monotonic clock. Steps use it for their own deadlines."""
     return time.monotonic() + _clock_offset_s
+
+
+def loop_time_ns() -> int:
+    return round(loop_time() * SECOND)
 
 
 def advance_loop_time(seconds: float) -> None:
@@ -201,5 +207,6 @@ class BackgroundLoop:
 
 
 def _describe(error: BaseException) -> str:
-    text = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
-    return redact(text)
+    if isinstance(error, EdgeError):
+        return redact(str(error))
+    return redact("".join(format_exception_only(error)).strip())

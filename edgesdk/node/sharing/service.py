@@ -30,7 +30,7 @@ from edgesdk.node.sharing.reports import SharingReports
 from edgesdk.node.sharing.switcher import CameraSwitcher
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.time_units import SECOND
 from edgesdk.support.verbs import Verb
 
@@ -65,7 +65,7 @@ class CameraSharing(NodeService):
         self._edits = edits
         self._pipelines = node.pipeline_manager
         self._lock = threading.Lock()
-        self._coordinator = Coordinator(member.credentials.node_id, time.monotonic_ns())
+        self._coordinator = Coordinator(member.credentials.node_id, loop_time_ns())
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
         self._dialer = NeighbourDialer(member, self._listed_nodes)
@@ -143,7 +143,7 @@ class CameraSharing(NodeService):
         announcement = unpack_announcement(message)
         coordinator = self._coordinator
         with self._lock:
-            now_ns = time.monotonic_ns()
+            now_ns = loop_time_ns()
             if coordinator.receive(peer.node_id, announcement, now_ns):
                 self._loop.wake()
             for claim in announcement.claims:
@@ -160,7 +160,7 @@ class CameraSharing(NodeService):
 
     def _step_now(self) -> None:
         with self._lock:
-            self._step(time.monotonic_ns())
+            self._step(loop_time_ns(), time.monotonic_ns())
 
     def _step_interval_s(self) -> float | None:
         if not self._coordinator.cameras:
@@ -168,7 +168,8 @@ class CameraSharing(NodeService):
         states = {role.state for role in list(self._coordinator.roles.values())}
         return _OPENING_STEP_S if ClaimState.OPENING in states else _STEP_S
 
-    def _step(self, now_ns: int) -> None:
+    def _step(self, now_ns: int, frame_clock_ns: int) -> None:
+        """*now_ns* is on the loops' clock, and *frame_clock_ns* on that of frames and CPU time."""
         coordinator = self._coordinator
         cameras = self._pipelines.shared
         if cameras != coordinator.cameras:
@@ -178,12 +179,12 @@ class CameraSharing(NodeService):
         if is_revoked:
             coordinator.stand_by(now_ns)
         if cameras:
-            self._meter.poll(now_ns)
+            self._meter.poll(frame_clock_ns)
             coordinator.step(self._streaming_cameras(), now_ns)
             coordinator.spread(self._meter.measured, now_ns)
 
         self.reports.update(coordinator, now_ns, is_revoked=is_revoked)  # before cameras close
-        self._apply_roles(now_ns)
+        self._apply_roles(now_ns, frame_clock_ns + LEASE_NS)
         self._announce(now_ns)
         if coordinator.is_leaving and not self._has_offers():
             self._has_left.set()
@@ -197,7 +198,7 @@ class CameraSharing(NodeService):
     def _has_offers(self) -> bool:
         return any(role.successor for role in self._coordinator.roles.values())
 
-    def _apply_roles(self, now_ns: int) -> None:
+    def _apply_roles(self, now_ns: int, lease_end_ns: int) -> None:
         coordinator = self._coordinator
         for camera, successor in coordinator.due_handovers(now_ns).items():
             if camera not in self._in_handover:
@@ -211,7 +212,7 @@ class CameraSharing(NodeService):
             role = coordinator.roles.get(camera)
             is_open[camera] = role is not None and role.state.is_open
             is_leased = coordinator.runs(camera) and camera not in self._in_handover
-            self._pipelines.lease(camera).until_ns = now_ns + LEASE_NS if is_leased else 0
+            self._pipelines.lease(camera).until_ns = lease_end_ns if is_leased else 0
         self._switcher.request(is_open)
 
     def _announce(self, now_ns: int) -> None:
@@ -267,7 +268,7 @@ class CameraSharing(NodeService):
             log.warning("camera %s could not be handed over to %s: %s", camera, successor, error)
         finally:
             with self._lock:
-                now_ns = time.monotonic_ns()
+                now_ns = loop_time_ns()
                 self._coordinator.handover_ended(camera, now_ns, has_succeeded=has_succeeded)
                 self._in_handover.discard(camera)
             self._loop.wake()
@@ -281,7 +282,7 @@ class CameraSharing(NodeService):
             raise MalformedMessage(f"malformed handover: {error}") from None
         camera = handover.camera
         with self._lock:
-            is_offered = self._coordinator.is_offered_by(camera, caller, time.monotonic_ns())
+            is_offered = self._coordinator.is_offered_by(camera, caller, loop_time_ns())
             if not is_offered or camera in self._in_handover:
                 raise UsageError(f"this node expects no handover of camera {camera} from {caller}")
             self._in_handover.add(camera)
@@ -291,6 +292,6 @@ class CameraSharing(NodeService):
         finally:
             with self._lock:
                 rests = not handover.is_leaving
-                self._coordinator.took_over(camera, time.monotonic_ns(), rests=rests)
+                self._coordinator.took_over(camera, loop_time_ns(), rests=rests)
                 self._in_handover.discard(camera)
             self._loop.wake()

@@ -5,7 +5,6 @@
 import json
 import logging
 import stat
-import time
 from contextlib import ExitStack, closing
 
 import httpx
@@ -19,6 +18,7 @@ from edgesdk.errors import PeerError
 from edgesdk.integrations.home_assistant import device
 from edgesdk.node.sharing import service
 from edgesdk.runtime.agent import DeployedApplication
+from edgesdk.support.background import loop_time_ns
 from edgesdk.support.listen import free_port
 from tests.integrations.home_assistant.mock_camera import (
     PORCH,
@@ -135,7 +135,7 @@ def test_a_stopping_node_hands_over_its_tracks_totals_and_device(nodes, site, mo
 
     wait_for(lambda: camera_messages("/event"), "the first event")
     coordinator = nodes.running["a"].node.host._sharing._coordinator
-    wait_for(lambda: coordinator.claims_on("door", time.monotonic_ns()), "the standby's claim")
+    wait_for(lambda: coordinator.claims_on("door", loop_time_ns()), "the standby's claim")
     published_before = len(site.log)
     nodes.running["a"].close()
     wait_for(lambda: nodes.outputs("b"), "a result of the successor")
@@ -287,7 +287,9 @@ def test_a_revoked_owner_stops_and_a_dead_camera_is_reported_everywhere(nodes):
 
     nodes.camera.is_on = False
     for name in "bc":
-        wait_for(lambda name=name: "camera door: no node runs it" in nodes.warnings(name))
+        wait_for(
+            lambda name=name: "camera door: no node runs it" in nodes.warnings(name), skip_s=0.05
+        )
 
 
 def test_a_save_on_any_listed_node_reaches_all_with_the_notification_rules(nodes):

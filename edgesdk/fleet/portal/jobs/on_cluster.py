@@ -61,7 +61,10 @@ class JobCluster:
         self._programs = ProgramSender(self._ask, _log.warning)
         self._fleet: FleetController | None = None
         self._placed_for: tuple[object, ...] = ()  # the nodes and jobs of the current placement
-        self._loop = BackgroundLoop("cluster jobs", lambda: self._step(time.monotonic()), _POLL_S)
+        # No long back-off: an error of one node must not hold up the jobs on the others.
+        self._loop = BackgroundLoop(
+            "cluster jobs", lambda: self._step(time.monotonic()), _POLL_S, max_retry_s=_POLL_S
+        )
 
     def start(self) -> None:
         """Starts managing the jobs. Idempotent."""

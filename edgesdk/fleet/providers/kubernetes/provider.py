@@ -157,8 +157,8 @@ class KubernetesJobs:
             self._resources = resources.pop_all()
 
         self._tried_s = dict.fromkeys(self._authority.unfinished, time.monotonic())
-        # In separate threads, so that an API outage delays no lease.
         self._reported_errors: dict[str, str] = {}  # the last one of each task
+        # In separate threads, so that an API outage delays no lease.
         tasks = {"pod upkeep": self._maintain, "leases": lambda: self._leases.renew(self.hosts())}
         for name, work in tasks.items():
             step = partial(self._report_errors, name, work)
