@@ -27,7 +27,7 @@ from onnx import TensorProto, helper, numpy_helper
 from edgesdk.capture import supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.cli import main as cli
-from tests import waiting
+from tests import costs, preloading, waiting
 
 # For `benchmarks`. Last, so that edgesdk is the installed one: the checkout's has no native module.
 sys.path.append(str(Path(__file__).parents[1]))
@@ -70,8 +70,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=rank)
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     gc.disable()
+    if config.getoption("xmlpath", None):
+        config.pluginmanager.register(costs.CostMeter())
 
 
 def pytest_collection_finish() -> None:
@@ -79,6 +81,16 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_leftovers() -> Iterator[None]:
+    """Keeps what earlier files have left from slowing down garbage collections and imports."""
+    gc.collect()
+    gc.freeze()
+    import_path = list(sys.path)  # each loaded application adds its folder
+    yield
+    sys.path[:] = import_path
 
 
 def cells_model(*, work: int = 0, side: int = SIDE) -> bytes:
@@ -275,6 +287,19 @@ def shared_fork_server(away_from_the_checkout: None) -> Iterator[None]:
         patch.setattr(server, "close", lambda: None)
         yield
     server.close()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def preloaded_processes(shared_fork_server: None) -> None:
+    """It follows the shared fork server, which therefore starts cold."""
+    preloading.install()
+
+
+@pytest.fixture(autouse=True)
+def cold_start(request: pytest.FixtureRequest) -> Iterator[None]:
+    preloading.is_enabled = request.node.get_closest_marker("cold_start") is None
+    yield
+    preloading.is_enabled = True
 
 
 def records_of(path: Path) -> list[dict[str, Any]]:

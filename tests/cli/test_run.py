@@ -113,6 +113,7 @@ def test_a_signal_ends_a_run_with_everything_counted(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.4])
+@pytest.mark.cold_start
 def test_ctrl_c_while_it_starts_is_no_error(
     edgesdk: Command, application: Path, in_shared_memory: Any, seconds: float
 ) -> None:

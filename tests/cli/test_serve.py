@@ -129,6 +129,7 @@ def test_frigates_timeout_and_detector_servers_reach_the_configuration(
     assert len(started) == 1
 
 
+@pytest.mark.cold_start
 def test_serve_answers_an_nvr_and_ends_on_sigterm(edgesdk, cards, tmp_path: Path) -> None:
     web, peers, http, frigate = (f"127.0.0.1:{free_port()}" for _ in range(4))
     file = tmp_path / "state" / "edgesdk" / "pool" / "node.toml"

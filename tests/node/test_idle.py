@@ -47,6 +47,7 @@ def context_switches(pid: int) -> int:
     return sum(int(re.findall(r"\nvoluntary\S+\s+(\d+)", task)[0]) for task in tasks)
 
 
+@pytest.mark.cold_start
 def test_an_idle_agent_has_no_frequent_poll(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "node.toml").write_text(

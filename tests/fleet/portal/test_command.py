@@ -10,6 +10,7 @@ from tests.waiting import PATIENCE
 
 
 @pytest.mark.slow
+@pytest.mark.cold_start
 def test_behind_a_proxy_the_first_link_is_also_printed_with_the_public_name(tmp_path):
     command = [sys.executable, "-m", "edgesdk", "portal", "site", "--listen", "127.0.0.1:0"]
     command += ["--behind", "cameras.test"]

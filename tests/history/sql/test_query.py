@@ -144,6 +144,7 @@ def test_applications_whose_names_differ_in_case_are_separate_tables(tmp_path):
     assert rows(tmp_path, "SELECT n FROM gate") == [(2,)]
 
 
+@pytest.mark.cold_start
 def test_a_history_whose_path_has_special_characters(tmp_path):
     root = tmp_path / "it's [a] site=1"
     pack_hour(store(root, [{"n": 1}]))

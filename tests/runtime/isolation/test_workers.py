@@ -213,6 +213,7 @@ def test_a_faulty_import_is_rejected(bench: Bench, code: str, cause: str) -> Non
     assert bench.node.health() == {}
 
 
+@pytest.mark.cold_start
 def test_values_sinks_and_output_cross_the_boundary(
     bench: Bench, caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
