@@ -6,8 +6,10 @@ import re
 import shutil
 import subprocess
 import sys
+from itertools import islice
 from pathlib import Path
 
+import av
 import pytest
 
 import edgesdk
@@ -87,7 +89,8 @@ def follow(pages, folder):
     """Does what a reader of *pages* does in *folder*: saves each block that begins with a file
     name, and runs each shell block. Returns the number of shell blocks."""
     for name in ("docs", "examples", "native", "edgesdk/planner/data"):
-        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("build*"))
+        builds = shutil.ignore_patterns("build*")
+        shutil.copytree(ROOT / name, folder / name, ignore=builds, dirs_exist_ok=True)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path}
     environment |= {f"XDG_{kind}_HOME": str(folder / kind) for kind in ("STATE", "CACHE")}
@@ -102,6 +105,7 @@ def follow(pages, folder):
                 text = re.sub(r'deadline="\w+"', 'deadline="30s"', text)
                 (directory / name[1]).write_text(text)
             elif language == "sh" and not skipped:
+                text = re.sub(r"demo --duration \d+", "demo --duration 2", text)
                 done = subprocess.run(
                     ["bash", "-ec", text], cwd=directory, env=environment, text=True,
                     stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -111,6 +115,16 @@ def follow(pages, folder):
                 if entered := re.search(r"&& cd (\w+)$", text):
                     directory /= entered[1]
     return count
+
+
+def shorten(video):
+    """Keeps the first three seconds, which have people and cars."""
+    whole = video.rename(video.with_stem("whole"))
+    with av.open(whole) as source, av.open(video, "w") as out:
+        stream = out.add_stream_from_template(source.streams.video[0])
+        for packet in islice(source.demux(video=0), 75):
+            packet.stream = stream
+            out.mux(packet)
 
 
 @pytest.mark.slow
@@ -131,10 +145,12 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
         "docs/applications/tutorial.md",
         "docs/applications/count-cars.md",
     ]
-    assert follow(pages, tmp_path) == 9
+    assert follow(pages[:2], tmp_path) == 2
+    shorten(tmp_path / "street.mp4")
+    assert follow(pages[2:], tmp_path) == 7
     scripts = tmp_path / "outside"
     scripts.mkdir()
-    shutil.copy(assets[0], scripts / "clip.mp4")
+    shutil.copy(tmp_path / "street.mp4", scripts / "clip.mp4")
     homes = {f"XDG_{kind}_HOME": str(tmp_path / kind) for kind in ("STATE", "CACHE")}
     command = [sys.executable, shutil.copy(tmp_path / "people.py", scripts)]
     assert b"[[" in subprocess.check_output(command, cwd=scripts, env=os.environ | homes)

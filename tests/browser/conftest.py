@@ -52,7 +52,9 @@ class Tabs:
 
 
 def chromium_path():
-    names = (os.environ.get("EDGESDK_TEST_CHROMIUM", "chromium"), "chromium-browser")
+    # The headless shell draws no browser window around each page, which halves the CPU time.
+    chosen = os.environ.get("EDGESDK_TEST_CHROMIUM", "chromium-headless-shell")
+    names = (chosen, "chromium", "chromium-browser")
     found = next(filter(None, map(shutil.which, names)), None)
     if found is None:
         pytest.fail("Chromium is not on the PATH; install it, or set EDGESDK_TEST_CHROMIUM")

@@ -175,6 +175,7 @@ class TestInheritedFixtureOverride(TestFixtureOverride):
 """
 
 
+@pytest.mark.slow
 def test_a_conformance_suite_runs_on_its_own_subject(tmp_path: Path) -> None:
     (tmp_path / "test_suite.py").write_text(THIRD_PARTY_SUITE)
     selection = "test_subject or test_outputs_equal_those_of_the_reference"
@@ -273,6 +274,7 @@ def test_a_node_takes_a_placer_and_a_device() -> None:
         assert Node(device=device, standing=True).emulated is device
 
 
+@pytest.mark.slow
 def test_the_planner_takes_a_seed_and_a_relief() -> None:
     problem = scenario_problem(builtin_scenarios(), "A")
     with deprecated("Problem.relief"):
@@ -299,6 +301,7 @@ def test_cluster_top_shows_the_cluster_of_the_operators_folder(in_process, monke
     assert "use edgesdk top" in err
 
 
+@pytest.mark.slow
 def test_plan_paper_compares_with_the_tables(in_process) -> None:
     scenarios = msgspec.to_builtins(builtin_scenarios())
     scenarios["scenarios"] = {"A": scenarios["scenarios"]["A"]}
@@ -343,6 +346,7 @@ def test_a_damaged_trace_is_refused_with_its_line(tmp_path: Path, line: bytes) -
         read_trace(file)
 
 
+@pytest.mark.slow
 def test_sim_plots_sweeps(in_process, monkeypatch) -> None:
     monkeypatch.setattr(sim_deprecated, "_SWEEPS", {"size": ("nodes", "nodes", (2, 4))})
     code, out, _ = in_process("sim", *SMALL, "--plot", "plots")
@@ -350,6 +354,7 @@ def test_sim_plots_sweeps(in_process, monkeypatch) -> None:
     assert Path(out.strip()).read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
 def test_sim_simulates_a_day(in_process, monkeypatch) -> None:
     few = [dataclasses.replace(kind, count=20) for kind in fleet_day_policies._streams()[:1]]
     monkeypatch.setattr(fleet_day_policies, "_streams", lambda: tuple(few))

@@ -4,6 +4,7 @@ Never edit a file in ``interfaces/`` to make this pass. Keep the old name as a d
 CONTRIBUTING.md says how.
 """
 
+import functools
 import json
 import re
 import sys
@@ -47,6 +48,12 @@ for name in ("fresh", "session", "subject"):
     RELEASES["161d4af-conformance"]["python"][fixture] = None
 
 
+@functools.cache
+def current_facts(part: str) -> dict[str, object]:
+    pinned = {name for release in RELEASES.values() for name in release.get(part, ())}
+    return describe(part, pinned)
+
+
 @pytest.mark.parametrize(
     ("release", "part"), [(release, part) for release in RELEASES for part in RELEASES[release]]
 )
@@ -57,7 +64,7 @@ def test_released_interface_holds(
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path))
     released = RELEASES[release][part]
     assert released
-    assert breaks(released, describe(part, released)) == []
+    assert breaks(released, current_facts(part)) == []
 
 
 def documented_modules(text: str) -> set[str]:

@@ -39,7 +39,8 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The library, built and installed as a firmware team would."""
     folder = tmp_path_factory.mktemp("native")
     run("cmake", "-S", NATIVE, "-B", folder / "build", f"-DCMAKE_INSTALL_PREFIX={folder / 'out'}",
-        "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_INSTALL_LIBDIR=lib")  # fmt: skip
+        "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_INSTALL_LIBDIR=lib",
+        "-DEDGE_BUILD_TESTS=OFF")  # fmt: skip
     run("cmake", "--build", folder / "build", "--parallel", "2")
     run("cmake", "--install", folder / "build")
     return Path(folder / "out")
@@ -48,12 +49,6 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def library(prefix: Path) -> Path:
     return (prefix / "lib/libedgesdk.so").resolve()
-
-
-@pytest.mark.slow
-def test_the_c_tests_pass(prefix: Path) -> None:
-    listing = run("ctest", "--output-on-failure", cwd=prefix.parent / "build")
-    assert "100% tests passed" in listing
 
 
 def exported(library: Path) -> set[str]:

@@ -13,9 +13,19 @@ from tests.kubernetes.site import Cameras
 @pytest.fixture
 def namespace(tmp_path):
     """A new namespace that enforces the restricted Pod Security level."""
+    yield from new_namespace(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def empty_namespace(tmp_path_factory):
+    """One such namespace for all tests that create nothing."""
+    yield from new_namespace(tmp_path_factory.mktemp("namespace"))
+
+
+def new_namespace(folder):
     if "EDGESDK_TEST_CLUSTER" not in os.environ:
         pytest.skip("needs the cluster of .ci/kubernetes")
-    made = Namespace(f"test-{secrets.token_hex(3)}", tmp_path)
+    made = Namespace(f"test-{secrets.token_hex(3)}", folder)
     yield made
     print(made.kubectl("get", "jobs,pods", "-o", "wide"))
     made.kubectl("delete", "deployments", "--all")

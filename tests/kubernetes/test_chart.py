@@ -65,9 +65,9 @@ def test_a_plan_file_installs_up_to_the_secrets_limit_and_is_refused_beyond(name
 
 
 @pytest.mark.parametrize("release", ["1st", "123", "true", "9" * 53, "a.b"])
-def test_any_release_name_gives_valid_objects(namespace, release):
-    rendered = namespace.helm("template", release, CHART, "-f", EXAMPLE)
-    namespace.kubectl("apply", "--dry-run=server", "-f", "-", text=rendered)
+def test_any_release_name_gives_valid_objects(empty_namespace, release):
+    rendered = empty_namespace.helm("template", release, CHART, "-f", EXAMPLE)
+    empty_namespace.kubectl("apply", "--dry-run=server", "-f", "-", text=rendered)
 
 
 @pytest.mark.parametrize(
@@ -80,6 +80,6 @@ def test_any_release_name_gives_valid_objects(namespace, release):
         (r"files.fleet\.toml=x", "fleet.toml"),
     ],
 )
-def test_invalid_values_are_refused(namespace, setting, error):
+def test_invalid_values_are_refused(empty_namespace, setting, error):
     with pytest.raises(AssertionError, match=error):
-        namespace.helm(*INSTALL, "-f", EXAMPLE, "--set", setting)
+        empty_namespace.helm(*INSTALL, "-f", EXAMPLE, "--set", setting)

@@ -42,7 +42,8 @@ def in_child(work):
         except edge.EdgeError as error:
             print("spawn" if '"spawn"' in str(error) else error)
         sys.exit(3)  # as gunicorn's workers do: with blocks and atexit run
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert code == 3, code
 """
 
 WORKERS = """

@@ -154,12 +154,16 @@ class SimulatedSite:
         node.announced, node.announced_ns = states, self.now_ns
         claims = node.coordinator.own_claims(measured, self.now_ns)
         sequence = next(node.sequences)
+        claims_for = {receiver: [] for receiver in (node.name, *node.neighbours)}
+        for claim in claims:
+            for receiver in self.cameras[claim.camera]:
+                claims_for[receiver].append(claim)
         for receiver in sorted(node.neighbours):
             announcement = Announcement(
                 sequence,
                 measured.load,
                 is_leaving=node.coordinator.is_leaving,
-                claims=[claim for claim in claims if receiver in self.cameras[claim.camera]],
+                claims=claims_for[receiver],
             )
             arrival_ns = self.now_ns + int(self.random.uniform(0, self.max_delay_s) * SECOND)
             message = arrival_ns, next(self._numbers), node.name, receiver, announcement

@@ -41,6 +41,7 @@ def test_unequal_cameras_and_machines_get_similar_loads(costs, slowness, loads):
     assert site.handovers == handovers
 
 
+@pytest.mark.slow
 def test_several_busy_nodes_do_not_overload_a_new_one():
     site = spread_site([0.05] * 30, "abcde", "f")
     for _ in range(150):

@@ -106,7 +106,7 @@ class Books(RuleBasedStateMachine):
         assert keys == self.open | self.closed
 
 
-TestBooks = Books.TestCase
+TestBooks = pytest.mark.slow(Books.TestCase)
 
 
 def test_lost_frames_that_sampling_would_have_left_out_are_not_missed() -> None:
