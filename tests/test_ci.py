@@ -1,8 +1,7 @@
-"""CI skips a step only if its inputs are unchanged since it passed."""
+"""CI skips a step only if all its inputs have passed before, and holds the tests to a budget."""
 
-import copy
+import os
 import re
-import runpy
 import shutil
 import subprocess
 import sys
@@ -15,142 +14,156 @@ CI = ROOT / ".ci"
 if not CI.exists():
     pytest.skip("a source distribution has no .ci", allow_module_level=True)
 
-STEPS = runpy.run_path(str(CI / "select"))["STEPS"]
-INPUTS = {step: inputs for step, inputs in STEPS.items() if isinstance(inputs, list)}
-ALWAYS = {"tests", "lint", "docs", "demo", "python-3.13"}
+STEP_DEFINITIONS = (CI / "steps").read_text()
+STEPS = set(re.findall(r"(?m)^step_(\S+)\(\)", STEP_DEFINITIONS))
 # The steps `lint` and `newest` fail, and the one in $ENDLESS does not end by itself.
 MOCK_STEPS = """echo "output of $1"
 case $1 in lint | newest) exit 1 ;; "$ENDLESS") sleep 600 ;; esac
 """
+# The real step `native`, which installs nothing. Debian's tools list one package.
+MOCK_DEBIAN = """packages() { :; }
+apt-cache() { echo gcc; }
+xargs() { echo "gcc ${GCC_VERSION:-12}"; }
+"""
+MOCK_CHECK = """#!/bin/sh
+[ "$1" = compilers ] || exit 0
+echo "checked $(cat native/ring.c)${TESTS:-}"
+[ ! -e README.md ] && [ ! -e {folder}/broken ] || exit 1
+[ ! -e {folder}/edits ] || echo edited > {folder}/checkout/native/ring.c
+"""
 
 
 class Checkout:
-    """A repository with CI's scripts, in which every step has passed."""
+    """A repository with ``.ci/run`` and the script *steps*, and a cache of its own."""
 
-    def __init__(self, folder):
-        self.folder = folder
-        self.git("init")
-        (folder / ".ci").mkdir()
-        for script in ("run", "select"):
-            shutil.copy(CI / script, folder / ".ci")
-        self.write(".ci/steps", MOCK_STEPS)
-        self.write("native/src/ring.c")
-        self.commit()
-        assert self.run("--record", *INPUTS).returncode == 0
-        self.commit()
-
-    def git(self, *arguments):
-        settings = ("user.name=test", "user.email=test@example.invalid", "commit.gpgsign=false")
-        options = [word for setting in settings for word in ("-c", setting)]
-        command = ["git", *options, *arguments]
-        subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
-
-    def commit(self):
-        self.git("add", "-A")
-        self.git("commit", "-m", "Change")
+    def __init__(self, folder, steps):
+        self.folder = folder / "checkout"
+        self._environment = {"XDG_CACHE_HOME": str(folder / "cache")}
+        self.write(".ci/steps", steps)
+        shutil.copy(CI / "run", self.folder / ".ci")
+        for name in ("README.md", "pyproject.toml", "constraints.txt"):
+            self.write(name)
+        subprocess.run(["git", "init", "-q"], cwd=self.folder, check=True)
 
     def write(self, name, text=""):
         (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / name).write_text(text)
 
-    def run(self, *arguments):
-        command = ["bash", ".ci/run", *arguments]
-        return subprocess.run(command, cwd=self.folder, capture_output=True, text=True)
+    def run(self, *arguments, **variables):
+        return subprocess.run(
+            ["bash", ".ci/run", *arguments],
+            cwd=self.folder,
+            env=os.environ | self._environment | variables,
+            capture_output=True,
+            text=True,
+        )
 
-    def selected(self):
-        """Returns the steps that would run, besides those that always do."""
-        steps = set(re.findall(r"(?m)^run +(\S+)", self.run("--dry-run").stdout))
-        assert steps >= ALWAYS
-        return steps - ALWAYS
-
-
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
-    return Checkout(tmp_path_factory.mktemp("checkout"))
+    def checks_native(self, **variables):
+        """Returns whether the step ``native`` ran, and was not skipped."""
+        result = self.run("native", **variables)
+        assert result.returncode == 0, result.stdout
+        has_run = "checked" in result.stdout
+        assert has_run != ("skipped" in result.stdout)
+        return has_run
 
 
 @pytest.fixture
-def checkout(original, tmp_path):
-    checkout = copy.copy(original)
-    checkout.folder = shutil.copytree(original.folder, tmp_path / "checkout")
+def checkout(tmp_path):
+    return Checkout(tmp_path, MOCK_STEPS)
+
+
+@pytest.fixture
+def native(tmp_path):
+    """A checkout in which the step ``native`` has passed."""
+    if not shutil.which("rsync"):
+        pytest.skip("needs rsync")
+    *definitions, call = STEP_DEFINITIONS.splitlines(keepends=True)
+    checkout = Checkout(tmp_path, "".join([*definitions, MOCK_DEBIAN, call]))
+    checkout.write("native/ring.c", "first")
+    checkout.write("native/check.sh", MOCK_CHECK.replace("{folder}", str(tmp_path)))
+    (checkout.folder / "native/check.sh").chmod(0o755)
+    assert checkout.checks_native()
     return checkout
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("file", "steps"),
-    [
-        ("docs/index.md", set()),
-        ("native/src/ring.c", {"native", "client", "upgrade"}),
-        ("edgesdk/node/web/page/new.js", {"browser"}),
-        ("edgesdk/fleet/providers/kubernetes/provider.py", {"kubernetes"}),
-        ("constraints.txt", set(INPUTS)),
-        (".ci/steps", set(INPUTS)),
-    ],
-)
-def test_a_change_selects_its_steps_however_long_ago_it_was_committed(checkout, file, steps):
-    checkout.write(file, "changed")
-    assert checkout.selected() == steps
-    checkout.commit()
-    checkout.write("README.md", "a later change")
-    checkout.commit()
-    assert checkout.selected() == steps
+def test_the_c_checks_run_again_only_when_one_of_their_inputs_changes(native):
+    native.write("edgesdk/node.py", "changed")
+    assert not native.checks_native()
+    for name in ("native/ring.c", "native/new.h", "examples/firmware/detect.c"):
+        native.write(name, "changed")
+        assert native.checks_native()
+    (native.folder / "native/new.h").unlink()
+    assert native.checks_native()
+    assert native.checks_native(GCC_VERSION="13")
+    assert not native.checks_native(GCC_VERSION="13")
 
 
 @pytest.mark.slow
-def test_moving_an_input_away_is_a_change(checkout):
-    checkout.git("mv", "native/src/ring.c", "ring.c")
-    assert "native" in checkout.selected()
+def test_an_edit_during_the_c_checks_does_not_count_as_checked(native, tmp_path):
+    native.write("native/ring.c", "second")
+    (tmp_path / "edits").touch()
+    assert "checked second\n" in native.run("native", TESTS="only_some").stdout
+    assert "checked edited" in native.run("native").stdout
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("record", ["", f"native {'0' * 40}\n<<<<<<< a conflict\n"])
-def test_without_a_usable_record_nothing_is_skipped(checkout, record):
-    checkout.write(".ci/passed", record)
-    assert checkout.selected() == set(INPUTS)
+def test_a_failure_of_the_c_checks_is_never_skipped(native, tmp_path):
+    native.write("native/ring.c", "second")
+    (tmp_path / "broken").touch()
+    assert [native.run("native").returncode for _ in range(2)] == [1, 1]
+
+
+def test_a_plain_run_has_every_step_with_python_tests_of_its_own(checkout):
+    steps = set(checkout.run("--dry-run").stdout.splitlines()[-1].split())
+    assert steps >= {"tests", "slow-tests", "browser", "upgrade", "kubernetes", "client"}
 
 
 @pytest.mark.slow
-def test_a_pass_with_uncommitted_inputs_is_not_recorded(checkout):
-    checkout.write("native/src/ring.c", "broken")
-    checkout.commit()
-    checkout.write("native/src/ring.c", "mended")
-    assert "is not recorded" in checkout.run("--record", "native").stdout
-    checkout.git("restore", "native")
-    assert "native" in checkout.selected()
-
-
-@pytest.mark.slow
-def test_a_failure_stops_the_other_steps(checkout, monkeypatch):
-    monkeypatch.setenv("ENDLESS", "tests")
-    result = checkout.run()
+def test_a_failure_stops_the_other_steps(checkout):
+    result = checkout.run(ENDLESS="slow-tests")
     assert result.returncode == 1
     assert "output of lint" in result.stdout
-    assert "tests was stopped" in result.stdout
+    assert "slow-tests was stopped" in result.stdout
     assert "docs starts" not in result.stdout
 
 
 @pytest.mark.slow
 def test_all_runs_every_step_and_only_newest_may_fail(checkout):
     result = checkout.run("--all")
-    assert set(re.findall(r"output of (\S+)", result.stdout)) == set(STEPS)
+    assert set(re.findall(r"output of (\S+)", result.stdout)) == STEPS
     assert (result.returncode, result.stdout.splitlines()[-1]) == (1, "FAILED: lint")
 
 
-def test_every_step_is_defined():
-    assert set(re.findall(r"(?m)^step_(\S+)\(\)", (CI / "steps").read_text())) == set(STEPS)
+def check_budget(folder, unit_s, **cpu_s):
+    """Compares a report with one test for each folder in *cpu_s* with a budget of 100 for three."""
+    cases = [
+        f'<testcase classname="tests.{name}.test_x" name="test_y" time="{seconds}"><properties>'
+        f'<property name="cpu_s" value="{seconds}"/><property name="unit_s" value="{unit_s}"/>'
+        "</properties></testcase>"
+        for name, seconds in cpu_s.items()
+    ]
+    (folder / "report.xml").write_text(f"<testsuite>{''.join(cases)}</testsuite>")
+    (folder / "budget").write_text("# units\ntests/cli 100\ntests/sim 100\ntests/node 100\n")
+    command = [sys.executable, CI / "budget", "budget", "report.xml"]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("step", INPUTS)
-def test_the_inputs_of_a_step_exist_and_include_its_test_helpers(step):
-    inputs = [ROOT / name for name in INPUTS[step]]
-    assert [path for path in inputs if not path.exists()] == []
-
-    tests = [path for path in inputs if path.is_relative_to(ROOT / "tests")]
-    files = {file for path in tests for file in (path, *path.rglob("*")) if file.suffix == ".py"}
-    for file in files:
-        for module in re.findall(r"from (tests\.[\w.]+) import", file.read_text("utf-8")):
-            assert (ROOT / f"{module.replace('.', '/')}.py") in files, f"{file} imports it"
+@pytest.mark.parametrize(
+    ("unit_s", "cpu_s", "excess"),
+    [
+        (1, {"cli": 140, "sim": 100, "node": 100}, ""),
+        (3, {"cli": 300, "sim": 300, "node": 300}, ""),  # a slow machine
+        (1, {"cli": 170, "sim": 100, "node": 100}, "tests/cli"),
+        (1, {"cli": 140, "sim": 140, "node": 140}, "total"),
+        (1, {"cli": 100, "new": 20}, "tests/new"),
+    ],
+)
+def test_only_a_clear_excess_fails_the_budget(tmp_path, unit_s, cpu_s, excess):
+    result = check_budget(tmp_path, unit_s, **cpu_s)
+    assert "tests.cli.test_x::test_y" in result.stdout
+    assert result.returncode == bool(excess)
+    assert re.findall(r"over the limit: (\S+)\.", result.stderr) == ([excess] if excess else [])
 
 
 def test_a_docstring_may_name_only_what_its_function_or_class_has(tmp_path):

@@ -33,7 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # for the earlier releases, and the commits in .ci/passed
+          fetch-depth: 0 # for the earlier releases
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
         with:
