@@ -27,7 +27,7 @@ from onnx import TensorProto, helper, numpy_helper
 from edgesdk.capture import supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.cli import main as cli
-from tests import costs, preloading, waiting
+from tests import collecting, costs, preloading, waiting
 
 # For `benchmarks`. Last, so that edgesdk is the installed one: the checkout's has no native module.
 sys.path.append(str(Path(__file__).parents[1]))
@@ -72,6 +72,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     gc.disable()
+    config.pluginmanager.register(collecting)
     if config.getoption("xmlpath", None):
         config.pluginmanager.register(costs.CostMeter())
 

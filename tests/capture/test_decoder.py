@@ -102,6 +102,7 @@ def test_an_interface_without_its_driver_is_not_tried(tmp_path: Path) -> None:
     assert [one.name for one in decoder.interfaces_here(tmp_path)] == ["vaapi", "qsv"]
 
 
+@pytest.mark.slow
 def test_interfaces_that_are_not_here_open_nothing(videos: dict[str, Path]) -> None:
     with av.open(str(videos["h264"])) as container:
         context = container.streams.video[0].codec_context

@@ -29,6 +29,7 @@ def index_of(frame: Frame) -> int:
     return read_index(frame.pixels())
 
 
+@pytest.mark.slow
 @pytest.mark.newest
 @pytest.mark.parametrize(
     ("kind", "low", "high"),
@@ -308,6 +309,7 @@ X264_EACH_TENTH = {"tune": "zerolatency", "g": "10", "sc_threshold": "0"}
 X265_EACH_TENTH = {"x265-params": "log-level=none:keyint=10:min-keyint=10:scenecut=0:bframes=0"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "options", "cut", "left"),
     [

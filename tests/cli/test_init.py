@@ -64,6 +64,7 @@ def test_it_writes_nothing_after_an_error(tmp_path, arguments, code):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_titles_stay_as_typed_and_get_names_of_their_own(tmp_path, line_end):
     titles = ["Вход 1", "Касса 1", "In/Out", "In: Out", "a=b?", "iPhone cam", "🚪"]

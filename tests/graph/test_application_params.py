@@ -142,6 +142,7 @@ def test_a_parameter_without_a_default_is_required(tmp_path):
         edge.check_node(write_node(tmp_path, ""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["thread", "process"])
 def test_a_reload_applies_parameters_and_survives_wrong_ones(tmp_path, isolation):
     with edge.start_node(write_node(tmp_path, "value = 1", isolation=isolation)) as node:

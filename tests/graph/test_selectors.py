@@ -214,6 +214,7 @@ def test_an_object_that_fills_a_narrow_zone_from_side_to_side_passes() -> None:
     assert passes(Gate(**{**OPTIONS, "zone": door}), shots)[1:] == [False] * 4 + [True]
 
 
+@pytest.mark.slow
 def test_an_entered_area_counts_until_its_visitor_has_left() -> None:
     shot = street()
     waving = [shot((300 + 30 * (number % 3), 250)) for number in range(40)]

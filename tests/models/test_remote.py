@@ -103,6 +103,7 @@ def test_a_transient_failure_is_retried(server, tmp_path, status):
     assert remote.read_document(f"{server.url}/m.onnx", len(DATA)) == DATA
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "error", "requests"),
     [(503, NetworkUnavailable, 5), (501, NetworkUnavailable, 1), (403, ModelNotFound, 1)],

@@ -58,6 +58,7 @@ def test_each_frame_has_all_outputs_with_images_as_files(
                 assert picture.shape == (value["height"], value["width"], 3) == (240, 320, 3)
 
 
+@pytest.mark.slow
 def test_motion_is_found_where_objects_move(results: tuple[Path, dict[str, list[Any]]]) -> None:
     folder, found = results
     last = found["motion_estimation"][-1]

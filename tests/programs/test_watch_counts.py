@@ -80,6 +80,7 @@ def test_a_track_does_not_stay_on_a_weak_false_detection():
     assert results[-1]["room"].fields["now"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed_frame", [0, 1, 59])
 def test_a_parked_car_stays_in_its_zone_behind_the_gate(missed_frame):
     scene = [[car(100)]] * 130

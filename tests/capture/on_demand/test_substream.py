@@ -63,6 +63,7 @@ def left_edge(thumbnail):
     return columns[0] / thumbnail.shape[1] if len(columns) else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lag_s", [0, 0.35, 1, -1, -2])
 @pytest.mark.parametrize("sub_fps", [7, 20])
 def test_every_stand_in_shows_the_figure_where_the_main_stream_does(lag_s, sub_fps):
@@ -89,6 +90,7 @@ def test_a_still_scene_with_a_ticking_clock_decodes_one_frame_of_the_main_stream
     assert max(run.main_loads) < START_NS + 5 * SECOND
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"sub_fps": 2}, {"lag_s": -3.5}], ids=str)
 def test_the_main_stream_is_used_during_motion_if_the_sub_stream_cannot_match_it(options):
     def long_visit(seconds):

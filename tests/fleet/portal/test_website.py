@@ -242,6 +242,7 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     assert archive.read(archive.namelist()[0])[:2] == b"\xff\xd8"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "status", "message"),
     [

@@ -35,6 +35,7 @@ def pack(root: Path) -> None:
         refresh_hour(str(hour.folder))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", ["lines", "small chunks", "packed"])
 def test_tracks_are_joined_across_hours_and_split_at_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored: str

@@ -118,6 +118,7 @@ def test_events_expire_during_an_outage(watched):
     assert events_of(run) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app", [porch, waiting])
 @pytest.mark.parametrize("seconds_per_frame", [0.1, 10])
 def test_a_missed_detection_leaves_the_zone_occupied(watched, app, seconds_per_frame):

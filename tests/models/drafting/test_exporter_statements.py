@@ -104,6 +104,7 @@ IR_FACTS = {"model_type": "YOLO", "resize_type": "fit_to_window_letterbox", "iou
 SIDECAR = {"author": "Ultralytics", "task": "detect", "stride": 32, "imgsz": [64, 64]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [WITH_CLASS, WITH_SCORES])
 def test_an_ir_has_its_names_size_and_head_beside_it(tmp_path, table):
     onnx = build_onnx(tmp_path / "m.onnx", {"output0": table})

@@ -95,6 +95,7 @@ def test_a_class_operator_is_constructed_once_and_closed(tmp_path):
     assert (tmp_path / "log").read_text() == "closed after 40"
 
 
+@pytest.mark.slow
 def test_tracking_is_refused(cards):
     @edge.app
     def tracked(camera):

@@ -26,6 +26,7 @@ def warnings(caplog):
     return [message for message in caplog.messages if "no track has started" in message]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "score", "threshold"),
     [
@@ -52,6 +53,7 @@ def test_ordinary_weak_detections_are_not_reported(scores, total, caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "app", [people.with_params(high=0.4, start=0.5), watch.with_params(score=0.4)]
 )

@@ -59,6 +59,7 @@ def with_regions(camera):
     return {"found": camera.detect("mock", regions="auto")}
 
 
+@pytest.mark.slow
 def test_small_people_need_the_main_stream_and_large_ones_do_not():
     assert ReducedNode(with_regions).walk(80) == [1] * 20
     assert ReducedNode(with_regions).walk(400) == [1] + [0] * 19
