@@ -35,6 +35,6 @@ def pytest_collection(session: pytest.Session) -> None:
         if is_current or pytest_ignore_collect(file, config):
             continue
         with suppress(SyntaxError, OSError):  # the collection reports it, or needs no cache
-            source_stat, code = rewrite._rewrite_test(file, config)
+            fingerprint, code = rewrite._rewrite_test(file, config)
             cached.parent.mkdir(exist_ok=True)
-            rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, source_stat, cached)
+            rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, fingerprint, cached)

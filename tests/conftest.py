@@ -22,7 +22,6 @@ os.environ["EDGESDK_MODEL_MIRROR"] = os.devnull
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, settings
-from onnx import TensorProto, helper, numpy_helper
 
 from edgesdk.capture import supervisor
 from edgesdk.capture.fork_server import ForkServer
@@ -98,6 +97,8 @@ def cells_model(*, work: int = 0, side: int = SIDE) -> bytes:
     """uint8 ``image`` [n, side, side, 3] -> boxes, scores, classes, count: one box a cell of a
     4 x 4 grid, its score the cell's mean brightness. *work*: multiplications of 256 x 256 on the
     way."""
+    from onnx import TensorProto, helper  # takes seconds, which xdist's controller can save
+
     cell = side // GRID
     n = GRID * GRID
     corners = np.array(
@@ -160,6 +161,8 @@ def cells_model(*, work: int = 0, side: int = SIDE) -> bytes:
 
 def colours_model() -> bytes:
     """uint8 ``image`` [n, 8, 8, 3] RGB -> ``scores`` [n, 3]: the share of red, green and blue."""
+    from onnx import TensorProto, helper
+
     constants = {"axes": np.array([1, 2], np.int64), "full": np.array(255, np.float32)}
     nodes = [
         helper.make_node("Cast", ["image"], ["real"], to=TensorProto.FLOAT),
@@ -171,6 +174,8 @@ def colours_model() -> bytes:
 
 
 def _onnx(nodes: Any, constants: Any, inputs: Any, outputs: Any) -> bytes:
+    from onnx import TensorProto, helper, numpy_helper
+
     graph = helper.make_graph(
         nodes,
         "tiny",

@@ -191,6 +191,7 @@ def test_imports_point_downwards(layer: str) -> None:
     assert forbidden == []
 
 
+@pytest.mark.slow
 def test_modules_named_in_strings_point_downwards() -> None:
     forbidden = {}
     for layer, allowed in ALLOWED.items():

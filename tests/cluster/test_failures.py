@@ -126,6 +126,7 @@ def test_the_operator_sees_members_residents_and_links(
     assert sum(member["groups"]["returned"] for member in members.values()) > 0
 
 
+@pytest.mark.slow
 def test_a_killed_peer_is_replaced_at_once_and_rejoins_under_its_name(
     cluster: Cluster, busy: Agent
 ) -> None:

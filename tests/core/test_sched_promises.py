@@ -228,7 +228,7 @@ class Node(RuleBasedStateMachine):
 
 
 Node.TestCase.settings = settings(max_examples=100, stateful_step_count=40)
-TestNode = Node.TestCase
+TestNode = pytest.mark.slow(Node.TestCase)
 
 
 def busy_node() -> tuple[Scheduler, int, int, Batch]:

@@ -156,6 +156,7 @@ MORNING = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form", ["lines", "chunks", pytest.param("packed", marks=pytest.mark.slow)]
 )

@@ -18,6 +18,7 @@ def spread_site(costs, first, later, slowness=()):
     return site
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("costs", "slowness", "loads"),
     [
