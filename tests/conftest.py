@@ -77,6 +77,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish() -> None:
+    # This worker has read its options, which must not reach a pytest that a test starts.
+    os.environ.pop("PYTEST_ADDOPTS", None)
+
     # Five thousand tests are a large heap, which every collection would search again.
     gc.collect()
     gc.freeze()

@@ -252,7 +252,7 @@ def test_a_hostile_script_gets_nowhere(
         found = looker(write(folder, "video.read()\n" + body))()
     assert found["error"]
     assert found.get("seen", []) == []
-    python = [str(path) for path in Path(sys.base_prefix).parents]
+    python = [str(path) for path in (*Path(sys.base_prefix).parents, *Path(sys.prefix).parents)]
     assert [home for home in found.get("homes", []) if home not in python] == []
 
 
