@@ -281,7 +281,7 @@ def test_a_file_may_have_any_name(file: str, videos: dict[str, Path], tmp_path: 
 def test_no_frame_is_missed_at_the_start_of_a_file_however_late_its_reader_comes(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
-    name = cameras.add(f"{videos['h264']}?fps=50")
+    name = cameras.add(f"{videos['h264']}?fps=50", slots=64)
     cameras.wait_state(name, "streaming")
     threading.Event().wait(0.3)
     assert cameras.read(name, count=10, visit=index_of) == list(range(10))

@@ -26,7 +26,7 @@ def uri(server: Server, path: str, credentials: str = "") -> str:
 def test_frames_of_an_mjpeg_camera_arrive_in_order(
     lasting_server: Server, cameras: Cameras
 ) -> None:
-    name = cameras.add(uri(lasting_server, "stream"))
+    name = cameras.add(uri(lasting_server, "stream"), slots=32)
     seen = cameras.read(name, count=20, visit=lambda f: (read_index(f.pixels()), f.properties))
     indices = [index for index, _ in seen]
     assert indices == list(range(indices[0], indices[0] + 20))

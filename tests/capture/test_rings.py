@@ -82,7 +82,10 @@ def test_frames_of_another_process_are_read_from_its_ring_while_it_comes_and_goe
     assert firmware.ring in (waiting.reason or "")
 
     firmware.start()
-    assert cameras.read(name, count=10, visit=lambda f: read_index(f.pixels())) == list(range(10))
+    # A ring never makes its writer wait, so a reader that is held up misses frames.
+    frames = cameras.read(name, count=10, visit=lambda f: (f.sequence, read_index(f.pixels())))
+    assert all(index == sequence - 1 for sequence, index in frames)
+    assert frames == sorted(set(frames))
     cameras.wait_state(name, "streaming")
 
     frozen = time.monotonic()
