@@ -136,32 +136,40 @@ def measure(bench: Bench, model: str, scene: str, uris: dict[str, str]) -> None:
         )
 
 
+def read_scenes(video: Path) -> dict[str, list[Any]]:
+    """Returns the BGR frames of 4 s of the ``still`` scene, and of 10 s of the ``busy`` one."""
+    with av.open(str(video)) as source:
+        frames = itertools.islice(source.decode(video=0), FIRST_FRAME + 10 * VIDEO_FPS)
+        images = [frame.to_ndarray(format="bgr24") for frame in frames]
+    background = np.median(images[::10], axis=0).astype(np.uint8)
+    return {
+        "still": [background] * 4 * FPS,
+        "busy": [image for image in images[FIRST_FRAME:] for _ in range(FPS // VIDEO_FPS)],
+    }
+
+
+def model_argument(model: str) -> str:
+    """Returns a model's name as it is, and its file as an absolute path."""
+    return str(Path(model).resolve()) if Path(model).exists() else model
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("video", type=Path)
-    parser.add_argument("--model", default="yolox-nano")
+    parser.add_argument("--model", default="yolox-nano", type=model_argument)
     parser.add_argument("--seconds", type=float, default=30.0, help="length of each measurement")
     parser.add_argument("--client", type=Path, metavar="BUILD")
     arguments = parser.parse_args()
     if not shutil.which("ffmpeg"):
         parser.error("the peer needs ffmpeg; install it")
 
-    with av.open(str(arguments.video)) as source:
-        frames = itertools.islice(source.decode(video=0), FIRST_FRAME + 10 * VIDEO_FPS)
-        images = [frame.to_ndarray(format="bgr24") for frame in frames]
-    background = np.median(images[::10], axis=0).astype(np.uint8)
-    scenes = {
-        "still": [background] * 4 * FPS,
-        "busy": [image for image in images[FIRST_FRAME:] for _ in range(FPS // VIDEO_FPS)],
-    }
-
-    is_file = Path(arguments.model).exists()
-    model = str(Path(arguments.model).resolve()) if is_file else arguments.model
+    scenes = read_scenes(arguments.video)
+    model = arguments.model
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         bench = Bench(Path(folder), arguments.seconds, stack)
         del os.environ["EDGESDK_MODEL_MIRROR"]  # a named model may be downloaded
         if arguments.client is not None:
-            measure_clients(bench, model, arguments.client.resolve(), background)
+            measure_clients(bench, model, arguments.client.resolve(), scenes["still"][0])
             return
         for scene, scene_images in scenes.items():
             measure(bench, model, scene, serve_scene(bench, scene, scene_images))
