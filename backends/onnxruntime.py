@@ -27,6 +27,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.heap import release_memory
 from edgesdk.errors import (
     BackendError,
     CardError,
@@ -50,7 +51,7 @@ from edgesdk.inference.backend import (
     TensorSpec,
 )
 from edgesdk.inference.cuda import cuda
-from edgesdk.inference.host import cores, processor, release_memory
+from edgesdk.inference.host import cores, processor
 from edgesdk.inference.model_file import (
     ModelFile,
     card_shapes,

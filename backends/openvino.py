@@ -33,6 +33,7 @@ from edgesdk.backends.openvino_file import (
 )
 from numpy.typing import NDArray
 
+from edgesdk.core.heap import release_memory
 from edgesdk.errors import (
     DeviceUnavailable,
     EdgeError,
@@ -53,7 +54,7 @@ from edgesdk.inference.backend import (
     Ticket,
 )
 from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.host import cores, release_memory
+from edgesdk.inference.host import cores
 from edgesdk.inference.model_file import (
     ModelFile,
     check_outputs,

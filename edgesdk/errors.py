@@ -7,7 +7,7 @@ base. docs/reference/exit-codes-and-json.md lists the exit codes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 __all__ = [
     "AdmissionRefused",
@@ -56,6 +56,8 @@ __all__ = [
     "WireError",
     "WorkerCrashed",
 ]
+
+_ErrorT = TypeVar("_ErrorT", bound=BaseException)
 
 
 class EdgeError(Exception):
@@ -373,6 +375,16 @@ class _CacheInvalid(BackendError):
     """Deprecated, and never raised by edgesdk: a damaged cache entry is rebuilt."""
 
     retryable = True
+
+
+def without_traceback(error: _ErrorT) -> _ErrorT:
+    """Returns *error* without its traceback and causes, for an error that is kept.
+
+    A traceback holds the local variables of every function in it, and usually the error's keeper.
+    """
+    error.__context__ = None
+    error.__cause__ = None
+    return error.with_traceback(None)
 
 
 if not TYPE_CHECKING:  # a type checker would accept any name

@@ -9,6 +9,7 @@ conversion and a copy.
 from __future__ import annotations
 
 import ctypes
+import gc
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -355,8 +356,9 @@ class FrameConverter:
     def close(self) -> None:
         """Frees the conversion contexts. Idempotent."""
         self._free_contexts()
-        self._graph = None
-        self._graph_key = ()
+        if self._graph is not None:
+            self._graph = None
+            gc.collect()  # PyAV's graph and its filters refer to each other, and hold frames
 
     def __del__(self) -> None:
         self.close()  # buffered frames are converted after their reader has closed

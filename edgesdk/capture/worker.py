@@ -32,7 +32,7 @@ from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
-from edgesdk.errors import CaptureError
+from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
@@ -157,7 +157,7 @@ def open_reader(
         return open_pipeline(source)
 
     # An HTTP source is first tried as JPEGs. FFmpeg reads other formats, and all remaining kinds.
-    no_images_error: CaptureError | None = None
+    no_images_message = ""
     if source.kind is Kind.HTTP:
         from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
 
@@ -169,7 +169,7 @@ def open_reader(
             if isinstance(error, HlsPlaylist):
                 source = msgspec.structs.replace(source, input_format="hls")
             else:
-                no_images_error = error
+                no_images_message = str(error)
 
     from edgesdk.capture.readers.buffered import BufferedReader
     from edgesdk.capture.readers.ffmpeg import FFmpegReader
@@ -180,8 +180,10 @@ def open_reader(
         if is_still is not None:
             return BufferedReader(source, recorder, sleep, is_still)
         return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
-    except CaptureError as error:
-        raise no_images_error or error from None
+    except CaptureError:
+        if no_images_message:
+            raise NotJpeg(no_images_message) from None
+        raise
 
 
 def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Reader:
@@ -260,7 +262,7 @@ def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publi
     except Exception as error:
         if isinstance(error, Silent):
             control.report_stall()
-        return error
+        return without_traceback(error)
     finally:
         if reader is not None:
             control.report_reader(reader, damaged_before)

@@ -15,6 +15,7 @@ import msgspec
 from edgesdk.capture.demand import DetailRequest, FrameDemand
 from edgesdk.capture.frames import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
+from edgesdk.core.heap import RELEASE_INTERVAL_S, release_memory
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["WorkerControl", "WorkerStopped"]
@@ -168,6 +169,7 @@ class WorkerControl(threading.Thread):
         poller = select.poll()
         poller.register(self._command_pipe, select.POLLIN)
         last_heartbeat_s = time.monotonic()
+        last_release_s = last_heartbeat_s
         self._run_commands()
 
         while True:
@@ -183,6 +185,9 @@ class WorkerControl(threading.Thread):
                 last_heartbeat_s = time.monotonic()
                 with self._changed:
                     self._send_status()
+            if last_heartbeat_s >= last_release_s + RELEASE_INTERVAL_S:
+                last_release_s = last_heartbeat_s
+                release_memory()  # of the decoders of earlier connections
 
     def _seconds_to_next_check(self, next_heartbeat_s: float) -> float:
         """Returns the seconds to the next heartbeat or check for a silent source."""

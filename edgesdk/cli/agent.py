@@ -157,6 +157,8 @@ def run_agent(
         while in_background(start):
             running = started_nodes[0]
             # Start-up objects live for good. Freezing them keeps later garbage collections short.
+            if has_started:
+                gc.collect()
             gc.freeze()
             gc.enable()
             log.info("%s is up: %s", running.node.name, _status(running))
@@ -176,6 +178,8 @@ def run_agent(
                 break
             log.info("restarting the node, so that it joins its cluster")
             started_nodes.pop().close()
+            del running
+            gc.unfreeze()  # or the closed node would never be freed
     finally:
         pid_file.close()
         manager.stopping()

@@ -6,7 +6,6 @@ A limit of any ancestor group applies too. See the kernel's ``admin-guide/cgroup
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import math
 import os
@@ -17,14 +16,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path, PurePosixPath
-
-
-def release_memory() -> None:
-    """Returns freed heap memory to the system. glibc would retain the weights of unloaded models,
-    which looks like a leak."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
 
 
 def cores() -> int:

@@ -13,7 +13,7 @@ import threading
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -189,7 +189,8 @@ class ImageEncoder:
         )
         self._plain_scale = _plain_scale(spec)
 
-        self._cached_place = lru_cache(maxsize=64)(self._place)
+        # A cache of a method would be a reference cycle, which keeps the pool's tensors.
+        self._cached_place = lru_cache(maxsize=64)(partial(_place, spec, self._centred))
         self._pool: list[NDArray[Any]] = []
         self._pool_lock = threading.Lock()
 
@@ -318,23 +319,6 @@ class ImageEncoder:
             source = (0, 0, placement.width, placement.height)
         return (planes, source, target), geometry
 
-    def _place(
-        self, region: Region, width: int, height: int
-    ) -> tuple[ResizedRegion, Geometry, Rectangle, Rectangle]:
-        """Fits *region* of a frame to the input. The rectangles are those of a kernel's job."""
-        placement = place(
-            region,
-            self.width,
-            self.height,
-            resize=self._spec.resize,
-            centred=self._centred,
-            crop_fraction=self._spec.crop_fraction,
-        )
-        x1, y1, x2, y2 = placement.region
-        source = (x1, y1, x2 - x1, y2 - y1)
-        target = (placement.left, placement.top, placement.width, placement.height)
-        return placement, placement.geometry(width, height), source, target
-
     def _pooled_array(self, batch: int) -> NDArray[Any]:
         """Returns an array for the caller, reusing one that is no longer referenced."""
         shape = (batch, *self._tensor_format.shape)
@@ -346,6 +330,23 @@ class ImageEncoder:
                 self._pool.pop(0)
             self._pool.append(array)
             return array
+
+
+def _place(
+    spec: InputTensor, centred: bool, region: Region, width: int, height: int
+) -> tuple[ResizedRegion, Geometry, Rectangle, Rectangle]:
+    """Fits *region* of a frame to the input. The rectangles are those of a kernel's job."""
+    placement = place(
+        region,
+        *size_of(spec),
+        resize=spec.resize,
+        centred=centred,
+        crop_fraction=spec.crop_fraction,
+    )
+    x1, y1, x2, y2 = placement.region
+    source = (x1, y1, x2 - x1, y2 - y1)
+    target = (placement.left, placement.top, placement.width, placement.height)
+    return placement, placement.geometry(width, height), source, target
 
 
 def _normalisation(spec: InputTensor) -> dict[str, Any]:

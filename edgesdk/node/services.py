@@ -22,6 +22,7 @@ from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
+from edgesdk.node.memory_releaser import MemoryReleaser
 from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
@@ -121,6 +122,7 @@ class NodeServices(NodeHost):
             editor,
             self.web,
             ConfigRefresher(agent, self.source),
+            MemoryReleaser(),
         ]
         if member is not None:
             services += self._create_sharing(member)  # last, so that it hands over first

@@ -30,6 +30,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
+from edgesdk.core.heap import release_memory
 from edgesdk.errors import (
     Cancelled,
     CardError,
@@ -52,7 +53,7 @@ from edgesdk.inference import (
     open_session,
     rules,
 )
-from edgesdk.inference.host import release_memory, resident_bytes
+from edgesdk.inference.host import resident_bytes
 from edgesdk.inference.session import close, samples
 from edgesdk.support import deprecated
 from edgesdk.testing import models as small_models

@@ -377,13 +377,18 @@ def test_damage_in_a_looped_file_adds_up(
     wait_for(lambda: cameras.supervisor.status(name).damaged >= 3)
 
 
-def test_a_video_on_its_side_is_turned(make_video: Callable[..., Path], tmp_path: Path) -> None:
-    path = make_video(tmp_path / "phone.mp4", "libx264", width=320, height=192, frames=3)
-    upright = decode(str(path))[0][0]
+def turn_clockwise(path: Path) -> None:
+    """Sets the display matrix of an MP4 file."""
     data = bytearray(path.read_bytes())
     matrix = data.index(b"tkhd") + 44
     data[matrix : matrix + 36] = struct.pack(">9i", 0, 1 << 16, 0, -1 << 16, 0, 0, 0, 0, 1 << 30)
     path.write_bytes(data)
+
+
+def test_a_video_on_its_side_is_turned(make_video: Callable[..., Path], tmp_path: Path) -> None:
+    path = make_video(tmp_path / "phone.mp4", "libx264", width=320, height=192, frames=3)
+    upright = decode(str(path))[0][0]
+    turn_clockwise(path)
     turned = decode(str(path))[0][0]
     assert turned.shape == (320, 192, 3)
     assert np.median(np.abs(turned.astype(int) - np.rot90(upright, -1))) <= 2

@@ -25,7 +25,7 @@ from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.capture.status import CameraState, WorkerConfig
 from edgesdk.capture.worker_control import HEARTBEAT_S, WorkerControl, WorkerStopped
-from edgesdk.errors import CaptureError
+from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["StreamPair"]
@@ -144,7 +144,7 @@ class StreamPair:
                         on_frame(frame)
                         self._publish_due_frames(stream.arrived_ns)
         except Exception as error:
-            return error
+            return without_traceback(error)
         return CaptureError(f"{stream.source.redacted}: the server ended the stream")
 
     def _note_arrival(self, stream: _Stream, now_ns: int) -> None:

@@ -19,7 +19,7 @@ import httpx
 from edgesdk.capture.readers.hls_times import Playout, SegmentTimes, parse_segments
 from edgesdk.capture.readers.http import PLAYLIST_SIGNATURE, CameraClient, http_error
 from edgesdk.capture.source import Source
-from edgesdk.errors import CaptureError
+from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["HlsFetcher"]
@@ -85,7 +85,7 @@ class HlsFetcher:
                     yield first_chunk
                     yield from chunks
         except CaptureError as error:
-            self.failure = error
+            self.failure = without_traceback(error)
         except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
             self.failure = http_error(error, self._timeout_s)
 

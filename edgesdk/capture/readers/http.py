@@ -31,7 +31,7 @@ from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
-from edgesdk.errors import CaptureError
+from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.redaction import split_url
 
 __all__ = ["CameraClient", "HlsPlaylist", "HttpReader", "NotJpeg", "http_error"]
@@ -515,7 +515,7 @@ class HttpReader:
                 if is_single_image:
                     return
         except CaptureError as error:
-            failure = error
+            failure = without_traceback(error)
         except (httpx.HTTPError, httpx.StreamError, OSError) as error:
             failure = http_error(error, timeout_s)
         finally:

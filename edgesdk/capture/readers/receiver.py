@@ -51,9 +51,6 @@ class Receiver(Generic[T]):
         timeout_s: float | None = None,
         batch_ns: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._batch_ns = batch_ns
-        self._packets = packets
-        self._close_source = close_source
         self._sleep = sleep
         self._timeout_s = timeout_s
         self._corrector: ArrivalCorrector[T] | None = None if has_true_times else ArrivalCorrector()
@@ -67,7 +64,12 @@ class Receiver(Generic[T]):
         self._error: BaseException | None = None
         self._is_closed = False
 
-        self._thread = threading.Thread(target=self._run, name="receiver", daemon=True)
+        # These refer to the reader that owns this receiver. As arguments they end with the thread;
+        # as attributes they would keep a closed reader's decoder until a garbage collection.
+        arguments = packets, batch_ns, close_source
+        self._thread = threading.Thread(
+            target=self._run, args=arguments, name="receiver", daemon=True
+        )
         self._thread.start()
 
     def __iter__(self) -> Iterator[ReceivedPacket[T]]:
@@ -132,9 +134,14 @@ class Receiver(Generic[T]):
     def _can_take(self) -> bool:
         return bool(self._queue) or self._has_ended
 
-    def _run(self) -> None:
+    def _run(
+        self,
+        packets: Iterable[ReceivedPacket[T]],
+        batch_ns: Callable[[], int],
+        close_source: Callable[[], None],
+    ) -> None:
         try:
-            self._receive()
+            self._receive(packets, batch_ns)
         except BaseException as error:
             self._error = error
 
@@ -144,17 +151,20 @@ class Receiver(Generic[T]):
             self._has_ended = True
             self._changed.notify_all()
             self._changed.wait_for(lambda: self._is_closed)
-        self._close_source()
+            self._error = None  # its traceback refers to this receiver
+            self._queue.clear()
+            self._keyframes.clear()
+        close_source()
 
-    def _receive(self) -> None:
+    def _receive(self, packets: Iterable[ReceivedPacket[T]], batch_ns: Callable[[], int]) -> None:
         batcher: PacketBatcher[T] = PacketBatcher()
         try:
-            for packet in self._packets:
+            for packet in packets:
                 batch = batcher.add(packet)
                 if batch:
                     if not self._hand_over(batch):
                         return
-                    pause_ns = batcher.pause_after(batch[-1], self._batch_ns())
+                    pause_ns = batcher.pause_after(batch[-1], batch_ns())
                     if pause_ns:
                         time.sleep(pause_ns / SECOND)
                 batcher.read_start_ns = time.monotonic_ns()

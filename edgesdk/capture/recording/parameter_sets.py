@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class ParameterSets:
         self._max_pixels = max_pixels
         self._sets: dict[tuple[int, int], bytes] = {}  # by NAL unit type and, for a PPS, its id
         self._template: VideoStream | None = None
+        self._close_template: Callable[[], object] = lambda: None
 
     @staticmethod
     def from_stream(stream: VideoStream, max_pixels: int) -> ParameterSets | None:
@@ -110,9 +112,12 @@ class ParameterSets:
 
         options = {"max_pixels": str(self._max_pixels), "threads": "1"}
         data = io.BytesIO(self.prepend_to(keyframe))
+        self._close_template()
         try:
-            # The stream keeps its container, which holds nothing but memory.
-            stream = av.open(data, "r", format=self._codec, options=options).streams.video[0]
+            container = av.open(data, "r", format=self._codec, options=options)
+            # The template needs its container. While that is open, the two refer to each other.
+            self._close_template = weakref.finalize(self, container.close)
+            stream = container.streams.video[0]
         except (av.error.FFmpegError, IndexError):
             return None
         return stream if stream.codec_context.width and stream.codec_context.extradata else None

@@ -175,6 +175,8 @@ class ModelManager:
         self._device = device
         self._started = False
         self._own: AbstractSet[str] = frozenset()  # the digests that the applications need
+        self._replaced: AbstractSet[str] = frozenset()  # those that they needed before
+        self._requested: set[str] = set()  # those that a pool or the cluster has asked for
         self._lock = threading.Lock()  # guards the tables of models
         self._one_at_a_time = threading.Lock()  # serializes loading and unloading
         self._closing = threading.Lock()
@@ -391,8 +393,14 @@ class ModelManager:
         """
         with self._lock:
             load = self._background_loads.get(card.digest) or self._start_load(card)
+            self._requested.add(card.digest)
         load.outcome.add_done_callback(lambda outcome: done(outcome.result()))
         return load.ready_ns
+
+    def _load_own_soon(self, card: ModelCard) -> None:
+        with self._lock:
+            if card.digest not in self._background_loads:
+                self._start_load(card)
 
     def _start_load(self, card: ModelCard) -> _BackgroundLoad:
         """Starts loading *card* on a new thread, unless it is loaded. Requires the lock."""
@@ -484,7 +492,7 @@ class ModelManager:
         for remote in self.remote.values():
             with suppress(EdgeError):  # it stays with the peers
                 if not self._sessions.obstacle(remote.card):
-                    self.load_soon(remote.card)
+                    self._load_own_soon(remote.card)
 
         for model in list(self.models.values()):
             with self._one_at_a_time:
@@ -521,6 +529,7 @@ class ModelManager:
                 with self._lock:
                     self.models = {**self.models, digest: model}
                 return False
+            self._requested.discard(digest)
             self._deferred.remove(model)
             self._sessions.unload(digest)
             return True
@@ -535,22 +544,27 @@ class ModelManager:
         """Unloads the models that the applications no longer need, and returns their names.
 
         *needed* holds their models by card digest, and *before* the digests that they needed
-        earlier. In a cluster, peers may use a model that this node no longer needs, so it is
-        unloaded only to make room for a needed one. Needed models load while peers run their
+        earlier. In a cluster, peers may use a model that this node no longer needs, so it stays
+        until another is replaced, or its room is needed. Needed models load while peers run their
         requests.
         """
         unused = self.models.keys() - needed.keys()
         if not self._may_offload:
             return self.unload_all(unused)
+
         unloaded: list[str] = []
         evictable = [digest for digest in before if digest in unused]
+        if evictable:
+            unloaded += self.unload_all((unused & self._replaced) - self._requested - {*evictable})
+            self._replaced = frozenset(evictable)
+
         for digest, model in needed.items():
             if digest in self.models or digest in self.remote:
                 continue
             if self.full and evictable:
                 unloaded += self.unload_all([evictable.pop()])
             try:
-                self.load_soon(model.card)
+                self._load_own_soon(model.card)
             except EdgeError as error:
                 log.info("a model will run on peers only: %s", error)
         return unloaded
