@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import socket
-import threading
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
@@ -22,9 +21,13 @@ if TYPE_CHECKING:
     from edgesdk.config import ServeConfig
     from edgesdk.models.card import ModelCard
     from edgesdk.runtime import Node
-
+    from edgesdk.support.web.server import HttpServer
 
 log = logging.getLogger(__name__)
+
+_CONNECTIONS_PER_NVR = 64
+# An NVR asks only during motion. If it reuses a connection as that closes, it loses the request.
+_KEEP_ALIVE_S = 3600
 
 
 class IntegrationServers:
@@ -85,7 +88,9 @@ class IntegrationServers:
                 tiles=config.tiles,
                 loopback=host if is_local else None,
             )
-            self._closing.callback(_serve_http(app, config.http))
+            server = _http_server(app, config.http)
+            server.start()
+            self._closing.callback(server.close)
             self._download.start()
 
     def _default_model(self) -> ModelCard:
@@ -120,44 +125,20 @@ class IntegrationServers:
             self.detection.no_default = message if self._default is None else ""
 
 
-def _serve_http(app: ASGIApp, listen: str) -> Any:
-    """Serves *app* in a thread and returns a function that stops it."""
-    import uvicorn
-
-    from edgesdk.support.web.server import QuietServer
+def _http_server(app: ASGIApp, listen: str) -> HttpServer:
+    """Returns the server for NVRs. *listen* may have a host name. Raises UsageError."""
+    from edgesdk.support.web.server import HttpServer
 
     host, _, port = listen.rpartition(":")
     try:
-        listener = socket.create_server((host, int(port)), backlog=64)
+        address = socket.gethostbyname(host)
     except OSError as error:
-        raise UsageError(
-            f"cannot listen on {listen}: {error.strerror}; stop the program that uses it (such "
-            "as CodeProject.AI), or choose another address"
-        ) from None
-    # Inherited by connections. Without it, the body waits 40 ms for the ACK of the headers.
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-    server = QuietServer(
-        uvicorn.Config(
-            app,
-            ws="none",
-            lifespan="off",
-            log_config=None,
-            access_log=False,
-            server_header=False,
-            limit_concurrency=64,
-            timeout_graceful_shutdown=1,
-        )
+        raise UsageError(f"cannot listen on {listen}: {error.strerror}; use an address") from None
+    return HttpServer(
+        app,
+        f"{address}:{port}",
+        exposed=True,
+        per_client=_CONNECTIONS_PER_NVR,
+        keep_alive_s=_KEEP_ALIVE_S,
+        remedy="stop the program that uses it (such as CodeProject.AI), or choose another address",
     )
-
-    thread = threading.Thread(
-        target=server.run, kwargs={"sockets": [listener]}, name="http", daemon=True
-    )
-    thread.start()
-
-    def close() -> None:
-        server.stop()
-        thread.join(2)
-        listener.close()
-
-    return close

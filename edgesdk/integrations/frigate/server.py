@@ -61,6 +61,7 @@ _SNDMORE = 2
 _LOG_INTERVAL_NS = 60_000_000_000
 _UNKNOWN_MODEL_NS = 2_000_000_000  # doubled until it exceeds the client's request_timeout_ms
 _MAX_DOUBLINGS = 9
+_PROBE_S = 30
 _CARD_WAIT_S = 0.03  # enough to look up a card that exists, and short for the other clients
 _MONITOR_EVENT = struct.Struct("=HI")  # its type and a file descriptor
 
@@ -145,6 +146,10 @@ class FrigateServer:
             router.setsockopt(zmq.ROUTER_MANDATORY, 1)  # sending to a disconnected client raises
             router.setsockopt(zmq.MAXMSGSIZE, MAX_MODEL_BYTES)
             router.setsockopt(zmq.RCVHWM, 64)
+            # Without probes, the connections of an NVR that has lost power would stay for ever.
+            router.setsockopt(zmq.TCP_KEEPALIVE, 1)
+            router.setsockopt(zmq.TCP_KEEPALIVE_IDLE, _PROBE_S)
+            router.setsockopt(zmq.TCP_KEEPALIVE_INTVL, _PROBE_S)
             self._sockets.append(router)
             events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
             self._monitors.append(router.get_monitor_socket(events, f"inproc://{uuid4()}"))

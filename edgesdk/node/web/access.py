@@ -16,7 +16,7 @@ from starlette.requests import HTTPConnection
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from edgesdk.support.web.server import CONNECTION_STATE
+from edgesdk.support.web.connections import CONNECTION_STATE
 from edgesdk.support.web.tokens import TOKEN_FILE, bearer_token, is_token
 
 __all__ = ["MONITORING_PATHS", "AccessGuard", "WebAccess"]

@@ -7,28 +7,24 @@ import contextlib
 import socket
 import ssl
 import threading
-import weakref
 from concurrent.futures import Future, InvalidStateError
 from email.utils import formatdate
+from functools import partial
 from typing import Any
 
 import uvicorn
 from starlette.types import ASGIApp
-from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
 from uvicorn.server import ServerState
 
 from edgesdk.errors import UsageError
 from edgesdk.support.listen import parse_listen, parse_open_listen
-
-CONNECTION_STATE = "edgesdk.connection"
-"""Key in a scope's ``state`` of a dictionary that lives as long as the TCP connection."""
+from edgesdk.support.web.connections import BoundedListener, PatientProtocol
 
 _CONNECTIONS = 64
 _EXPOSED_CONNECTIONS = 128
 _CONNECTIONS_PER_CLIENT = 48
 _HEAD_BYTES = 16 << 10
 _SEND_BYTES = 128 << 10
-_REQUEST_S = 10.0
 _KEEP_ALIVE_S = 5
 _CLOSE_S = 1.0
 # Setting up or aborting a connection takes fewer iterations of the event loop than this.
@@ -41,6 +37,9 @@ class HttpServer:
     exposed: allow an address beyond loopback. The caller is then responsible for authentication.
     tls: serve HTTPS with this context.
     proxied: all connections come from a reverse proxy, so there is no limit per client address.
+    per_client: that limit, on an exposed server.
+    keep_alive_s: how long a connection may rest between requests, unless its place is needed.
+    remedy: what the error advises if the address cannot be used.
 
     Raises UsageError for an invalid address, and, in :meth:`start`, for one that is taken.
     """
@@ -53,14 +52,19 @@ class HttpServer:
         exposed: bool = False,
         tls: ssl.SSLContext | None = None,
         proxied: bool = False,
+        per_client: int = _CONNECTIONS_PER_CLIENT,
+        keep_alive_s: int = _KEEP_ALIVE_S,
+        remedy: str = "choose another port, or port 0 for any free one",
     ) -> None:
         self._app = app
         self._listen = listen
         parse = parse_open_listen if exposed else parse_listen
         self._host, self._port = parse(listen)
         self._tls = tls
+        self._remedy = remedy
         self._connections = _EXPOSED_CONNECTIONS if exposed else _CONNECTIONS
-        self._per_client = _CONNECTIONS_PER_CLIENT if exposed and not proxied else None
+        self._per_client = per_client if exposed and not proxied else None
+        self._keep_alive_s = keep_alive_s
         self._server: QuietServer | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -75,9 +79,10 @@ class HttpServer:
         """Starts to listen; when this returns, requests are answered."""
         listener = self._bind()
         self._port = listener.getsockname()[1]
+        protocol: Any = partial(PatientProtocol, listener=listener)
         config = uvicorn.Config(
             self._app,
-            http=_PatientProtocol,
+            http=protocol,
             ws="none",
             loop="asyncio",
             lifespan="off",
@@ -88,7 +93,7 @@ class HttpServer:
             proxy_headers=False,
             limit_concurrency=self._connections,
             h11_max_incomplete_event_size=_HEAD_BYTES,
-            timeout_keep_alive=_KEEP_ALIVE_S,
+            timeout_keep_alive=self._keep_alive_s,
             timeout_graceful_shutdown=1,
         )
         config.load()
@@ -113,9 +118,9 @@ class HttpServer:
             self._thread.join(_CLOSE_S)
         self._server = None
 
-    def _bind(self) -> socket.socket:
+    def _bind(self) -> BoundedListener:
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
-        listener = _BoundedListener(family, 2 * self._connections, self._per_client)
+        listener = BoundedListener(family, self._connections, self._per_client)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
@@ -128,8 +133,7 @@ class HttpServer:
         except OSError as error:
             listener.close()
             raise UsageError(
-                f"cannot listen on {self._listen!r}: {error.strerror}; choose another port, or "
-                "port 0 for any free one"
+                f"cannot listen on {self._listen!r}: {error.strerror}; {self._remedy}"
             ) from None
         listener.setblocking(False)
         return listener
@@ -196,67 +200,3 @@ class _DatedState(ServerState):
     @default_headers.setter
     def default_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
         pass  # the constructor assigns an empty list
-
-
-class _BoundedListener(socket.socket):
-    """Closes new connections beyond a limit.
-
-    Uvicorn counts a connection only after its TLS handshake. Clients that never finish one could
-    otherwise use up the file descriptors that the node's cameras need.
-    """
-
-    def __init__(
-        self, family: socket.AddressFamily, max_connections: int, per_client: int | None
-    ) -> None:
-        super().__init__(family, socket.SOCK_STREAM)
-        self._max_connections = max_connections
-        self._per_client = per_client or max_connections
-        self._clients: weakref.WeakKeyDictionary[socket.socket, str] = weakref.WeakKeyDictionary()
-
-    def accept(self) -> tuple[socket.socket, Any]:
-        connection, address = super().accept()
-        clients = [
-            client for client_socket, client in self._clients.items() if client_socket.fileno() >= 0
-        ]
-        if len(clients) >= self._max_connections or clients.count(address[0]) >= self._per_client:
-            connection.close()
-            raise ConnectionAbortedError  # asyncio then waits for the next connection
-        self._clients[connection] = address[0]
-        return connection, address
-
-
-class _PatientProtocol(H11Protocol):
-    """Closes connections that do not complete a request in time."""
-
-    _request_timer: asyncio.TimerHandle | None = None
-
-    def connection_made(self, transport: Any) -> None:
-        super().connection_made(transport)
-        # Each request gets a shallow copy of this, so those of a connection share the inner one.
-        self.app_state = {**self.app_state, CONNECTION_STATE: {}}
-        self._wait_for_request()
-
-    def data_received(self, data: bytes) -> None:
-        super().data_received(data)
-        self._wait_for_request()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        if self._request_timer is not None:
-            self._request_timer.cancel()
-
-    def _wait_for_request(self) -> None:
-        if self._is_responding():
-            if self._request_timer is not None:
-                self._request_timer.cancel()
-                self._request_timer = None
-        elif self._request_timer is None:
-            self._request_timer = self.loop.call_later(_REQUEST_S, self._hang_up)
-
-    def _is_responding(self) -> bool:
-        request: RequestResponseCycle | None = self.cycle
-        return request is not None and not request.response_complete
-
-    def _hang_up(self) -> None:
-        if not self._is_responding() and not self.transport.is_closing():
-            self.transport.close()
