@@ -48,6 +48,10 @@ class WriterUnavailable(Exception):
         self.retry_after = retry_after
 
 
+class OutcomeUnknown(WriterUnavailable):
+    """The receiver has not answered a request, so it may or may not have taken the records."""
+
+
 @dataclass
 class DeliveryReport:
     """The outcome of delivering a batch.
@@ -169,6 +173,10 @@ class Sink:
         empty if the sink knows only the id.
         """
         return dict.fromkeys(self.outbox.recent_ids(), b"")
+
+    def retry_now(self) -> None:
+        """Ends the pause after a failed delivery. Thread-safe."""
+        self._try_now.set()
 
     def flush(self, timeout: float) -> bool:
         """Waits until all queued records are delivered or discarded. Returns False on timeout."""

@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from edgesdk.errors import UsageError
-from edgesdk.sinks.base import THREAD_NAME, DeliveryReport, RecordWriter, Sink, WriterUnavailable
+from edgesdk.sinks.base import (
+    THREAD_NAME,
+    DeliveryReport,
+    OutcomeUnknown,
+    RecordWriter,
+    Sink,
+    WriterUnavailable,
+)
 from edgesdk.sinks.outbox import DiskOutbox, OutboxEntry, OutboxLimits
 from edgesdk.support.redaction import credentials, redact_url, split_url
 
@@ -146,8 +153,10 @@ class WebhookWriter(RecordWriter):
         body = b'{"schema":1,"records":[' + b",".join(e.payload for e in entries) + b"]}"
         try:
             status, headers = await asyncio.wait_for(self._request(body), _POST_S)
-        except (httpx.HTTPError, asyncio.TimeoutError) as error:
+        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
             raise WriterUnavailable(str(error) or type(error).__name__) from None
+        except (httpx.HTTPError, asyncio.TimeoutError) as error:
+            raise OutcomeUnknown(str(error) or type(error).__name__) from None
 
         if 200 <= status < 300:
             return None
@@ -157,7 +166,8 @@ class WebhookWriter(RecordWriter):
         if 300 <= status < 400:
             location = redact_url(headers.get("Location", "nowhere"))
             text += f", to {location}; use that address for the sink"
-        raise WriterUnavailable(text, _retry_after(headers.get("Retry-After", "")))
+        failure = OutcomeUnknown if status == httpx.codes.GATEWAY_TIMEOUT else WriterUnavailable
+        raise failure(text, _retry_after(headers.get("Retry-After", "")))
 
     async def _request(self, body: bytes) -> tuple[int, httpx.Headers]:
         import httpx

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import numpy as np
@@ -46,6 +46,12 @@ _MAX_UNENCODED = 64
 _POOL = ""  # in place of a camera's name
 
 
+class _Destination(NamedTuple):
+    url: str
+    writer: NotificationWriter
+    sink: Sink
+
+
 class Notifier:
     """Sends the notifications of *node*, with one sink per rule.
 
@@ -55,7 +61,7 @@ class Notifier:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._sinks: Mapping[str, tuple[str, Sink]] = {}  # by rule, with the URL
+        self._destinations: Mapping[str, _Destination] = {}  # by rule
         self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
         self._delays: defaultdict[StreamName, EventDelay] = defaultdict(EventDelay)
         self._cooldowns = Cooldowns()
@@ -74,14 +80,14 @@ class Notifier:
         """Applies the configured rules. A rule keeps its backlog unless its URL has changed."""
         rules = self._node.config.notifications
         sink_set = self._node.result_store.sinks
-        sinks = {}
-        for name, (url, sink) in self._sinks.items():
-            if name in rules and rules[name].url == url:
-                sinks[name] = url, sink
+        destinations = {}
+        for name, destination in self._destinations.items():
+            if name in rules and rules[name].url == destination.url:
+                destinations[name] = destination
             else:
-                sink_set.close_some([sink], _CLOSE_S)
+                sink_set.close_some([destination.sink], _CLOSE_S)
 
-        for name in rules.keys() - sinks.keys():
+        for name in rules.keys() - destinations.keys():
             try:
                 writer = NotificationWriter(name, rules[name].url)
             except ConfigError as error:  # it came with a shared camera
@@ -89,11 +95,10 @@ class Notifier:
                 continue
             sink = Sink(f"notifications.{name}", writer, Outbox(BACKLOG))
             sink_set.add(sink)
-            sinks[name] = rules[name].url, sink
-        self._sinks = sinks
-        self._node.result_store.service_sinks = [sink for _, sink in sinks.values()]
+            destinations[name] = _Destination(rules[name].url, writer, sink)
+        self._destinations = destinations
+        self._node.result_store.service_sinks = [one.sink for one in destinations.values()]
 
-        self._warn_of_unknown_outputs(rules)
         self._loop.wake()
         self._loop.start()
 
@@ -101,18 +106,10 @@ class Notifier:
         """Stops. The node closes the sinks."""
         self._loop.stop()
 
-    def _warn_of_unknown_outputs(self, rules: Rules) -> None:
-        plan = self._node.plan
-        planned_outputs = {} if plan is None else plan.outputs
-        for name, rule in rules.items():
-            output_names: set[str] = set()
-            for (_, camera), outputs in planned_outputs.items():
-                if rule.covers(camera):
-                    output_names.update(outputs)
-            for output in sorted({*rule.zones, *rule.lines} - output_names):
-                log.warning(
-                    "notifications.%s: none of its cameras has a zone or line %r", name, output
-                )
+    def warnings(self) -> list[str]:
+        """Returns a warning for each rule whose last image was dropped. Any thread."""
+        warnings = [destination.writer.warning for destination in self._destinations.values()]
+        return [warning for warning in warnings if warning]
 
     def _on_result(self, result: FrameResult) -> None:
         try:
@@ -183,10 +180,11 @@ class Notifier:
     def _send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
         if image is not None:
             notification = msgspec.structs.replace(notification, jpeg=as_jpeg(image))
-        sinks = self._sinks
-        if notification.rule in sinks:
-            _, sink = sinks[notification.rule]
-            sink.outbox.put(notification.id, "", msgspec.json.encode(notification))
+        destination = self._destinations.get(notification.rule)
+        if destination is not None:
+            destination.sink.outbox.put(notification.id, "", msgspec.json.encode(notification))
+            if not destination.writer.is_down:  # it may be pausing for one recipient
+                destination.sink.retry_now()
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())

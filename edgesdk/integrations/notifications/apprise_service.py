@@ -1,0 +1,174 @@
+"""Sends a notification through Apprise, to those of its recipients that do not have it yet."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import weakref
+from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+from edgesdk.errors import UsageError
+from edgesdk.integrations.notifications.message import Notification
+from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
+from edgesdk.support.files import memory_file
+
+if TYPE_CHECKING:
+    from apprise import AppriseResult
+    from apprise.attachment.base import AttachBase
+
+Receipts = set[Hashable]
+"""The parts of one notification that recipients have accepted."""
+
+_ANSWER_S = 30.0  # Apprise's own 4 s are too short for a service that stores an image
+_RECIPIENT_S = 2 * _ANSWER_S
+# How the log of Apprise shows a request that was sent, but not answered by the service itself.
+_UNANSWERED = re.compile(
+    r"Read timed out|Connection (aborted|broken|unexpectedly closed)|error=504"
+)
+
+
+class AppriseService:
+    """Sends to the service at *url*. Not thread-safe. Raises UsageError.
+
+    Attributes:
+        takes_images: Whether Apprise can send attachments to it.
+    """
+
+    def __init__(self, url: str) -> None:
+        try:
+            import apprise
+        except ModuleNotFoundError:
+            raise UsageError("needs Apprise: install edgesdk with its extra [notify]") from None
+
+        apprise_log = logging.getLogger("apprise")
+        apprise_log.propagate = False  # its messages contain parts of URLs
+        apprise_log.setLevel(logging.DEBUG)  # only these tell a timeout from a refusal
+        asset = apprise.AppriseAsset(
+            app_id="edgesdk", app_desc="edgesdk", async_mode=False, service_timeout=0
+        )
+        asset.image_url_mask = ""  # or some services would show Apprise's logo
+        self._apprise = apprise.Apprise(asset=asset)
+        if not self._apprise.add(url):
+            raise UsageError(
+                "Apprise cannot use it; see the form of each service's URL in Apprise's manual"
+            )
+
+        self._url = unquote(url)
+        self._plugins: list[Any] = list(self._apprise)  # Apprise splits a list of URLs
+        self.takes_images = all(plugin.attachment_support for plugin in self._plugins)
+        for plugin in self._plugins:
+            plugin.retry = 0
+            if "rto=" not in url:
+                plugin.socket_read_timeout = _ANSWER_S
+
+    def send(self, notification: Notification, receipts: Receipts) -> None:
+        """Sends what *receipts* lacks, and adds what is accepted to them.
+
+        Raises WriterUnavailable, or OutcomeUnknown, unless every recipient now has it.
+        """
+        from apprise import NotifyFormat
+
+        checklists = [_Checklist(plugin, receipts) for plugin in self._plugins]
+        image, close_image = _attachment(notification.jpeg) if notification.jpeg else (None, None)
+        result = self._apprise.notify(
+            body=notification.message,
+            title=notification.title,
+            body_format=NotifyFormat.TEXT,
+            attach=image,
+            timeout=_RECIPIENT_S * sum(map(len, self._plugins)),
+            log_level=logging.DEBUG,
+        )
+        if close_image and not result.timeout_count:  # or else a thread of Apprise may yet open it
+            close_image()
+
+        with result:
+            if not result:
+                raise self._failure(result, checklists)
+
+    def _failure(self, result: AppriseResult, checklists: list[_Checklist]) -> WriterUnavailable:
+        entries = list(result.logs())
+        warnings = [entry.message for entry in entries if entry.level in ("WARNING", "ERROR")]
+        reason = warnings[0] if warnings else "the service has not accepted the notification"
+        if names := self._failing_recipients(checklists):
+            reason = f"{names}: {reason}"
+
+        is_unanswered = any(_UNANSWERED.search(entry.message) for entry in entries)
+        if is_unanswered or result.timeout_count:
+            return OutcomeUnknown(reason)
+        return WriterUnavailable(reason)
+
+    def _failing_recipients(self, checklists: list[_Checklist]) -> str:
+        """Names them by their places in the URL, because a topic or a chat's id is a secret."""
+        has_failed: dict[int, bool] = {}  # by offset in the URL
+        for checklist in checklists:
+            for key, is_accepted in checklist.outcomes():
+                offset = _offset_in(self._url, key)
+                if offset is not None:
+                    has_failed[offset] = has_failed.get(offset, False) or not is_accepted
+
+        failures = [has_failed[offset] for offset in sorted(has_failed)]
+        if all(failures):
+            return ""
+        places = [str(place) for place, failed in enumerate(failures, 1) if failed]
+        return f"recipient {', '.join(places)} of {len(failures)}" if places else ""
+
+
+class _Checklist:
+    """Replaces the record of delivered parts that *plugin* keeps for the retries within one call.
+
+    A plugin asks for each recipient before it sends, and marks it afterwards. With *receipts* as
+    the record, a later call skips that recipient too.
+    """
+
+    def __init__(self, plugin: Any, receipts: Receipts) -> None:
+        self._plugin_id = id(plugin)
+        self._receipts = receipts
+        self._piece = 0  # of a long message that is split
+        self._keys: dict[Hashable, object] = {}  # by receipt
+        plugin.is_delivered = self._is_delivered
+        plugin.mark_delivered = self._mark_delivered
+
+    def outcomes(self) -> list[tuple[object, bool]]:
+        """Returns each key that the plugin has asked for, and whether that part is delivered."""
+        return [(key, receipt in self._receipts) for receipt, key in self._keys.items()]
+
+    def _is_delivered(self, key: object, per_message: bool = False) -> bool:
+        if type(key) is object:  # Apprise's marker for a whole piece, which begins now
+            self._piece += 1
+        receipt = self._receipt(key, per_message)
+        self._keys[receipt] = key
+        return receipt in self._receipts
+
+    def _mark_delivered(self, key: object, per_message: bool = False) -> None:
+        self._receipts.add(self._receipt(key, per_message))
+
+    def _receipt(self, key: object, per_message: bool) -> Hashable:
+        return self._plugin_id, None if per_message else self._piece, repr(key)
+
+
+def _offset_in(url: str, key: object) -> int | None:
+    """Returns where *url* names the recipient that a plugin's *key* is or contains, if it does."""
+    for part in key if isinstance(key, tuple) else [key]:
+        # Apprise numbers the attachments, and adds or drops the sign of a room or phone number.
+        name = str(part).lstrip("#@!+") if isinstance(part, str | int) and part else ""
+        if name and (matches := list(re.finditer(rf"(?<!\w){re.escape(name)}(?!\w)", url))):
+            return matches[-1].start()
+    return None
+
+
+def _attachment(jpeg: bytes) -> tuple[AttachBase, Callable[[], object]]:
+    """Returns *jpeg* as a file in memory, and a function that closes it before it is collected.
+
+    Matrix, Mailgun and others open an attachment by its path. Raises OSError.
+    """
+    from apprise.attachment.file import AttachFile
+
+    descriptor = memory_file("notification")
+    path = f"/proc/self/fd/{descriptor}"
+    image = AttachFile(path, name="event.jpg", mimetype="image/jpeg")  # type: ignore[no-untyped-call]
+    close = weakref.finalize(image, os.close, descriptor)
+    os.write(descriptor, jpeg)
+    return image, close

@@ -1,0 +1,188 @@
+"""Each recipient gets a notification once, with its image, whatever the others do."""
+
+import http.server
+import json
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+from edgesdk.integrations.notifications import apprise_service
+from edgesdk.integrations.notifications.delivery import NotificationWriter
+from edgesdk.integrations.notifications.message import Notification, local_time
+from edgesdk.sinks import webhook
+from edgesdk.sinks.outbox import OutboxEntry
+from edgesdk.support.records import encode
+from edgesdk.support.redaction import redact
+
+pytestmark = pytest.mark.slow
+
+JPEG = b"\xff\xd8\xff mock image"
+MATRIX_REPLY = {
+    "access_token": "t",
+    "user_id": "@u:h",
+    "room_id": "!r:h",
+    "content_uri": "mxc://h/1",
+}
+
+
+class MockService(http.server.ThreadingHTTPServer):
+    """Answers as ntfy and Matrix do. *status* takes a request's topic and body, and returns the
+    HTTP status, or None to leave it unanswered. *taken* has those that were not refused."""
+
+    daemon_threads = True
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        self.status = lambda topic, body: 200
+        self.taken = []
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    def messages(self, topic):
+        return [json.loads(body)["message"] for name, body in self.taken if name == topic]
+
+    def close(self):
+        self.shutdown()
+        self.server_close()
+
+
+class _Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        topic = self.path[1:].partition("?")[0] or json.loads(body)["topic"]
+        status = self.server.status(topic, body)
+        if status in (200, None):
+            self.server.taken.append((topic, body))
+        with suppress(OSError):
+            if status is None:
+                self.rfile.read(1)  # until the client gives up
+                return
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(json.dumps(MATRIX_REPLY | {"joined_rooms": ["!r:h"]}).encode())
+
+    do_PUT = do_GET = do_POST
+
+    def log_message(self, *_):
+        pass
+
+
+class Rule:
+    """Keeps the entries that its writer has not finished, as a sink does."""
+
+    def __init__(self, url):
+        self.writer = NotificationWriter("phone", url)
+        self.waiting = []
+        self.refusals = []
+        self.error = ""
+        self._count = 0
+
+    def notify(self, message, jpeg=None):
+        fields = {"rule": "phone", "node": "n", "event": "test", "title": "Door", "jpeg": jpeg}
+        notification = Notification(**fields, time=local_time(0), message=message)
+        self._count += 1
+        self.waiting.append(OutboxEntry(self._count, notification.id, "", encode(notification)))
+        self.retry()
+
+    def retry(self, times=1):
+        for _ in range(times):
+            if self.waiting:
+                report = self.writer.deliver(self.waiting)
+                ended = {*report.done, *report.refused}
+                self.waiting = [entry for entry in self.waiting if entry.sequence not in ended]
+                self.refusals += report.refused.values()
+                self.error = redact(str(report.away or ""), self.writer.secrets)
+
+
+@pytest.fixture
+def service():
+    with closing(MockService()) as made:
+        yield made
+
+
+@pytest.fixture
+def rule_for(service):
+    with ExitStack() as stack:
+
+        def make(url):
+            rule = Rule(url.format(service.address))
+            stack.callback(rule.writer.close)
+            return rule
+
+        yield make
+
+
+def test_a_refusing_recipient_is_named_and_catches_up_without_troubling_another(service, rule_for):
+    service.status = lambda topic, body: 403 if topic == "blocked" else 200
+    rule = rule_for("ntfy://{}/owner/blocked?mode=private")
+    for number in range(7):
+        rule.notify(f"m{number}")
+        rule.retry(3)
+    assert service.messages("owner") == [f"m{number}" for number in range(7)]
+    assert rule.error.startswith("recipient 2 of 2: ")
+    assert "blocked" not in rule.error
+    assert len(rule.refusals) == 2
+
+    service.status = lambda topic, body: 200
+    rule.retry()
+    assert service.messages("blocked") == [f"m{number}" for number in range(2, 7)]
+    assert (len(service.messages("owner")), rule.waiting) == (7, [])
+
+
+def test_a_service_that_is_down_gets_one_summary_later(service, rule_for):
+    service.status = lambda topic, body: 503
+    rule = rule_for("ntfy://{}/owner/other?mode=private")
+    for number in range(8):
+        rule.notify(f"m{number}")
+    service.status = lambda topic, body: 200
+    rule.retry()
+    (summary,) = service.messages("owner")
+    assert summary.startswith("m7\n7 earlier")
+
+
+def test_an_answer_may_take_longer_than_apprise_allows(service, rule_for, monkeypatch):
+    monkeypatch.setattr("apprise.url.URLBase.socket_read_timeout", 0.05)
+    service.status = lambda topic, body: time.sleep(0.2) or 200
+    rule = rule_for("ntfy://{}/owner?mode=private")
+    rule.notify("slow")
+    assert (service.messages("owner"), rule.waiting) == (["slow"], [])
+
+
+@pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
+def test_a_request_without_an_answer_is_repeated_once(service, rule_for, url, monkeypatch):
+    monkeypatch.setattr(apprise_service, "_ANSWER_S", 0.5)
+    monkeypatch.setattr(webhook, "_ANSWER_S", 0.5)
+    service.status = lambda topic, body: None
+    rule = rule_for(url)
+    rule.notify("silent", JPEG)
+    rule.retry(5)
+    assert len(service.taken) <= 2
+    assert "may have arrived" in rule.refusals[0]
+
+
+@pytest.mark.parametrize("url", ["form://{}/x", "matrix://u:p@{}/!r:h?discovery=no&e2ee=no"])
+def test_a_service_that_opens_the_image_by_its_path_gets_it(service, rule_for, url):
+    rule = rule_for(url)
+    rule.notify("with an image", JPEG)
+    assert any(JPEG in body for _, body in service.taken)
+    assert (rule.waiting, rule.writer.warning) == ([], "")
+
+
+@pytest.mark.parametrize(
+    ("url", "reason"),
+    [
+        ("ntfy://{}/owner?mode=private", "413"),
+        ("http://{}/owner", "413"),
+        ("gotify://{}/hunter2", "takes no attachments"),
+    ],
+)
+def test_a_dropped_image_is_reported(service, rule_for, url, reason, caplog):
+    service.status = lambda topic, body: 413 if JPEG in body or b"/9j/" in body else 200
+    rule = rule_for(url)
+    rule.notify("with an image", JPEG)
+    assert (len(service.taken), rule.waiting) == (1, [])
+    assert rule.writer.warning.startswith("notifications.phone was sent without its image")
+    assert reason in rule.writer.warning
+    assert rule.writer.warning in caplog.text
