@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.graph.operators.track_context import NO_CONTEXT
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -85,10 +86,12 @@ class ObjectEvents:
             value = origin.values[index]
             rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
             candidates = _candidates(output, operators[index], value, outputs, rows)
+            resting_ids = origin.contexts.get(tracked[-1], NO_CONTEXT).resting_ids
             for place, track, details in candidates:
-                # What a pan brings into view has not arrived.
+                # What a pan or a restart brings into view has not arrived.
+                was_there = origin.view_moves or are_known or track in resting_ids
                 is_crossing = details["event_type"] == "crossed"
-                is_suspended = (origin.view_moves or are_known) and not is_crossing
+                is_suspended = was_there and not is_crossing
                 if self._is_new((tracker, place, track)) and not is_suspended:
                     events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
         return events

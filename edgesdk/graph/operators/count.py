@@ -79,7 +79,7 @@ class CountedBefore:
         tracks_to_count = []
         for track in tracks:
             arrival = context.arrivals.get(track)
-            is_standing = arrival is not None and _displacement(*arrival) <= _MAX_JITTER
+            is_standing = arrival is not None and displacement(*arrival) <= _MAX_JITTER
             if self._exemptions_left and (self._frame_count == 1 or is_standing):
                 self._exemptions_left -= 1
             else:
@@ -138,7 +138,7 @@ class TrackCount:
                 continue
             if is_panning:
                 self._deferred[track] = box
-            elif track in new_ids or _displacement(self._deferred[track], box) > _MIN_REAL_MOVE:
+            elif track in new_ids or displacement(self._deferred[track], box) > _MIN_REAL_MOVE:
                 self._deferred.pop(track, None)
                 ids_to_count.append(track)
 
@@ -212,7 +212,7 @@ class _Zone:
             box = boxes[track]
             previous = self._occupants.get(track)
             previous_box = context.earlier_box(track, box) if previous is None else previous.box
-            is_still = previous_box is None or _displacement(previous_box, box) <= _MAX_JITTER
+            is_still = previous_box is None or displacement(previous_box, box) <= _MAX_JITTER
             occupants[track] = _Occupant(box, is_still)
         self._occupants = occupants
         return hidden_ids
@@ -224,7 +224,7 @@ class _Zone:
         return flags
 
 
-def _displacement(before: Box, after: Box) -> float:
+def displacement(before: Box, after: Box) -> float:
     """Returns the largest movement of any edge of a box, as a fraction of the box's height."""
     farthest = max(abs(after[edge] - before[edge]) for edge in range(4))
     return farthest / max(after[3] - after[1], 1.0)

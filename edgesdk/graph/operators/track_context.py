@@ -27,12 +27,14 @@ class TrackContext(NamedTuple):
         arrivals: The tracks that this frame confirmed, by id.
         view_moves: Whether the whole view moves, as when a camera pans.
         is_pan: Whether that is a mounted camera's motion, and not a hand-held one's or a cut.
+        resting_ids: The tracks of objects that were in view before a restart, and have not moved.
     """
 
     detected_ids: NDArray[np.int64] | None = None
     arrivals: Mapping[int, Arrival] = MappingProxyType({})
     view_moves: bool = False
     is_pan: bool = False
+    resting_ids: frozenset[int] = frozenset()
 
     def earlier_box(self, track: int, box: Box) -> Box | None:
         """Returns the first box of *track* if this frame has confirmed it at *box*, else None.

@@ -58,7 +58,7 @@ class Total(msgspec.Struct, kw_only=True):
 
     *now* is the number of objects that were in its view or zone last. *resets* counts how often it
     was set to 0. *day_counts* are those of the local day that began at the Unix time *day*; a reset
-    leaves them.
+    leaves them. A tracker's total has no counts, but only *now*.
     """
 
     name: TotalName
@@ -259,7 +259,9 @@ class TotalsStore:
     def _reset(self, selection: TotalSelection) -> None:
         with self._lock:
             totals = [
-                _zeroed(total) for total in self._totals.values() if selection.includes(total.name)
+                _zeroed(total)
+                for total in self._totals.values()
+                if total.counts and selection.includes(total.name)
             ]
             self._totals.update((total.name, total) for total in totals)
 
@@ -304,7 +306,7 @@ def saved_totals(state: Path) -> list[Total]:
     """Returns the totals that the node with the folder *state* has saved. Raises EdgeError."""
     file = state / _FOLDER / _FILE
     try:
-        totals = _read_totals(file)
+        totals = [total for total in _read_totals(file) if total.counts]
         for selection in _requests(file.parent).values():
             totals = [
                 _zeroed(total) if selection.includes(total.name) else total for total in totals

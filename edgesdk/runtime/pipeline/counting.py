@@ -6,6 +6,7 @@ and its *totals*: the counts so far, which are stored by output name so that the
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
+from edgesdk.graph.operators.presence import PresentBefore
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
 # For runs over recordings that decode no frames, each frame whose view moves is stored like a
 # gate's decision. The value is whether that is a pan.
 _VIEW_MOVES_KEY = "view moves"
+
+# A camera whose first frame comes later may be one that wakes for a visitor, who must be reported.
+_PRESENCE_S = 300.0
 
 _Counter = TrackCount | ZoneCount | LineCount
 
@@ -43,8 +48,11 @@ class Counting:
         self._services = services
         self._totals = totals
         self._total_names = {} if totals is None else total_names(graph)  # by counter
-        if totals is not None and self._total_names:
+        self._presence_names = {} if totals is None else _presence_names(graph, self._total_names)
+        if totals is not None and (self._total_names or self._presence_names):
             totals.open()
+        self._present_before: dict[int, PresentBefore] = {}  # by tracker, from its first frame on
+        self._created_s = time.monotonic()
 
         self._view_motions: dict[int, ViewMotion] = {}
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
@@ -58,6 +66,8 @@ class Counting:
         for stage, previous_stage in self._graph.common_stages(previous._graph):
             if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
                 self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
+            if previous_stage.index in previous._present_before:
+                self._present_before[stage.index] = previous._present_before[previous_stage.index]
             stage.has_imported_state = previous_stage.has_imported_state
 
         # Events would join two objects that have the same id before and after a reload.
@@ -79,7 +89,8 @@ class Counting:
         if not stage.is_counter:
             value = stage.run(inputs, task.info)
             if isinstance(stage.step, ByteTrack):
-                task.contexts[stage.index] = self._context(stage.step, stage, value, task.info)
+                context = self._context(stage.step, stage, value, task.info)
+                task.contexts[stage.index] = self._with_presence(context, stage, value, task.info)
             return value
 
         context = task.contexts.get(stage.tracker, NO_CONTEXT)
@@ -108,6 +119,25 @@ class Counting:
         if is_pan is None:
             return tracker.context
         return tracker.context._replace(view_moves=True, is_pan=is_pan)
+
+    def _with_presence(
+        self, context: TrackContext, tracker: Stage, tracks: Detections, info: FrameInfo
+    ) -> TrackContext:
+        """Adds the objects from before a restart to *context*, and stores the present ones."""
+        name = self._presence_names.get(tracker.index)
+        if self._totals is None or name is None:
+            return context
+
+        if tracker.index not in self._present_before:
+            total = self._totals.get(name)
+            is_recent = time.monotonic() - self._created_s < _PRESENCE_S
+            objects = total.now if total is not None and is_recent else 0
+            self._present_before[tracker.index] = PresentBefore(objects)
+        if name.kind == tracker.planned.kind:  # or else a counter notes them
+            self._totals.add(name, {}, len(tracks))
+
+        resting_ids = self._present_before[tracker.index].resting_tracks(tracks, info, context)
+        return context._replace(resting_ids=resting_ids) if resting_ids else context
 
     def _count_with_totals(
         self,
@@ -179,6 +209,27 @@ def total_names(graph: StageGraph) -> dict[int, list[TotalName]]:
         if name not in counter_by_name:
             counter_by_name[name] = index
             names.setdefault(index, []).append(name)
+    return names
+
+
+def _presence_names(
+    graph: StageGraph, counters: Mapping[int, Sequence[TotalName]]
+) -> dict[int, TotalName]:
+    """Returns the total whose ``now`` is the number of each tracker's tracks, by its index.
+
+    That is the total of one of the *counters*, or else one without counts.
+    """
+    names: dict[int, TotalName] = {}
+    apps: list[str] = []
+    for stage, _ in _trackers(graph):
+        app = min(stage.planned.applications)
+        apps.append(app)
+        names[stage.index] = TotalName(graph.camera, app, str(apps.count(app)), stage.planned.kind)
+
+    for index, (name, *_) in counters.items():
+        counter = graph.stages[index]
+        if isinstance(counter.step, TrackCount) and counter.inputs[0] in names:
+            names[counter.inputs[0]] = name
     return names
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -28,6 +29,7 @@ from edgesdk.core.ring import RingFull
 from edgesdk.errors import RingError
 from edgesdk.graph import execution_id
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.crossings import UnreportedCrossings
@@ -228,6 +230,7 @@ class ResultOrigin(NamedTuple):
         values: The value of each of *stages*, by index.
         view: The frame, if the pipeline keeps its pixels.
         view_moves: Whether counting is suspended, because the whole view moves.
+        contexts: The context of each built-in tracker among *stages*, by index.
     """
 
     outputs: Mapping[str, int]
@@ -235,6 +238,7 @@ class ResultOrigin(NamedTuple):
     values: Mapping[int, Any]
     view: FrameView | None
     view_moves: bool = False
+    contexts: Mapping[int, TrackContext] = MappingProxyType({})
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -351,7 +355,7 @@ class ResultStream:
         if result.record.outputs is not None:
             self.last_outputs = result.record.outputs
             origin = ResultOrigin(
-                requested.outputs, task.stages, task.values, task.view, view_moves
+                requested.outputs, task.stages, task.values, task.view, view_moves, task.contexts
             )
             result = replace(result, origin=origin)
 

@@ -133,6 +133,33 @@ def test_a_reload_adds_rules_and_restricts_images(tmp_path, camera, server):
     assert second["jpeg"] is None
 
 
+TRACKER = """
+import edgesdk as edge
+
+@edge.app(deadline="60s")
+def app(camera: edge.Camera, *, model: str, zones: dict[str, list[list[float]]]):
+    return {"porch": camera.detect(model).track().zone_count(polygon=zones["porch"])}
+"""
+
+
+@pytest.mark.parametrize("app", ["edgesdk.programs:watch", "app.py:app"])
+def test_an_object_from_before_a_restart_is_not_announced_again(tmp_path, camera, server, app):
+    (tmp_path / "app.py").write_text(TRACKER)
+    rules = rule("porch", server.url, 'zones = ["porch"]') + rule("any", server.url)
+    file = write_shop(tmp_path, camera, PORCH_ZONE, rules)
+    file.write_text(file.read_text().replace("edgesdk.programs:watch", app))
+    camera.people = [PORCH]
+    with start_node(file):
+        wait_for(lambda: len(server.records) == 2, "its arrival")
+
+    server.records.clear()
+    with start_node(file) as node:
+        next(record for record in node.results() if record["outputs"])
+        camera.people = [PORCH, STREET]
+        wait_for(lambda: server.records, "the arrival of another")
+    assert [(record["event"], record["track_id"]) for record in server.records] == [("appeared", 2)]
+
+
 def test_a_camera_that_fails_and_recovers_is_reported(tmp_path, camera, server):
     camera.is_on = False
     rules = rule("admin", server.url, 'problems = true\nafter = "0s"')
