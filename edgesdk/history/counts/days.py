@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.history.counts.logs import SlotCounts, joined_spans
+from edgesdk.history.counts.logs import SlotCounts, counter_key, joined_spans
 from edgesdk.history.events.cache import ResultFiles, result_files
 from edgesdk.history.events.result_columns import ask_reader
 from edgesdk.history.store.hour_files import COUNTS_FILE, COUNTS_TAG, is_counts_file
@@ -66,10 +66,9 @@ def count_day(folder: str, read_hour: HourReader) -> DayCounts:
             if error:
                 day.errors.append(error)
             app_counters = day.counters.setdefault(files.app, {})
-            for output, counts in counters.items():
-                app_counters[output] = _with_hour(
-                    app_counters.get(output), counts, offset_ns // HOUR
-                )
+            for hour_key, counts in counters.items():
+                key = counter_key(app_counters, hour_key, counts.kind)
+                app_counters[key] = _with_hour(app_counters.get(key), counts, offset_ns // HOUR)
     return day
 
 

@@ -6,12 +6,11 @@ Times are UTC microseconds, as in packed results.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal
 
 import msgspec
 import numpy as np
 
-from edgesdk.history.events.summary import Column, EventSummary, ResultColumns, row_of
+from edgesdk.history.events.summary import Column, CounterKind, EventSummary, ResultColumns, row_of
 
 SLOT_US = 900_000_000
 """The resolution of stored counts. All time zones differ from UTC by a multiple of it."""
@@ -19,8 +18,8 @@ HOUR_US = 4 * SLOT_US
 LONGEST_PAUSE_US = 65_000_000
 """Between two results of a still scene. ``watch`` analyses a frame every 10 s."""
 DIRECTIONS = ("in", "out")
+_KIND_SEPARATOR = "\0"
 
-CounterKind = Literal["line", "zone"]
 TimeSpan = tuple[int, int]
 
 
@@ -48,10 +47,27 @@ class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
     unreliable: list[TimeSpan]
 
 
+def counter_key(
+    counters: Mapping[str, CounterLog | SlotCounts], key: str, kind: CounterKind
+) -> str:
+    """Returns the key in *counters* for the counter of *kind* that has *key* elsewhere.
+
+    That is its output's name, unless a counter of the other kind has it: a line may replace a zone.
+    """
+    output = output_of(key)
+    is_taken = output in counters and counters[output].kind != kind
+    return f"{output}{_KIND_SEPARATOR}{kind}" if is_taken else output
+
+
+def output_of(key: str) -> str:
+    """Returns the output's name in a :func:`counter_key`."""
+    return key.partition(_KIND_SEPARATOR)[0]
+
+
 def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, CounterLog]:
     """Returns the log of each line and zone in *results*, whose events are in *summary*."""
-    logs = {}
-    for output, totals in results.totals.items():
+    logs: dict[str, CounterLog] = {}
+    for (output, kind), totals in results.totals.items():
         frames = np.flatnonzero(totals >= 0)
         if not len(frames):
             continue
@@ -61,10 +77,8 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
         is_unreliable = is_continued & np.isin(frames[1:], results.unreliable_frames)
         spans = _spans(results.utc_us[frames], is_unreliable)
         unreliable = [(start, end) for start, end in spans if start < end]
-        if output in results.lines:
-            logs[output] = CounterLog("line", _crossings(summary, output), analysed, unreliable)
-        else:
-            logs[output] = CounterLog("zone", _entries(results, output), analysed, unreliable)
+        counted = _crossings(summary, output) if kind == "line" else _entries(results, output)
+        logs[counter_key(logs, output, kind)] = CounterLog(kind, counted, analysed, unreliable)
     return logs
 
 
@@ -93,7 +107,7 @@ def _crossings(summary: EventSummary, output: str) -> list[tuple[int, str, str]]
 
 
 def _entries(results: ResultColumns, output: str) -> list[tuple[int, str, str]]:
-    totals = results.totals[output]
+    totals = results.totals[output, "zone"]
     frames = np.flatnonzero(totals >= 0)
     growth = np.zeros(len(totals), np.int64)
     growth[frames[1:]] = np.maximum(np.diff(totals[frames]), 0) * _is_continued(results, frames)
@@ -125,15 +139,15 @@ def joined_logs(
     early: Mapping[str, CounterLog], late: Mapping[str, CounterLog]
 ) -> dict[str, CounterLog]:
     """Returns the logs of two consecutive periods, which may share one frame."""
-    logs = {**early, **late}
-    for output in early.keys() & late.keys():
-        first = early[output]
-        second = late[output]
+    logs = dict(early)
+    for late_key, second in late.items():
+        key = counter_key(logs, late_key, second.kind)
+        first = logs.get(key) or CounterLog(second.kind, [], [], [])
         known_times = {time_us for time_us, _, _ in first.counted}
         counted = first.counted + [item for item in second.counted if item[0] not in known_times]
         analysed = joined_spans(first.analysed, second.analysed)
         unreliable = joined_spans(first.unreliable, second.unreliable, max_pause_us=0)
-        logs[output] = CounterLog(second.kind, counted, analysed, unreliable)
+        logs[key] = CounterLog(second.kind, counted, analysed, unreliable)
     return logs
 
 

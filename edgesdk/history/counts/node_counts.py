@@ -21,15 +21,15 @@ from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
     SLOT_US,
-    CounterKind,
     SlotCounts,
     TimeSpan,
     in_slots,
     joined_spans,
+    output_of,
     without,
 )
 from edgesdk.history.events.cache import ResultFiles
-from edgesdk.history.events.summary import Column
+from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.store.hour_folders import days_of, hours_of
 from edgesdk.support.time_units import DAY, MICROSECOND
 
@@ -153,7 +153,7 @@ class CountReader:
             except EdgeError as error:
                 notes.append(str(error))
 
-            for (app, name), series in _series_of(days, planned.get(camera, {})).items():
+            for (app, name, _), series in _series_of(days, planned.get(camera, {})).items():
                 series.silent = silences.get((app, name), [])
                 if request.name in ("", name):
                     counter = partial(NodeCounter, camera=camera, title=title, app=app, name=name)
@@ -246,17 +246,19 @@ def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, st
 
 def _series_of(
     days: Mapping[int, DayCounts | None], planned: Mapping[tuple[str, str], CounterKind]
-) -> dict[tuple[str, str], _Series]:
-    """Returns the series of a camera's *days*, which are by their start, in that order."""
-    series = {key: _Series(kind) for key, kind in planned.items()}
+) -> dict[tuple[str, str, CounterKind], _Series]:
+    """Returns the series of a camera's *days*, by application, output and kind. The days are by
+    their start, and the series has them in that order."""
+    series = {(app, name, kind): _Series(kind) for (app, name), kind in planned.items()}
     shape = len(days), _SLOTS_PER_DAY * len(DIRECTIONS)
     for row, day_us in enumerate(sorted(days)):
         day = days[day_us]
         if day is None:
             continue
         for app, outputs in day.counters.items():
-            for name, slot_counts in outputs.items():
-                counter_series = series.setdefault((app, name), _Series(slot_counts.kind))
+            for key, slot_counts in outputs.items():
+                kind = slot_counts.kind
+                counter_series = series.setdefault((app, output_of(key), kind), _Series(kind))
                 counter_series.analysed[-1:] = joined_spans(
                     counter_series.analysed[-1:], slot_counts.analysed
                 )

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 import numpy as np
 
-from edgesdk.history.counts.logs import CounterKind
 from edgesdk.history.counts.node_counts import SECOND_US, NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.periods import ReportPeriods, with_offset
+from edgesdk.history.events.summary import CounterKind
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 if TYPE_CHECKING:
@@ -90,17 +90,17 @@ def merge_counts(
     requested = periods.requested()
     elapsed_us = np.minimum(np.array(requested), int(now_s)) * SECOND_US
 
-    parts: dict[tuple[str, str, str, str], list[NodeCounter]] = {}
+    parts: dict[tuple[str, str, str, str, CounterKind], list[NodeCounter]] = {}
     notes = []
     for node, answer in answers.items():
         notes += [f"{node}: {note}" for note in answer.notes[:5]]
         for part in answer.counters:
             if _has_length(part, len(requested)):
-                key = part.camera, "" if part.is_shared else node, part.app, part.name
+                key = part.camera, "" if part.is_shared else node, part.app, part.name, part.kind
                 parts.setdefault(key, []).append(part)
 
     counters = []
-    for (camera, node, app, name), node_parts in sorted(parts.items()):
+    for (camera, node, app, name, kind), node_parts in sorted(parts.items()):
         absent_spans = []
         for period in owners:
             if period.camera == camera and period.node in absent and not node:
@@ -115,7 +115,7 @@ def merge_counts(
                 title=node_parts[0].title or camera,
                 app=app,
                 name=name,
-                kind=node_parts[0].kind,
+                kind=kind,
                 today=today,
                 total=total,
                 previous_total=previous_total,
@@ -202,12 +202,16 @@ def _distinguish(counters: Sequence[CounterReport]) -> None:
     """Extends the titles and names that would otherwise occur twice."""
     cameras = {(counter.title, counter.camera, counter.node) for counter in counters}
     title_uses = Counter(title for title, _, _ in cameras)
-    name_uses = Counter((counter.camera, counter.node, counter.name) for counter in counters)
+    kind_counts = Counter((one.camera, one.node, one.app, one.name) for one in counters)
+    app_counts = Counter((camera, node, name) for camera, node, _, name in kind_counts)
     for counter in counters:
+        has_other_kind = kind_counts[counter.camera, counter.node, counter.app, counter.name] > 1
         if title_uses[counter.title] > 1:
             counter.title += f" ({'@'.join(filter(None, (counter.camera, counter.node)))})"
-        if name_uses[counter.camera, counter.node, counter.name] > 1:
+        if app_counts[counter.camera, counter.node, counter.name] > 1:
             counter.name = f"{counter.app}.{counter.name}"
+        if has_other_kind:
+            counter.name += f" ({counter.kind})"
 
 
 def report_csv(report: CountReport) -> Iterator[bytes]:

@@ -14,7 +14,14 @@ import numpy as np
 
 from edgesdk.errors import HistoryError
 from edgesdk.graph.operators import kinds_counting
-from edgesdk.history.events.summary import Box, Column, Mention, ResultColumns, Sightings
+from edgesdk.history.events.summary import (
+    Box,
+    Column,
+    CounterKind,
+    Mention,
+    ResultColumns,
+    Sightings,
+)
 from edgesdk.history.events.zones import TrackerOutputs, ZoneReport, zone_visits
 from edgesdk.history.sql.result_sql import (
     OTHER_FIELDS,
@@ -37,6 +44,7 @@ from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 T = TypeVar("T")
 
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
+_Totals = dict[tuple[str, CounterKind], Column]
 _TIMEOUT_S = 60.0
 _FRAME_FIELD_COUNT = 7  # the first fields of ResultColumns, which have one number per frame
 _FRAME_COLUMNS = ("incarnation", "sequence", "width", "height")
@@ -66,16 +74,19 @@ class _Crossing(msgspec.Struct, gc=False):
 
 
 class StoredOutput(msgspec.Struct, gc=False):
-    """Holds the fields of detections, ``count`` and ``line_count``; others have none of them."""
+    """Holds the fields of detections, ``count`` and ``line_count``; others have none of them.
+
+    In a packed file, an output that has changed its kind has null for the other kind's fields.
+    """
 
     type: Any = None
     items: list[StoredItem] | None = None
     new: list[_Number] | None = None
-    total: _Number = 0
+    total: _Number | None = None
     crossed: list[_Number] | None = None
     crossings: list[_Crossing] | None = None
-    came_in: _Number = msgspec.field(default=0, name="in")
-    went_out: _Number = msgspec.field(default=0, name="out")
+    came_in: _Number | None = msgspec.field(default=None, name="in")
+    went_out: _Number | None = msgspec.field(default=None, name="out")
 
 
 class _DwellTime(msgspec.Struct, gc=False):
@@ -157,7 +168,7 @@ class _ColumnBuilder:
         self._frames: list[tuple[int, ...]] = []
         self._tracks: dict[str, list[tuple[int, StoredItem]]] = {}
         self._lines: dict[str, Column] = defaultdict(lambda: np.zeros((frame_count, 2), np.int64))
-        self._totals: dict[str, Column] = defaultdict(lambda: np.full(frame_count, -1, np.int64))
+        self._totals: _Totals = defaultdict(lambda: np.full(frame_count, -1, np.int64))
         self._mentions: list[Mention] = []
         self._reports: list[ZoneReport] = []
         self._unreliable_frames: list[int] = []
@@ -172,16 +183,17 @@ class _ColumnBuilder:
                 tracked = [item for item in output.items if item.track_id is not None and item.box]
                 self._tracks.setdefault(name, []).extend((frame, item) for item in tracked)
             elif output.new is not None:  # count
-                sum_of_totals += output.total
+                sum_of_totals += output.total or 0
                 self._mentions += [Mention(frame, name, track, False) for track in output.new]
             elif output.crossed is not None:  # line_count
-                sum_of_totals += output.came_in + output.went_out
-                self._lines[name][frame] = output.came_in, output.went_out
-                self._totals[name][frame] = output.came_in + output.went_out
+                in_and_out = output.came_in or 0, output.went_out or 0
+                sum_of_totals += sum(in_and_out)
+                self._lines[name][frame] = in_and_out
+                self._totals[name, "line"][frame] = sum(in_and_out)
                 self._mentions += _crossing_mentions(frame, name, output)
             elif output.items is None and result.outputs:  # perhaps a zone
                 if output.type == _COUNTED_ZONE:
-                    self._totals[name][frame] = output.total
+                    self._totals[name, "zone"][frame] = output.total or 0
                 self._reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
 
         if result.counts_unreliable:
@@ -373,19 +385,21 @@ class PackedResults:
         )
         return columns[:_FRAME_FIELD_COUNT], columns[_FRAME_FIELD_COUNT:], has_outputs
 
-    def _counters(self, row_of_frame: Column) -> tuple[dict[str, Column], list[int]]:
+    def _counters(self, row_of_frame: Column) -> tuple[_Totals, list[int]]:
         """Returns ``totals`` and ``unreliable_frames``, given the row of each frame."""
-        totals = {name: f'{sql_name(name)}."in" + {sql_name(name)}."out"' for name in self._lines}
+        totals: dict[tuple[str, CounterKind], str] = {}
+        for name in self._lines:
+            totals[name, "line"] = f'{sql_name(name)}."in" + {sql_name(name)}."out"'
         for name in self._zones:
             zone_type = _zone_type(self._types[name])
             if zone_type is not None and "total" in zone_type.fields:
-                totals[name] = f"TRY_CAST({sql_name(name)}.total AS BIGINT)"
+                totals[name, "zone"] = f"TRY_CAST({sql_name(name)}.total AS BIGINT)"
 
         expressions = [f"coalesce({total}, -1)" for total in totals.values()]
         is_unreliable, *columns = self._arrays(self._is_unreliable, *expressions)
         by_output = {}
-        for name, column in zip(totals, columns, strict=True):
-            by_output[self._names[name]] = column[row_of_frame].astype(np.int64)
+        for (name, kind), column in zip(totals, columns, strict=True):
+            by_output[self._names[name], kind] = column[row_of_frame].astype(np.int64)
         return by_output, np.flatnonzero(is_unreliable[row_of_frame]).tolist()
 
     def _mentions(self, frame_of: Column) -> list[Mention]:

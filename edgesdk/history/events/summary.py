@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -30,6 +30,7 @@ _BEYOND_RESTART = -1  # in place of a frame count
 
 Box = tuple[float, float, float, float]
 Column = NDArray[Any]
+CounterKind = Literal["line", "zone"]
 
 
 class Sightings(NamedTuple):
@@ -79,7 +80,8 @@ class ResultColumns(NamedTuple):
 
     *objects* is the most detections in any output of a frame, and *counted* the sum of its
     counters' totals. *lines* has ``in`` and ``out`` of each line as ``[frames, 2]``. *totals* has
-    the total of each line and ``zone_count`` by frame, and -1 where the frame lacks that output.
+    the total of each line and ``zone_count``, by its output and kind and then by frame; it is -1
+    where the frame lacks that counter.
     """
 
     utc_us: Column
@@ -92,7 +94,7 @@ class ResultColumns(NamedTuple):
     tracks: Mapping[str, Sightings]
     lines: Mapping[str, Column]
     mentions: list[Mention]
-    totals: Mapping[str, Column] = MappingProxyType({})
+    totals: Mapping[tuple[str, CounterKind], Column] = MappingProxyType({})
     unreliable_frames: Sequence[int] = ()
     zones: Sequence[ZoneReport] = ()
     visits: Sequence[ZoneVisits] = ()

@@ -177,6 +177,35 @@ def test_hours_follow_the_local_clock_and_gaps_are_marked(tmp_path, form, monkey
     assert till.total.classes == {"dog": (1, 0), "person": (1, 0)}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["lines", "chunks", "packed"])
+@pytest.mark.parametrize("kinds", [("till", "gate"), ("gate", "till")])
+@pytest.mark.parametrize("change", ["06:10", "06:45"], ids=["within an hour", "between two"])
+def test_a_zone_and_a_line_that_share_a_name_keep_their_counts(
+    tmp_path, monkeypatch, form, kinds, change
+):
+    times = [at("06:05"), at("06:50")]
+    crossings = dict.fromkeys(times, ("person", "out"))
+    entries = dict.fromkeys(times, "dog")
+    store(tmp_path / "door", at("06:00"), at("07:00"), crossings=crossings, entries=entries)
+    for file in tmp_path.rglob("door.jsonl"):
+        records = [json.loads(line) for line in file.read_text().splitlines()]
+        for record in records:
+            outputs = record["outputs"]
+            kept = outputs[kinds[record["sequence"] >= at(change)]]
+            record["outputs"] = {"tracks": outputs["tracks"], "entrance": kept}
+        file.write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    if form == "chunks":
+        monkeypatch.setattr(cache, "_CHUNK_BYTES", 1)
+    for hour in Archive(tmp_path).hours() if form == "packed" else ():
+        assert pack_hour(hour.folder) == 1
+
+    assert {counter.name: counter.total.classes for counter in report_of(tmp_path).counters} == {
+        "entrance (line)": {"person": (0, 1)},
+        "entrance (zone)": {"dog": (1, 0)},
+    }
+
+
 @pytest.mark.parametrize("is_packed", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_results_of_release_04_are_counted(tmp_path, is_packed):
     crossings = {at("06:10"): ("person", "in"), at("06:20"): ("car", "out")}
