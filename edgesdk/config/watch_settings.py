@@ -5,11 +5,13 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
 import tomlkit
 from msgspec import UNSET, Meta, UnsetType
+from tomlkit.exceptions import NonExistentKey
 from tomlkit.items import InlineTable
 
 from edgesdk.errors import ConfigError, UsageError
@@ -87,23 +89,43 @@ def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any
 def write_params(document: Any, app: str, params: Mapping[str, Any]) -> None:
     """Makes *params* those of ``[apps.APP]`` in the tomlkit *document*. Values that stay the same
     keep their form and their comments."""
-    _update(document["apps"][app], "params", params)
+    _update(document, ("apps", app), "params", params)
 
 
-def _update(parent: Any, key: str, value: Any) -> None:
-    old = parent.get(key)
+def _update(document: Any, path: tuple[str, ...], key: str, value: Any) -> None:
+    """Sets *key* in the table at *path*."""
+    old = _table(document, path).get(key)
     if old is not None and _plain(old) == value:
         return
     if not isinstance(value, Mapping):
-        parent[key] = value
+        _table(document, path)[key] = value
     elif isinstance(old, MutableMapping) and not isinstance(old, InlineTable):
+        obsolete_keys = [inner_key for inner_key in old if inner_key not in value]
         # Additions come first, because a table that is only implied ends with its last key.
         for inner_key, inner_value in value.items():
-            _update(old, inner_key, inner_value)
-        for inner_key in old.keys() - value.keys():
-            del old[inner_key]
+            _update(document, (*path, key), inner_key, inner_value)
+        for inner_key in obsolete_keys:
+            _delete(document, (*path, key), inner_key)
     else:
-        parent[key] = tomlkit.value(_inline(value))
+        _table(document, path)[key] = tomlkit.value(_inline(value))
+
+
+def _delete(document: Any, path: tuple[str, ...], key: str) -> None:
+    """Deletes a table key by key, because tomlkit can fail on one of several dotted keys."""
+    old = _table(document, path)[key]
+    if isinstance(old, MutableMapping) and not isinstance(old, InlineTable):
+        for inner_key in list(old):
+            _delete(document, (*path, key), inner_key)
+    with suppress(NonExistentKey):  # a table that is only implied has ended with its last key
+        del _table(document, path)[key]
+
+
+def _table(document: Any, path: tuple[str, ...]) -> Any:
+    """Looks a table up anew. For dotted keys, tomlkit's view of it is outdated by any change."""
+    table = document
+    for key in path:
+        table = table[key]
+    return table
 
 
 def _plain(item: Any) -> Any:

@@ -1,6 +1,7 @@
 """Edits of ``watch`` through the web UI's routes, and the file that results."""
 
 import logging
+import random
 import sqlite3
 from contextlib import closing
 
@@ -47,6 +48,43 @@ def test_any_layout_gets_the_parameters_and_keeps_its_comments(layout, zones):
     check_only_params_differ(LAYOUTS[layout], text, "door", params)
     assert "# first" in text
     assert "# second" in text or not zones
+
+
+def random_shapes(rng):
+    return {name: rng.choice([AREA, LINE]) for name in rng.sample("abcdef", rng.randint(1, 5))}
+
+
+def random_params(rng):
+    params = {key: random_shapes(rng) for key in ("zones", "lines", "ignore") if rng.random() < 0.7}
+    return params | ({"score": rng.choice([0.4, 0.5])} if rng.random() < 0.5 else {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("header", "prefix"),
+    [
+        (APP, "params."),
+        (APP + "[apps.door.params]\n", ""),
+        ('apps.door.app = "a:b"\n', "apps.door.params."),
+    ],
+    ids=["in the application", "in its parameters", "at the top"],
+)
+def test_any_edit_of_dotted_keys_is_saved(header, prefix):
+    for seed in range(12):
+        rng = random.Random(seed)
+        lines = []
+        for key, value in random_params(rng).items():
+            values = (
+                {f"{key}.{name}": value[name] for name in value} if key != "score" else {key: value}
+            )
+            lines += [f"{prefix}{name} = {item}\n" for name, item in values.items()]
+        rng.shuffle(lines)
+        before = header + "".join(lines) + "[web]\n"
+        params = random_params(rng)
+
+        document = tomlkit.parse(before)
+        write_params(document, "door", params)
+        check_only_params_differ(before, tomlkit.dumps(document), "door", params)
 
 
 class Shop:
