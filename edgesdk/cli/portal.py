@@ -48,7 +48,7 @@ def portal(
         typer.Option(
             "--behind",
             metavar="NAME",
-            help="Public host name of a local HTTPS reverse proxy. Repeatable.",
+            help="Public NAME or NAME:PORT of a local HTTPS reverse proxy. Repeatable.",
         ),
     ] = None,
     program: Annotated[

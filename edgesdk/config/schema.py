@@ -72,7 +72,11 @@ PemFile = Annotated[str, _text("a PEM file's path")]
 BrokerUrl = Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)]
 HostName = Annotated[
     str,
-    _text('a host name without a scheme or port, such as "nvr.example.com"', 253, r"^[\w.-]+\Z"),
+    _text(
+        'a host name without a scheme, such as "nvr.example.com" or "nvr.example.com:4430"',
+        259,
+        r"^[\w.-]+(:[1-9][0-9]{0,4})?\Z",
+    ),
 ]
 _HOST_NAMES = 'a list of host names, such as ["nvr.example.com"]'
 _BACKENDS = 'a list of backend names, such as ["openvino"]'
@@ -132,8 +136,8 @@ class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
         certificate: PEM file with the certificate chain for ``remote``. Default: a self-signed
             certificate.
         key: PEM file with its private key, if that is not in the same file.
-        behind: Host names of an HTTPS reverse proxy. ``remote`` then serves plain HTTP to that
-            proxy, and still requires sign-in.
+        behind: Host names of an HTTPS reverse proxy, with ``:PORT`` if browsers use another than
+            443. ``remote`` then serves plain HTTP to that proxy, and still requires sign-in.
         monitoring: ``HOST:PORT`` that serves only ``/healthz``, ``/readyz`` and ``/metrics``,
             without authentication, such as ``"0.0.0.0:9440"``.
     """

@@ -101,9 +101,11 @@ class WebParts:
 
     def announce(self, web: WebConfig, url: str) -> str:
         """Stores and returns the address for browsers, given the *url* that the server bound."""
-        host = web.behind[0] if web.behind else _lan_address(url)
-        port = "" if web.behind else f":{urlsplit(url).port}"
-        public_url = f"https://[{host}]{port}" if ":" in host else f"https://{host}{port}"
+        if web.behind:
+            public_url = f"https://{web.behind[0]}"
+        else:
+            host = _lan_address(url)
+            public_url = f"https://{f'[{host}]' if ':' in host else host}:{urlsplit(url).port}"
         is_self_signed = not web.behind and web.certificate is None
 
         try:

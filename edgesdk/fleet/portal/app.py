@@ -25,7 +25,7 @@ from edgesdk.fleet.portal.map_tiles import TILE_HEADER, TilePolicy, load_tiles
 from edgesdk.support.background import failing_loops
 from edgesdk.support.records import encode
 from edgesdk.support.redaction import redact
-from edgesdk.support.web.guard import HostGuard
+from edgesdk.support.web.guard import HostGuard, proxy_names
 from edgesdk.support.web.sign_in import check_origin, read_body, session_secret, sign_in_routes
 from edgesdk.support.web.tokens import bearer_token
 
@@ -47,10 +47,10 @@ _STATIC_FILE = re.compile(r"(?:vendor/)?[a-z_]+\.(css|js|json)")
 def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
     """Creates the ASGI application.
 
-    *names* are the host names under which a local reverse proxy serves the portal over HTTPS.
-    Without them, only requests addressed to localhost are accepted.
+    *names* are the ``NAME`` or ``NAME:PORT`` at which a local reverse proxy serves the portal over
+    HTTPS. Without them, only requests addressed to localhost are accepted.
     """
-    proxy_hosts = {name.lower() for name in names}
+    proxies = list(names)
 
     def page(name: str) -> Callable[[Request], Awaitable[Response]]:
         frame = Template(_read_file("frame.html").decode())
@@ -105,13 +105,13 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             routing.Route("/readyz", ready),
             routing.Route("/page/{name}", static),
             routing.Route("/page/vendor/{name}", static),
-            *sign_in_routes(portal.accounts, _COOKIE, proxy_hosts),
+            *sign_in_routes(portal.accounts, _COOKIE, proxy_names(proxies)),
             *(
                 routing.Route(route.path, _endpoint(portal, route), methods=[route.method])
                 for route in ROUTES
             ),
         ],
-        middleware=[Middleware(TilePolicy), Middleware(HostGuard, names=proxy_hosts)],
+        middleware=[Middleware(TilePolicy), Middleware(HostGuard, proxies=proxies)],
         exception_handlers={EdgeError: error_response, Exception: error_response},
     )
 

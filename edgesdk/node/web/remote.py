@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from urllib.parse import urlencode
 
 from starlette.concurrency import run_in_threadpool
@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from edgesdk.errors import PortalError
 from edgesdk.node.web.editing import MAY_EDIT
 from edgesdk.node.web.routing import application, json_response
-from edgesdk.support.web.guard import HostGuard
+from edgesdk.support.web.guard import HostGuard, proxy_names
 from edgesdk.support.web.passwords import Passwords
 from edgesdk.support.web.sign_in import check_origin, session_secret, sign_in_routes
 from edgesdk.support.web.tokens import bearer_token, is_token
@@ -26,21 +26,21 @@ _REFUSAL = "sign in at /login, or send the node's token as 'Authorization: Beare
 
 
 def make_remote_app(
-    routes: Iterable[Route], accounts: Passwords, token: str, proxy_hosts: Iterable[str] = ()
+    routes: Iterable[Route], accounts: Passwords, token: str, proxy_hosts: Collection[str] = ()
 ) -> ASGIApp:
     """Creates the application of ``[web] remote``, which serves *routes* to *accounts*.
 
     token: admits programs that send it as a bearer token; empty for none.
-    proxy_hosts: the host names of an HTTPS reverse proxy. Other host names are then refused.
+    proxy_hosts: ``NAME`` or ``NAME:PORT`` of an HTTPS reverse proxy. Other names are then refused.
     """
-    names = {name.lower() for name in proxy_hosts}
+    names = proxy_names(proxy_hosts)
 
     async def refused(request: Request, error: Exception) -> Response:
         assert isinstance(error, PortalError)
         return json_response({"error": str(error)}, error.status)
 
     guards = [
-        Middleware(HostGuard, names=names, any_host=not names),
+        Middleware(HostGuard, proxies=proxy_hosts, any_host=not names),
         Middleware(_SessionGuard, accounts=accounts, token=token),
     ]
     app = application([*sign_in_routes(accounts, _COOKIE, names), *routes], guards)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 from collections.abc import Collection
 from typing import Any
-from urllib.parse import urlsplit
 
 import msgspec
 from starlette.concurrency import run_in_threadpool
@@ -99,8 +98,19 @@ def _cookie(request: HTTPConnection, prefix: str) -> str:
 def check_origin(request: HTTPConnection) -> None:
     """Raises PortalError for a cross-origin request (CSRF protection)."""
     origin = request.headers.get("origin")
-    if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
-        raise PortalError("cross-origin requests are not allowed", status=403)
+    host = request.headers.get("host", "")
+    origin_host = (origin or "").partition("://")[2]
+    if origin is None or (host and origin_host == host):
+        return
+
+    message = (
+        f"cross-origin requests are not allowed: the page is at {origin!r:.100}, but the Host "
+        f"header is {host!r:.100}; a reverse proxy must pass that header on unchanged, as nginx "
+        "does with $http_host"
+    )
+    if origin_host.partition(":")[0] == host.partition(":")[0]:
+        message += ", or else its public port must follow its name in behind"
+    raise PortalError(message, status=403)
 
 
 async def _read(request: Request, kind: type[Any]) -> Any:

@@ -139,6 +139,27 @@ def test_behind_a_proxy_only_its_name_is_served_and_sign_in_stays(tmp_path, in_p
             assert "Secure" in proxy.post("/api/invitation", json=body).headers["set-cookie"]
 
 
+@pytest.mark.parametrize("host", ["nvr.example", "nvr.example:443", "nvr.example:4430"])
+def test_a_proxy_on_another_port_works_once_behind_names_it(tmp_path, in_process, host):
+    remote = f'remote = "127.0.0.1:{free_port()}"\n'
+    page = {"Origin": "https://nvr.example:4430"}
+    with edgesdk.start_node(settings(tmp_path, f'{remote}behind = ["nvr.example"]')) as node:
+        with client(node.remote_url, headers={"Host": host}) as proxy:
+            refusal = proxy.post("/api/logout", headers=page)
+            assert refusal.is_success == host.endswith(":4430")
+            assert refusal.is_success or f"the Host header is '{host}'" in refusal.text
+
+        node.reload(settings(tmp_path, f'{remote}behind = ["nvr.example:4430"]'))
+        with client(node.remote_url, headers={"Host": host}) as proxy:
+            url, body = invitation(in_process)
+            assert url == "https://nvr.example:4430"
+            for origin in ("https://nvr.example", "https://nvr.example:8443", "null"):
+                answer = proxy.post("/api/invitation", json=body, headers={"Origin": origin})
+                assert answer.status_code == 403
+            cookie = proxy.post("/api/invitation", json=body, headers=page).headers["set-cookie"]
+            assert proxy.get("/cameras", headers={"Cookie": cookie.partition(";")[0]}).is_success
+
+
 def test_the_monitoring_port_has_no_images_and_accepts_any_host(tmp_path):
     web = 'monitoring = "127.0.0.1:0"\n'
     with (
