@@ -18,8 +18,10 @@ from functools import partial
 from edgesdk.capture.frames import DecodedFrame, Reader, write_nothing
 from edgesdk.capture.on_demand.catch_up import CatchUpQueue
 from edgesdk.capture.on_demand.details import DetailServer
+from edgesdk.capture.on_demand.freeze import FreezeDetector
 from edgesdk.capture.on_demand.substream import Substream
-from edgesdk.capture.policies.reconnection import ReconnectionDelays
+from edgesdk.capture.policies.reconnection import ReconnectionDelays, status_of
+from edgesdk.capture.policies.stream_priority import StreamPriority
 from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
@@ -36,18 +38,28 @@ _OTHER_VIEW = (
     "the sub-stream is not used, because it shows another part of the scene than the main stream; "
     "set the camera to scale it instead of cropping it"
 )
+_FROZEN = "the sub-stream is frozen: it repeats one image; restart the camera if that lasts"
+_ONE_VIEWER = (
+    "the sub-stream is not used, because the camera does not admit it beside the main stream; "
+    "allow more connections on the camera, or remove substream"
+)
+# A new connection may thaw a frozen sub-stream.
+_THAW_INTERVAL_NS = 30 * SECOND
 
 
 @dataclass(eq=False)
 class _Stream:
     """Holds the state of one of the two connections. *error* is why the last one ended, until a
-    new one delivers; *arrived_ns* is when it last delivered, or 0."""
+    new one delivers; *arrived_ns* is when it last delivered, or 0. *begun_ns* is when it first
+    tried to connect, and *connected_ns* when the last connection first delivered."""
 
     title: str
     source: Source
     recorder: Recorder | None = None
     error: str = ""
     arrived_ns: int = 0
+    begun_ns: int = 0
+    connected_ns: int = 0
     frames: int = 0
 
     @property
@@ -81,6 +93,9 @@ class StreamPair:
         self._listening_since_ns = time.monotonic_ns()
 
         self._lock = threading.Lock()
+        self._priority = StreamPriority()
+        self._main_changed = threading.Condition(self._lock)
+        self._freeze = FreezeDetector()
         self._substream = Substream()
         self._queue = CatchUpQueue()
         self._details = DetailServer(config.ring)
@@ -116,14 +131,39 @@ class StreamPair:
         delays = ReconnectionDelays(random.random, is_public=not stream.source.private)
         with contextlib.suppress(WorkerStopped):
             while True:
+                self._begin_attempt(stream)
                 frames_before = stream.frames
                 start_s = time.monotonic()
                 error = self._read_connection(stream, on_frame)
-                stream.error = stream.source.describe(error)
+                self._end_attempt(stream, error)
 
                 elapsed_s = time.monotonic() - start_s
                 has_delivered = stream.frames > frames_before
                 time.sleep(delays.after(error, elapsed_s, has_delivered=has_delivered))
+
+    def _begin_attempt(self, stream: _Stream) -> None:
+        """Returns once *stream* may connect. Raises WorkerStopped."""
+        with self._lock:
+            self._control.raise_if_stopped()
+            if stream is self._main:
+                self._priority.main_begins()
+                return
+
+            while not self._priority.may_connect_sub(time.monotonic()):
+                self._main_changed.wait(HEARTBEAT_S)
+                self._control.raise_if_stopped()
+            self._priority.sub_begins()
+            if not stream.frames and not stream.error:
+                stream.begun_ns = time.monotonic_ns()
+
+    def _end_attempt(self, stream: _Stream, error: Exception) -> None:
+        with self._lock:
+            stream.error = stream.source.describe(error)
+            if stream is self._main:
+                self._priority.main_ended(status_of(error), time.monotonic())
+                self._main_changed.notify_all()
+            else:
+                self._priority.sub_ended(status_of(error), time.monotonic())
 
     def _read_connection(
         self, stream: _Stream, on_frame: Callable[[DecodedFrame], None]
@@ -138,6 +178,8 @@ class StreamPair:
                         self._control.raise_if_stopped()
                         if number == 0:
                             self._substream = Substream()  # a new connection has another offset
+                            stream.connected_ns = time.monotonic_ns()
+                            self._main_changed.notify_all()
                         self._note_arrival(stream, time.monotonic_ns())
                         if stream is self._main or self._main_size is None:
                             self._control.report_reader(reader, damaged_before)
@@ -157,6 +199,7 @@ class StreamPair:
         stream.frames += 1
 
     def _take_main(self, frame: DecodedFrame) -> None:
+        self._priority.main_delivers(time.monotonic())
         self._main_size = frame.size
         frame.is_buffered = True
         if frame.taken_ns > self._newest_queued_ns:  # or else the sub-stream has covered that time
@@ -164,9 +207,19 @@ class StreamPair:
             self._queue.add(frame)
 
     def _take_sub(self, frame: DecodedFrame) -> None:
-        """Buffers a sub-stream's frame. While the main stream is down, it is also queued."""
+        """Buffers a sub-stream's frame. While the main stream is down, it is also queued.
+
+        Raises CaptureError to end the connection.
+        """
+        self._priority.sub_delivers(time.monotonic())
+        if self._priority.must_close_sub:
+            raise CaptureError("it was closed, in case the camera admits only one connection")
+        is_frozen = self._freeze.is_frozen
+        if is_frozen and self._sub.arrived_ns - self._sub.connected_ns > _THAW_INTERVAL_NS:
+            raise CaptureError("it is frozen, and is being connected again")
+
         self._substream.add(frame)
-        if not self._problem_of(self._main, self._sub.arrived_ns):
+        if is_frozen or not self._problem_of(self._main, self._sub.arrived_ns):
             return
 
         for sub_frame in self._substream.frames_after(self._newest_queued_ns):
@@ -186,6 +239,8 @@ class StreamPair:
                 self._publisher.interrupt()
             if frame.key and not is_substitute:
                 self._keyframe = frame
+            if not is_substitute and (self._freeze.is_frozen or self._stands_in(now_ns)):
+                self._freeze.observe(frame, self._substream)
 
             load = _load_substitute if is_substitute else self._load_main
             self._publisher.publish(replace(frame, load=partial(load, frame)))
@@ -199,6 +254,9 @@ class StreamPair:
         demand = self._control.demand
         needs_full_frames = demand is None or demand.full_frames or demand.bgr
         return not needs_full_frames and not self._problem_of(self._sub, now_ns)
+
+    def _stands_in(self, now_ns: int) -> bool:
+        return bool(self._substream.has_same_view) and self._may_stand_in(now_ns)
 
     def _analysed_fps(self, frame: DecodedFrame) -> float:
         demand = self._control.demand
@@ -224,12 +282,13 @@ class StreamPair:
         return pixels
 
     def _problem_of(self, stream: _Stream, now_ns: int) -> str:
-        """Returns why *stream* delivers no frames; empty while it does, or may still begin to."""
+        """Returns why *stream* delivers no new frames; empty while it does, or may begin to."""
         if stream.error:
             return f"the {stream.title} has failed: {stream.error}"
-        if now_ns - max(stream.arrived_ns, self._listening_since_ns) > stream.max_silence_ns:
+        silence_ns = now_ns - max(stream.arrived_ns, stream.begun_ns, self._listening_since_ns)
+        if silence_ns > stream.max_silence_ns:
             return f"the {stream.title} delivers no frames: {stream.source.redacted}"
-        return ""
+        return _FROZEN if stream is self._sub and self._freeze.is_frozen else ""
 
     def _report_problems(self, now_ns: int) -> None:
         main_problem = self._problem_of(self._main, now_ns)
@@ -244,6 +303,8 @@ class StreamPair:
         elif main_problem:
             unrecorded = ", and nothing is recorded" if self._main.recorder else ""
             self._publisher.notice = f"{main_problem}; the sub-stream is analysed{unrecorded}"
+        elif sub_problem and self._priority.is_sub_excluded:
+            self._publisher.notice = _ONE_VIEWER
         elif sub_problem:
             self._publisher.notice = f"{sub_problem}; the main stream is decoded in full"
         elif self._substream.has_same_view is False:

@@ -55,6 +55,11 @@ class _SubFrame:
     frame: DecodedFrame
     thumbnail: Thumbnail | None = None
 
+    def decoded_thumbnail(self) -> Thumbnail | None:
+        if self.thumbnail is None:
+            self.thumbnail = thumbnail_of(self.frame)
+        return self.thumbnail
+
 
 class Substream:
     """Holds the last seconds of one connection to a sub-stream, and how it relates to one
@@ -94,6 +99,15 @@ class Substream:
         """Returns the frames that follow the main stream's capture time *main_ns*."""
         sub_ns = main_ns + (self.offset_ns or 0)
         return [entry.frame for entry in self._frames if entry.frame.taken_ns > sub_ns]
+
+    def newest_thumbnail(self) -> Thumbnail | None:
+        """Returns the thumbnail of the newest frame; None if there is none, or it is damaged."""
+        return self._frames[-1].decoded_thumbnail() if self._frames else None
+
+    def thumbnails(self) -> list[Thumbnail]:
+        """Returns the thumbnails of the last seconds, without those of damaged frames."""
+        thumbnails = [entry.decoded_thumbnail() for entry in self._frames]
+        return [thumbnail for thumbnail in thumbnails if thumbnail is not None]
 
     def add(self, frame: DecodedFrame) -> None:
         """Takes the sub-stream's next frame."""
@@ -236,10 +250,8 @@ class Substream:
         for entry in self._frames:
             if entry.frame.taken_ns < main_ns - _MAX_LEAD_NS - _SEARCH_MARGIN_NS:
                 continue
-            if entry.thumbnail is None:
-                entry.thumbnail = thumbnail_of(entry.frame)
-            if entry.thumbnail is not None:
-                thumbnails.append(entry.thumbnail)
+            if (thumbnail := entry.decoded_thumbnail()) is not None:
+                thumbnails.append(thumbnail)
                 times_ns.append(entry.frame.taken_ns)
         if not thumbnails:
             return

@@ -11,7 +11,14 @@ from edgesdk.capture.demand import THUMBNAIL_SIZE
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, row_bytes
 from edgesdk.support.time_units import SECOND
 
-__all__ = ["Thumbnail", "differ", "matching_time", "show_same_view", "thumbnail_of"]
+__all__ = [
+    "Thumbnail",
+    "changed_pixels",
+    "differ",
+    "matching_time",
+    "show_same_view",
+    "thumbnail_of",
+]
 
 Thumbnail = NDArray[np.int16]
 
@@ -51,10 +58,18 @@ def differ(first: Thumbnail, second: Thumbnail, mask: NDArray[np.bool_] | None =
         first = first[mask]
         second = second[mask]
 
-    brightness = int(first.sum()) / max(1, first.size)
-    threshold_share = min(max(brightness / _DARK_LEVEL, _MIN_DARK_SHARE), 1.0)
-    is_changed = _residual(first, second) > _CHANGED_LEVELS * threshold_share
+    is_changed = _residual(first, second) > _threshold(first)
     return int(np.count_nonzero(is_changed)) >= _MIN_CHANGED_PIXELS
+
+
+def changed_pixels(first: Thumbnail, second: Thumbnail) -> NDArray[np.bool_]:
+    """Returns where two frames differ by more than two encodings of one image do."""
+    return _residual(first, second) > 2 * _threshold(first)
+
+
+def _threshold(thumbnail: Thumbnail) -> float:
+    brightness = int(thumbnail.sum()) / max(1, thumbnail.size)
+    return _CHANGED_LEVELS * min(max(brightness / _DARK_LEVEL, _MIN_DARK_SHARE), 1.0)
 
 
 def show_same_view(frame: Thumbnail, candidates: Sequence[Thumbnail]) -> bool:

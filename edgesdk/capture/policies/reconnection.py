@@ -8,7 +8,7 @@ from http import HTTPStatus
 from edgesdk.capture.frames import CameraRefusal
 from edgesdk.support.backoff import Backoff
 
-__all__ = ["ReconnectionDelays"]
+__all__ = ["ReconnectionDelays", "status_of"]
 
 # A connection that lasts this long counts as stable.
 _STABLE_S = 5.0
@@ -19,6 +19,11 @@ _WRONG_LOGIN_FIRST_S = 10.0
 _WRONG_LOGIN_MAX_S = 300.0
 # Refusals after which a camera is retried less often. RTSP has the same status codes.
 _SLOW_RETRY_STATUSES = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+def status_of(error: Exception) -> int:
+    """Returns the HTTP or RTSP status code with which a camera has refused, or else 0."""
+    return error.status if isinstance(error, CameraRefusal) else 0
 
 
 class ReconnectionDelays:
@@ -44,8 +49,7 @@ class ReconnectionDelays:
         """Returns the delay after a connection that lasted *elapsed_s* and ended with *error*."""
         if has_delivered:
             return self.after_frames(elapsed_s)
-        status = error.status if isinstance(error, CameraRefusal) else 0
-        return self.after_failure(status, elapsed_s)
+        return self.after_failure(status_of(error), elapsed_s)
 
     def after_frames(self, connected_s: float) -> float:
         """Returns the delay after a connection of *connected_s* seconds that delivered frames."""

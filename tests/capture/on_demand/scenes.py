@@ -65,11 +65,17 @@ def _encoded(size, fps, height):
 class MockTwoStreamCamera:
     """Serves ``/main`` and ``/sub``, which has another rate and aspect ratio, as MPEG-TS.
 
-    *delays* has the seconds by which each is late. A stream that is in *failed* is refused.
+    *delays* has the seconds by which each is late. A stream that is in *failed* is refused, and
+    one in *frozen* shows only the empty scene. *viewers* has the stream of each connection, of
+    which it admits *max_viewers*.
     """
 
     def __init__(self, height, delays=(0, 0)):
         self.failed = set()
+        self.failure = b"503 Busy"
+        self.frozen = set()
+        self.viewers = []
+        self.max_viewers = 100
         self._streams = {
             "main": (MAIN_SIZE, 10, delays[0], _encoded(MAIN_SIZE, 10, height)),
             "sub": ((320, 240), 15, delays[1], _encoded((320, 240), 15, height)),
@@ -91,11 +97,18 @@ class MockTwoStreamCamera:
 
     def _answer(self, connection, request, _):
         name = request.split()[1].decode().strip("/")
-        size, fps, delay_s, seconds = self._streams[name]
-        if name in self.failed:
-            connection.sendall(b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n")
+        if name in self.failed or len(self.viewers) >= self.max_viewers:
+            connection.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % self.failure)
             return
 
+        self.viewers.append(name)
+        try:
+            self._play(connection, name)
+        finally:
+            self.viewers.remove(name)
+
+    def _play(self, connection, name):
+        size, fps, delay_s, seconds = self._streams[name]
         connection.sendall(OK + b"Content-Type: video/mp2t\r\n\r\n")
         file = connection.makefile("wb", buffering=0)
         with (
@@ -106,7 +119,8 @@ class MockTwoStreamCamera:
             index = int(time.monotonic() - self._start_s - delay_s) * fps
             while name not in self.failed:
                 time.sleep(max(0, self._start_s + delay_s + index / fps - time.monotonic()))
-                packet = av.Packet(seconds[self._second_shown(index // fps)][index % fps])
+                second = 0 if name in self.frozen else self._second_shown(index // fps)
+                packet = av.Packet(seconds[second][index % fps])
                 packet.stream = stream
                 packet.time_base = Fraction(1, fps)
                 packet.pts = packet.dts = index

@@ -164,6 +164,33 @@ def test_analysis_continues_when_either_stream_or_the_worker_fails(card, tmp_pat
 
 
 @pytest.mark.slow
+def test_a_frozen_sub_stream_is_reported_and_replaced_until_it_thaws(card, tmp_path):
+    camera = MockTwoStreamCamera(LARGE)
+    camera.frozen = {"sub"}
+    with site(card, tmp_path, camera) as running:
+        wait_for(lambda: running.status().frames > 30)
+        assert sizes_of(running.visit()) == {MAIN_SIZE}
+        assert running.status().reason.startswith("the sub-stream is frozen")
+        camera.frozen = set()
+        camera.visit()
+        wait_for(lambda: not running.status().reason, "the recovery")
+
+
+@pytest.mark.slow
+def test_the_main_stream_gets_the_only_connection_also_if_it_comes_late(card, tmp_path):
+    camera = MockTwoStreamCamera(LARGE)
+    camera.max_viewers = 1
+    camera.failed = {"main"}
+    camera.failure = b"404 Not Found"
+    with site(card, tmp_path, camera) as running:
+        wait_for(lambda: "the sub-stream is analysed" in (running.status().reason or ""))
+        camera.failed = set()
+        camera.failure = b"503 Busy"
+        wait_for(lambda: "does not admit it beside" in (running.status().reason or ""), "a reason")
+        assert camera.viewers == ["main"]
+
+
+@pytest.mark.slow
 def test_a_paused_worker_loses_nothing_of_the_recording(card, tmp_path):
     with site(card, tmp_path, MockTwoStreamCamera(LARGE)) as running:
         wait_for(lambda: running.status().frames > 20)
