@@ -6,7 +6,6 @@ A full ONVIF library (zeep with about a hundred schema files) would be larger th
 from __future__ import annotations
 
 import base64
-import copy
 import datetime
 import hashlib
 import os
@@ -21,15 +20,21 @@ from xml.sax.saxutils import escape
 import httpx
 
 from edgesdk.capture.authentication import CameraLogin
+from edgesdk.capture.lenient_xml import read_xml, write_xml
 from edgesdk.support.redaction import split_url
 
-__all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "ask_onvif_service", "read_xml"]
+__all__ = ["OnvifCamera", "OnvifStream", "ask_onvif", "ask_onvif_service"]
 
 # Common ONVIF ports. The last two are used by Tapo and by unbranded cameras.
 PORTS = (80, 8000, 8080, 2020, 8899)
 ANSWER_BYTES_MAX = 1 << 20
 _ANSWER_S = 5.0
 _MAX_PROFILES = 512
+_MAX_PROBLEM_CHARACTERS = 200
+# All time zones differ from UTC by a multiple of the step.
+_ZONE_STEP = datetime.timedelta(minutes=15)
+_MAX_ZONE_OFFSET = datetime.timedelta(hours=14, minutes=15)
+_LAST_PLAUSIBLE_YEAR = 2999
 
 # XML namespaces.
 _DEVICE = "http://www.onvif.org/ver10/device/wsdl"
@@ -39,19 +44,22 @@ _SCHEMA = "http://www.onvif.org/ver10/schema"
 _SECURITY = "http://docs.oasis-open.org/wss/2004/01/oasis-200401-wss"
 
 
-# What a request to a faulty device may raise. OverflowError: its clock is near the last valid date.
+# What a request to a faulty device may raise.
 _FAILURES = (
     httpx.HTTPError,
     httpx.InvalidURL,
     ElementTree.ParseError,
     OSError,
     ValueError,
-    OverflowError,
 )
 
 
 class _Refused(httpx.HTTPError):
     """The service requires credentials, or rejected those that were sent."""
+
+
+class _Fault(httpx.HTTPError):
+    """The response is one of SOAP, but reports an error or cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +135,7 @@ def ask_onvif_service(
     """Like :func:`ask_onvif`, for the first of the device service's *urls* that answers."""
     with httpx.Client(trust_env=False, timeout=timeout, verify=False) as client:  # noqa: S501
         for url in urls:
-            device = _Service(client, url, user, password)
+            device = _Service(client, url, _Login(user, password))
             try:
                 device.read_clock()
             except _FAILURES:
@@ -137,16 +145,26 @@ def ask_onvif_service(
 
 
 def _describe_camera(device: _Service) -> OnvifCamera:
+    streams: list[OnvifStream] = []
+    problem = ""
+    try:
+        streams = _device_streams(device)
+    except _Refused as error:
+        return OnvifCamera("", "", (), str(error), is_refused=True)
+    except _FAILURES as error:
+        problem = _printable(str(error)) or type(error).__name__
+
     make = ""
     model = ""
-    try:
+    with suppress(*_FAILURES):
         information = device.call(_DEVICE, "GetDeviceInformation")
-        make = _text(information, "Manufacturer")
-        model = _text(information, "Model")
-        return OnvifCamera(make, model, tuple(_device_streams(device)))
-    except _FAILURES as error:
-        problem = str(error) or type(error).__name__
-        return OnvifCamera(make, model, (), problem, isinstance(error, _Refused))
+        make = _printable(_text(information, "Manufacturer"))
+        model = _printable(_text(information, "Model"))
+    return OnvifCamera(make, model, tuple(streams), problem)
+
+
+def _printable(text: str) -> str:
+    return "".join(filter(str.isprintable, " ".join(text.split())))[:_MAX_PROBLEM_CHARACTERS]
 
 
 def _device_streams(device: _Service) -> list[OnvifStream]:
@@ -163,25 +181,26 @@ def _device_streams(device: _Service) -> list[OnvifStream]:
                 failures.append(error)
                 if isinstance(error, _Refused):
                     raise  # further attempts could lock the account
-    raise failures[0] if failures else ValueError("the device has no media service")
+    raise failures[0]
 
 
 def _media_services(device: _Service) -> list[tuple[str, str]]:
-    """Returns the namespace and the advertised address of each media service."""
-    with suppress(*_FAILURES):  # devices before ONVIF 2.0 know only GetCapabilities
-        services_reply = device.call(
-            _DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>"
-        )
-        addresses = {
-            _text(service, "Namespace"): _text(service, "XAddr")
-            for service in _find_all(services_reply, "Service")
-        }
-        namespaces = [namespace for namespace in (_MEDIA2, _MEDIA) if namespace in addresses]
-        if namespaces:
-            return [(namespace, addresses[namespace]) for namespace in namespaces]
+    """Returns the namespace and the advertised address of each media service. Raises _Refused.
 
-    capabilities = device.call(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
-    return [(_MEDIA, _text(media, "XAddr")) for media in _find_all(capabilities, "Media")[:1]]
+    A device that advertises none may still answer at its own address, which is given as empty.
+    """
+    addresses = {}
+    reply = device.try_call(_DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>")
+    for service in _find_all(reply, "Service"):
+        addresses[_text(service, "Namespace")] = _text(service, "XAddr")
+    namespaces = [namespace for namespace in (_MEDIA2, _MEDIA) if namespace in addresses]
+    if namespaces:
+        return [(namespace, addresses[namespace]) for namespace in namespaces]
+
+    # Devices before ONVIF 2.0 know only this request.
+    reply = device.try_call(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
+    media = _find_all(reply, "Media")
+    return [(_MEDIA, _text(media[0], "XAddr") if media else "")]
 
 
 def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
@@ -206,8 +225,9 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
 
         try:
             uri = _stream_uri(media, namespace, profile.get("token", ""))
-        except httpx.TransportError:
-            raise
+        except httpx.TransportError as error:  # each further profile would wait as long
+            failure = error
+            break
         except _FAILURES as error:
             failure = error
             continue
@@ -258,16 +278,53 @@ def _without_credentials(uri: str) -> str:
     return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
 
-class _Service:
-    """Calls one SOAP service of a camera, and logs in to it."""
+@dataclass
+class _Login:
+    """Holds the credentials for a device, and the form in which it accepts them.
 
-    def __init__(self, client: httpx.Client, url: str, user: str, password: str) -> None:
+    Attributes:
+        clock_offset: The device's time minus this machine's.
+        uses_token: Whether a login includes a WS-Security token.
+        has_tried_other_forms: Whether a refusal is final. Many devices lock an account after a few.
+    """
+
+    user: str
+    password: str
+    clock_offset: datetime.timedelta = datetime.timedelta()
+    uses_token: bool = True
+    has_tried_other_forms: bool = False
+
+    def offset_without_zone(self) -> datetime.timedelta:
+        """Returns the clock's offset if the device tells its local time as UTC."""
+        if abs(self.clock_offset) > _MAX_ZONE_OFFSET:
+            return self.clock_offset
+        return self.clock_offset - round(self.clock_offset / _ZONE_STEP) * _ZONE_STEP
+
+    def security_header(self) -> str:
+        """Returns WS-Security's user name token, with the password as a digest."""
+        camera_time = datetime.datetime.now(datetime.timezone.utc) + self.clock_offset
+        created = camera_time.strftime("%Y-%m-%dT%H:%M:%SZ")
+        nonce = os.urandom(16)
+        digest = hashlib.sha1(nonce + created.encode() + self.password.encode()).digest()  # noqa: S324
+        password_type = f"{_SECURITY}-username-token-profile-1.0#PasswordDigest"
+
+        return (
+            f'<s:Header><Security xmlns="{_SECURITY}-wssecurity-secext-1.0.xsd"><UsernameToken>'
+            f"<Username>{escape(self.user)}</Username>"
+            f'<Password Type="{password_type}">{base64.b64encode(digest).decode()}</Password>'
+            f"<Nonce>{base64.b64encode(nonce).decode()}</Nonce>"
+            f'<Created xmlns="{_SECURITY}-wssecurity-utility-1.0.xsd">{created}</Created>'
+            "</UsernameToken></Security></s:Header>"
+        )
+
+
+class _Service:
+    """Calls one SOAP service of a camera. All its services share the *login*."""
+
+    def __init__(self, client: httpx.Client, url: str, login: _Login) -> None:
         self._client = client
         self._url = url
-        self._user = user
-        self._password = password
-        self._clock_offset = datetime.timedelta()  # the camera's time minus this machine's
-        self._uses_token = True  # whether logins include a WS-Security token
+        self._login = login
 
     def candidates(self, advertised: str) -> list[_Service]:
         """Returns where another service of this device may be, the likeliest first.
@@ -276,7 +333,10 @@ class _Service:
         address, and its port may differ too.
         """
         own_url = httpx.URL(self._url)
-        advertised_url = httpx.URL(advertised)
+        try:
+            advertised_url = httpx.URL(advertised or self._url)
+        except httpx.InvalidURL:
+            return [self]
         urls = [own_url.copy_with(raw_path=advertised_url.raw_path)]
         if advertised_url.scheme in ("http", "https"):
             at_advertised_port = advertised_url.copy_with(host=own_url.host)
@@ -285,21 +345,14 @@ class _Service:
             else:
                 urls.append(at_advertised_port)
 
-        return [self._at(url) for url in dict.fromkeys(urls)]
-
-    def _at(self, url: httpx.URL) -> _Service:
-        """Returns a service at *url* with the same login."""
-        service = copy.copy(self)
-        service._url = str(url)
-        return service
+        return [_Service(self._client, str(url), self._login) for url in dict.fromkeys(urls)]
 
     def read_clock(self) -> None:
         """Reads the camera's clock: it accepts only logins with its own time."""
         try:
             reply = self.call(_DEVICE, "GetSystemDateAndTime", login=False)
-        except _Refused:
-            # It requires authentication here too, against the standard; assume its clock is right.
-            return
+        except (_Refused, _Fault):
+            return  # that is against the standard; assume that its clock is right
 
         utc = next(reply.iter(f"{{{_SCHEMA}}}UTCDateTime"), None)
         if utc is None:
@@ -308,52 +361,84 @@ class _Service:
         try:
             numbers = [int(_text(utc, name) or 0) for name in names]
             camera_time = datetime.datetime(*numbers, tzinfo=datetime.timezone.utc)  # type: ignore[arg-type, misc]
-        except ValueError:
+        except (ValueError, OverflowError):
             return
-        self._clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
+        if camera_time.year <= _LAST_PLAUSIBLE_YEAR:
+            self._login.clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
+
+    def try_call(self, namespace: str, operation: str, arguments: str) -> ElementTree.Element:
+        """Like :meth:`call`, but the result is empty after any failure except _Refused."""
+        try:
+            return self.call(namespace, operation, arguments)
+        except _Refused:
+            raise
+        except _FAILURES:
+            return ElementTree.Element("Envelope")
 
     def call(
         self, namespace: str, operation: str, arguments: str = "", *, login: bool = True
     ) -> ElementTree.Element:
         """Returns the response envelope. Raises ParseError, or httpx.HTTPError for any fault."""
         request = f'<{operation} xmlns="{namespace}">{arguments}</{operation}>'
-        login = login and bool(self._user)
-        sends_token = login and self._uses_token
-        response, data = self._post(request, login=login, token=sends_token)
-        is_refused = _is_refusal(response, data)
+        login = login and bool(self._login.user)
+        response, data = self._post(request, login=login, token=login and self._login.uses_token)
+        if login and _is_refusal(response, data) and not self._login.has_tried_other_forms:
+            response, data = self._post_other_forms(request, response, data)
 
-        if is_refused and sends_token and response.status_code != 401:
-            # A device that has only HTTP digest may send its challenge only without a token.
-            response, data = self._post(request, login=True, token=False)
-            is_refused = _is_refusal(response, data)
-            if not is_refused:
-                self._uses_token = False
-
-        if is_refused and self._user:
-            raise _Refused("wrong user name or password")
-        if is_refused:
+        if _is_refusal(response, data):
+            if self._login.user:
+                raise _Refused("wrong user name or password")
             raise _Refused("a user name and password are required")
 
-        envelope = read_xml(data)
+        failure = _Fault if b"Envelope" in data else httpx.HTTPError
+        try:
+            envelope = read_xml(data)
+        except ElementTree.ParseError as error:
+            status = f"HTTP status {response.status_code}"
+            raise failure(f"{operation} gave invalid XML ({status}; {error})") from None
         if response.status_code != 200:
-            raise httpx.HTTPError(_text(envelope, "Text") or f"HTTP status {response.status_code}")
+            reason = _text(envelope, "Text") or f"HTTP status {response.status_code}"
+            raise failure(f"{operation} failed: {reason}")
         return envelope
+
+    def _post_other_forms(
+        self, request: str, response: httpx.Response, data: bytes
+    ) -> tuple[httpx.Response, bytes]:
+        """Repeats a *request* that was refused, at most twice, and keeps the form that works."""
+        login = self._login
+        login.has_tried_other_forms = True
+        has_tried_http = response.status_code == 401
+
+        told_offset = login.clock_offset
+        login.clock_offset = login.offset_without_zone()
+        if login.clock_offset != told_offset:
+            response, data = self._post(request, login=False, token=True)
+            if not _is_refusal(response, data):
+                return response, data
+            login.clock_offset = told_offset
+
+        if not has_tried_http:
+            # A device that has only HTTP digest may send its challenge only without a token.
+            response, data = self._post(request, login=True, token=False)
+            login.uses_token = _is_refusal(response, data)
+        return response, data
 
     def _post(self, request: str, *, login: bool, token: bool) -> tuple[httpx.Response, bytes]:
         """Returns the response and its body. *login* enables HTTP authentication, and *token* adds
         a WS-Security header."""
+        header = self._login.security_header() if token else ""
         body = (
             '<?xml version="1.0" encoding="utf-8"?>'
             '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope">'
-            f"{self._security_header() if token else ''}<s:Body>{request}</s:Body></s:Envelope>"
+            f"{header}<s:Body>{request}</s:Body></s:Envelope>"
         )
         headers = {"Content-Type": "application/soap+xml; charset=utf-8"}
-        auth = CameraLogin(self._user, self._password) if login else None
+        auth = CameraLogin(self._login.user, self._login.password) if login else None
 
         data = b""
         deadline_s = time.monotonic() + _ANSWER_S
         with self._client.stream(
-            "POST", self._url, content=body.encode(), headers=headers, auth=auth
+            "POST", self._url, content=write_xml(body), headers=headers, auth=auth
         ) as response:
             for chunk in response.iter_bytes():
                 data += chunk
@@ -363,34 +448,9 @@ class _Service:
                     raise httpx.DecodingError(f"the ONVIF response took over {_ANSWER_S:g} s")
         return response, data
 
-    def _security_header(self) -> str:
-        """Returns WS-Security's user name token, with the password as a digest."""
-        camera_time = datetime.datetime.now(datetime.timezone.utc) + self._clock_offset
-        created = camera_time.strftime("%Y-%m-%dT%H:%M:%SZ")
-        nonce = os.urandom(16)
-        digest = hashlib.sha1(nonce + created.encode() + self._password.encode()).digest()  # noqa: S324
-        password_type = f"{_SECURITY}-username-token-profile-1.0#PasswordDigest"
-
-        return (
-            f'<s:Header><Security xmlns="{_SECURITY}-wssecurity-secext-1.0.xsd"><UsernameToken>'
-            f"<Username>{escape(self._user)}</Username>"
-            f'<Password Type="{password_type}">{base64.b64encode(digest).decode()}</Password>'
-            f"<Nonce>{base64.b64encode(nonce).decode()}</Nonce>"
-            f'<Created xmlns="{_SECURITY}-wssecurity-utility-1.0.xsd">{created}</Created>'
-            "</UsernameToken></Security></s:Header>"
-        )
-
 
 def _is_refusal(response: httpx.Response, data: bytes) -> bool:
     return response.status_code in (401, 403) or b"NotAuthorized" in data
-
-
-def read_xml(data: bytes) -> ElementTree.Element:
-    """Returns the document in *data*. Raises ParseError if it is not valid XML."""
-    try:
-        return ElementTree.fromstring(data)  # noqa: S314 (expat bounds entities)
-    except (LookupError, ValueError) as error:  # the response declares an unknown encoding
-        raise ElementTree.ParseError(str(error)) from None
 
 
 def _find_all(element: ElementTree.Element, name: str) -> list[ElementTree.Element]:

@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 
 import ifaddr
 
-from edgesdk.capture.onvif import read_xml
+from edgesdk.capture.lenient_xml import read_xml
 from edgesdk.errors import CaptureError
 
 _GROUP = ("239.255.255.250", 3702)  # the multicast address and port of WS-Discovery

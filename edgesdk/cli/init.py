@@ -85,14 +85,15 @@ def init(
 ) -> None:
     """Test cameras, and write a configuration that detects people, records and serves the web UI.
 
-    Given only a camera's address, it finds the main stream and the sub-stream. It never overwrites
-    a file. If a camera on the command line delivers no frames, it writes nothing and exits with
-    code 5.
+    Given only a camera's address, it finds the main stream and the sub-stream. For a recorder,
+    append the channels: #2, #1,3-5 or #all. It never overwrites a file. If a camera on the command
+    line delivers no frames, it writes nothing and exits with code 5.
 
     \b
     Example:
       edgesdk init --camera "Front door=192.168.1.20"
       edgesdk init --camera door=rtsp://user:password@192.168.1.20/stream1
+      edgesdk init --camera "Door=192.168.1.30#1" --camera "Yard=192.168.1.30#3"
       edgesdk init --discover
     """
     if os.path.lexists(config):

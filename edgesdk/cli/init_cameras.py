@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
@@ -22,8 +22,16 @@ from edgesdk.node.diagnostics.stream_search import (
     ChannelStreams,
     LoginRejected,
     find_streams,
+    search_device,
 )
-from edgesdk.node.host.camera_arguments import CameraAddress, read_address, split_title
+from edgesdk.node.host.camera_arguments import (
+    ALL_CHANNELS,
+    MAX_CHANNEL,
+    CameraAddress,
+    read_address,
+    read_numbers,
+    split_title,
+)
 from edgesdk.node.host.first_config import NewCamera, new_camera
 from edgesdk.support.redaction import redact_url, split_url
 
@@ -52,12 +60,16 @@ class Prompts:
             print(file=sys.stderr)
         return self._lines.popleft() if self._lines else ""
 
+    def put_back(self, line: str) -> None:
+        """Makes *line* of a pipe the next answer, because it is meant for a later question."""
+        self._lines.appendleft(line)
+
     def ask_account(self, host: str, user: str | None = None) -> CameraAccount:
         """Asks for the password at *host*, and for the *user* unless that is known."""
         if user is None:
             user = self.ask(f"User name at {host}, or Enter for none").strip()
             if not self.is_terminal and re.search("=|://", user):  # the next camera of a list
-                self._lines.appendleft(user)
+                self.put_back(user)
                 user = ""
         if not user:
             return CameraAccount()
@@ -107,8 +119,11 @@ class CameraCollector:
             cameras.append(new_camera(title, cameras, uri))
             self._check(cameras[-1])
 
-    def add(self, text: str) -> None:
-        """Adds ``[TITLE=]SOURCE``. Raises UsageError, and CaptureError if it has no frames."""
+    def add(self, text: str, *, may_ask: bool = False) -> None:
+        """Adds ``[TITLE=]SOURCE``. Raises UsageError, and CaptureError if it has no frames.
+
+        For a recorder, it asks for the channels at a terminal, or if it *may_ask* a pipe.
+        """
         title, source = split_title(text)
         new_camera(title, self.cameras, source)  # a title that is taken needs no search
         address = self._address(source)
@@ -116,18 +131,48 @@ class CameraCollector:
             self._add_url(title, source)
             return
 
-        first, *others = self._search(address)
-        self._add_channel(title, first)
-        if others:
-            _print_status(f"{address.host} has further channels; add each by its URL:")
-            for channel in others:
-                _print_status(f"  {redact_url(channel.main)}")
+        found = self._search(address)
+        numbers = list(found)
+        if address.channels is None and len(found) > 1:
+            numbers = numbers[:1]
+            if may_ask or self._prompts.is_terminal:
+                numbers = self._choose_channels(address.host, found, numbers)
+            else:
+                _print_status(
+                    f"{address.host} has the channels {_listed(found)}, and only the first is "
+                    f"added. For others, give {address.host}#all or {address.host}#{max(found)}."
+                )
+
+        for number in numbers:
+            numbered_title = f"{title} {number}" if title and len(numbers) > 1 else title
+            self._add_channel(numbered_title, found[number])
+
+    def _choose_channels(
+        self, host: str, found: Mapping[int, ChannelStreams], default: list[int]
+    ) -> list[int]:
+        for number, channel in found.items():
+            _print_status(f"{number:3}  {redact_url(channel.main)}")
+        while True:
+            question = f'Channels of {host} to add, or "all", or Enter for {_listed(default)}'
+            answer = self._prompts.ask(question)
+            numbers = read_numbers(answer, MAX_CHANNEL)
+            if numbers == ALL_CHANNELS:
+                return list(found)
+            if numbers and found.keys() >= set(numbers):
+                return list(numbers)
+
+            if not numbers and not self._prompts.is_terminal:
+                self._prompts.put_back(answer)
+                return default
+            if not answer.strip():
+                return default
+            _print_status(f"Expected some of {_listed(found)}.")
 
     def ask_for_cameras(self) -> None:
         question = "Camera address or URL, or NAME=ADDRESS"
         while answer := self._prompts.ask(question).strip():
             try:
-                self.add(answer)
+                self.add(answer, may_ask=True)
             except (UsageError, CaptureError) as error:
                 _print_status(f"Not added: {error}")
             if self.cameras:
@@ -155,25 +200,26 @@ class CameraCollector:
                 _print_status(f"Not added: {error}")
 
     def _choose(self, devices: Sequence[OnvifDevice]) -> list[OnvifDevice]:
-        by_number = {str(number): device for number, device in enumerate(devices, 1)}
         while True:
             answer = self._prompts.ask('Numbers of the cameras to add, or "all"')
-            choices = answer.lower().replace(",", " ").split()
-            if choices == ["all"]:
-                return list(devices)
-            if by_number.keys() >= set(choices):
-                return [by_number[choice] for choice in dict.fromkeys(choices)]
+            numbers = read_numbers(answer, len(devices))
+            if numbers is not None:
+                return [devices[number - 1] for number in numbers]
             _print_status(f"Expected numbers from 1 to {len(devices)}, or Enter for none.")
 
     def _add_device(self, device: OnvifDevice) -> None:
         host = _host_of(device)
         channels = self._search(CameraAddress(host), device.urls)
-        for number, channel in enumerate(channels, 1):
+        numbers = list(channels)
+        if len(channels) > 1:
+            numbers = self._choose_channels(host, channels, numbers)
+
+        for number in numbers:
             subject = host if len(channels) == 1 else f"channel {number} of {host}"
             while True:
                 title = self._prompts.ask(f"Title for {subject}, such as Front door").strip()
                 try:
-                    self._add_channel(title, channel)
+                    self._add_channel(title, channels[number])
                     break
                 except UsageError as error:
                     if not title:
@@ -191,14 +237,19 @@ class CameraCollector:
             )
         return None
 
-    def _search(self, address: CameraAddress, services: Sequence[str] = ()) -> list[ChannelStreams]:
-        """Finds the streams at *address*. At a terminal, it asks again for a rejected login."""
+    def _search(
+        self, address: CameraAddress, services: Sequence[str] = ()
+    ) -> dict[int, ChannelStreams]:
+        """Finds the channels at *address*. At a terminal, it asks again for a rejected login."""
         account = self._account(address.host, address.user, address.password)
         rejected = set()
         while True:
             _print_status(f"Searching for streams at {address.host}")
             try:
-                return find_streams(address.host, account, address.port, services)
+                device = search_device(
+                    address.host, account, address.port, services, address.channels
+                )
+                break
             except LoginRejected as error:
                 if not self._prompts.is_terminal:
                     raise
@@ -207,6 +258,14 @@ class CameraCollector:
                 account = self._prompts.ask_account(address.host)
                 if not account.user or account in rejected:
                     raise
+
+        for note in device.notes:
+            _print_status(note)
+        if address.channels is not None and address.channels != ALL_CHANNELS:
+            missing = [number for number in address.channels if number not in device.channels]
+            if missing:
+                raise CaptureError(f"{address.host} has no frames on channel {_listed(missing)}")
+        return device.channels
 
     def _account(self, host: str, user: str | None, password: str | None) -> CameraAccount:
         if user is not None and password is not None:
@@ -273,8 +332,14 @@ def _replacement(uri: str, test: CameraDoctorDocument) -> ChannelStreams:
     services = onvif.service_urls(parts.hostname or "", onvif.PORTS)
     channels = find_streams(parts.hostname or "", account, working.port, services)
     if len(channels) > 1:
-        raise CaptureError(f"{parts.hostname} has several channels; use one of the URLs above")
+        raise CaptureError(
+            f"{parts.hostname} has several channels; choose some, as in {parts.hostname}#1,2"
+        )
     return channels[0]
+
+
+def _listed(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, numbers))
 
 
 def _host_of(device: OnvifDevice) -> str:

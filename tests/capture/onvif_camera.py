@@ -7,7 +7,7 @@ import datetime
 import hashlib
 import re
 import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
@@ -83,6 +83,9 @@ def onvif_camera(
     digest: bool = False,
     inputs: Sequence[str] = (),
     tls: ssl.SSLContext | None = None,
+    zone_hours: float | None = None,
+    rewrite: Callable[[str, bytes], bytes] = lambda operation, response: response,
+    rejected: list[str] | None = None,
 ) -> Iterator[int]:
     """Serves the device service on a free port of *host*, which it yields.
 
@@ -90,17 +93,29 @@ def onvif_camera(
     and every request needs a login. services: what GetServices lists; without any, it knows only
     GetCapabilities and Media. media_apart: the media services have a port of their own.
     digest: it accepts only HTTP digest, and answers a user name token with a fault. inputs: all
-    its video sources. tls: it serves only HTTPS.
+    its video sources. tls: it serves only HTTPS. zone_hours: its clock is right, but it tells
+    its local time as UTC. rewrite: changes each response. rejected: receives each failed login.
     """
     profiles = [Profile("mainStream", stream)] if isinstance(stream, str) else stream
     today = f"{datetime.datetime.now(datetime.timezone.utc):%Y-%m-}"
     day = today if strict else "2011-01-02T03:0"
 
+    def is_current(created: str) -> bool:
+        if zone_hours is None:
+            return created.startswith(day)
+        return (
+            abs(datetime.datetime.fromisoformat(f"{created[:19]}+00:00") - now()).total_seconds()
+            < 300
+        )
+
+    def now() -> datetime.datetime:
+        return datetime.datetime.now(datetime.timezone.utc)
+
     def is_right(request: str, authorization: str) -> bool:
         if digest:
             return _is_digest_right(authorization, user, password) and "<Nonce>" not in request
         found = dict(re.findall("<(Username|Password|Nonce|Created)(?: [^>]*)?>([^<]*)<", request))
-        if found.get("Username") != user or not found["Created"].startswith(day):
+        if found.get("Username") != user or not is_current(found["Created"]):
             return False
         secret = base64.b64decode(found["Nonce"]) + (found["Created"] + password).encode()
         return base64.b64encode(hashlib.sha1(secret).digest()).decode() == found["Password"]
@@ -108,10 +123,13 @@ def onvif_camera(
     def device_answer(question: str) -> str | None:
         # Behind NAT, a device advertises a host that its clients cannot reach.
         media = f"{'https' if tls else 'http'}://camera.invalid:{ports[-1]}/onvif/Media"
+        told = datetime.datetime(2011, 1, 2, 3, 4, 5)
+        if zone_hours is not None:
+            told = now() + datetime.timedelta(hours=zone_hours)
         clock = _tags(
             "tt",
-            Time=_tags("tt", Hour=3, Minute=4, Second=5),
-            Date=_tags("tt", Year=2011, Month=1, Day=2),
+            Time=_tags("tt", Hour=told.hour, Minute=told.minute, Second=told.second),
+            Date=_tags("tt", Year=told.year, Month=told.month, Day=told.day),
         )
         listed = (_tags("m", Service=_tags("m", Namespace=one, XAddr=media)) for one in services)
         return {
@@ -123,6 +141,8 @@ def onvif_camera(
 
     def answer(request: str, authorization: str, port: int) -> tuple[int, str]:
         if (strict or _call(request)[0] not in _OPEN) and not is_right(request, authorization):
+            if rejected is not None and ("<Nonce>" in request or authorization):
+                rejected.append(request)
             return (401, "") if digest and "<Nonce>" not in request else _fault("NotAuthorized")
         return result(*_call(request), request, port)
 
@@ -147,14 +167,16 @@ def onvif_camera(
             pass
 
         def do_POST(self) -> None:
-            request = self.rfile.read(int(self.headers["Content-Length"])).decode()
+            data = self.rfile.read(int(self.headers["Content-Length"]))
+            request = data.decode(errors="surrogateescape")
             authorization = self.headers.get("Authorization", "")
             code, body = answer(request, authorization, self.server.server_address[1])
             envelope = (
                 '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope" '
                 'xmlns:tt="http://www.onvif.org/ver10/schema" '
                 f'xmlns:m="{_call(request)[1]}"><s:Body>{body}</s:Body></s:Envelope>'
-            ).encode()
+            ).encode(errors="surrogateescape")
+            envelope = rewrite(_call(request)[0], envelope)
             self.send_response(code)
             if code == 401:
                 self.send_header("WWW-Authenticate", 'Digest realm="r", nonce="n", qop="auth"')

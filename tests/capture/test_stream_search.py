@@ -3,20 +3,31 @@
 import io
 import re
 import shutil
+from contextlib import contextmanager
 
 import pytest
 
 from edgesdk.capture import onvif, onvif_discovery
 from edgesdk.capture.onvif_discovery import OnvifDevice
+from edgesdk.capture.readers.http import NotJpeg
 from edgesdk.cli.init_cameras import CameraCollector
+from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.camera import diagnose_camera
-from edgesdk.node.diagnostics.stream_search import CameraAccount, LoginRejected, find_streams
+from edgesdk.node.diagnostics.probing import StreamProbe
+from edgesdk.node.diagnostics.stream_search import (
+    CameraAccount,
+    LoginRejected,
+    find_streams,
+    search_device,
+)
 from edgesdk.node.diagnostics.vendors import VendorPaths
 from edgesdk.support.listen import free_port
 from tests.capture.conftest import write_video
+from tests.capture.on_demand.scenes import MockTwoStreamCamera
 from tests.capture.onvif_camera import Profile, onvif_camera
 from tests.capture.test_odd_cameras import camera
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -106,6 +117,88 @@ def test_a_rejected_password_is_not_repeated():
         with pytest.raises(LoginRejected, match="rejects the user name or password"):
             find_streams("127.0.0.1", ACCOUNT, port)
     assert len(attempts) == 1
+
+
+def test_the_cause_is_named_if_onvif_lists_no_working_stream(streams):
+    del vendors.PORTS["rtsp"][1:]
+    with (
+        onvif_camera(*ACCOUNT, f"rtsp://127.0.0.1:{free_port()}/main") as port,
+        pytest.raises(CaptureError, match=r"ONVIF lists rtsp://.*/main: .*refused") as raised,
+    ):
+        find_streams("127.0.0.1", ACCOUNT, port)
+    assert "p%40ss" not in str(raised.value)
+
+    with (
+        onvif_camera(*ACCOUNT, [Profile("audio", codec="")]) as port,
+        pytest.raises(CaptureError, match="GetStreamUri failed: IncompleteConfiguration"),
+    ):
+        find_streams("127.0.0.1", ACCOUNT, port)
+
+
+def test_a_sub_stream_that_cannot_run_beside_the_main_stream_is_left_out(monkeypatch):
+    mock = MockTwoStreamCamera(0.3)
+    mock.max_viewers = 1
+    original = StreamProbe.playing
+
+    @contextmanager
+    def playing_until_gone(probe, url, **options):
+        viewers = len(mock.viewers)
+        with original(probe, url, **options) as size:
+            yield size
+        wait_for(lambda: len(mock.viewers) <= viewers, "the end of the connection")
+
+    monkeypatch.setattr(StreamProbe, "playing", playing_until_gone)
+    monkeypatch.setattr("edgesdk.capture.readers.http.HttpReader.__init__", is_not_jpeg)
+    with mock.serving() as url:
+        profiles = [Profile("main", f"{url}/main"), Profile("sub", f"{url}/sub", width=640)]
+        with onvif_camera(*ACCOUNT, profiles) as port:
+            device = search_device("127.0.0.1", ACCOUNT, port)
+    assert [channel.substream for channel in device.channels.values()] == [""]
+    assert "does not admit it beside the main stream" in device.notes[0]
+
+
+def is_not_jpeg(*_, **__):
+    raise NotJpeg("the mock sends video")
+
+
+@pytest.mark.parametrize(
+    ("text", "answers", "added"),
+    [
+        ("Hall={}#3", b"", {"Hall": 3}),
+        ("Hall={}#all", b"", {"Hall 1": 1, "Hall 3": 3}),
+        ("Hall={}", b"2\n3\n", {"Hall": 3}),
+        ("Hall={}", b"Yard=synthetic:\n", {"Hall": 1}),
+        ("Hall={}#2-3", b"", "no frames on channel 2"),
+        ("Hall={}#7", b"", "its channels are 1, 3"),
+    ],
+)
+def test_the_owner_chooses_the_channels_of_a_recorder(
+    streams, tmp_path, monkeypatch, text, answers, added
+):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(answers)))
+    options = {"user": ACCOUNT.user, "password": ACCOUNT.password, "is_quiet": True}
+    cameras = CameraCollector(tmp_path / "node.toml", lambda camera: None, connects=True, **options)
+    profiles = [
+        Profile(
+            f"{name}{number}",
+            f"rtsp://{streams}/{name}.mp4?n={number}",
+            "H264",
+            width,
+            f"in{number}",
+        )
+        for number in (1, 3)
+        for name, width in (("main", 1920), ("sub", 640))
+    ]
+    with onvif_camera(*ACCOUNT, profiles, inputs=["in1", "in2", "in3"]) as port:
+        argument = text.format(f"127.0.0.1:{port}")
+        if isinstance(added, str):
+            with pytest.raises(CaptureError, match=added):
+                cameras.add(argument)
+            return
+        cameras.add(argument, may_ask=True)
+
+    expected = [(title, *(f"{url}?n={n}" for url in both(streams))) for title, n in added.items()]
+    assert [camera[1:] for camera in cameras.cameras] == expected
 
 
 def test_discovery_asks_which_cameras_to_add(streams, tmp_path, monkeypatch, capsys):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, contextmanager
 
 from edgesdk.errors import EdgeError
 from edgesdk.support.redaction import split_url
@@ -21,11 +21,13 @@ class StreamProbe:
     Attributes:
         is_rejected: The camera has refused the login. Nothing is opened after that, because
             cameras lock an account after a few failures.
+        failure: Why the last stream that delivered no frame did not, without credentials.
     """
 
     def __init__(self, login: str) -> None:
         self._login = login
         self.is_rejected = False
+        self.failure = ""
 
     def with_login(self, url: str) -> str:
         return with_login(url, self._login)
@@ -33,24 +35,30 @@ class StreamProbe:
     def frame_size(self, url: str, *, is_guess: bool = False) -> tuple[int, int] | None:
         """Returns the width and height of the first frame at *url*, which has no credentials; None
         if it delivers none."""
+        with self.playing(url, is_guess=is_guess) as size:
+            return size
+
+    @contextmanager
+    def playing(self, url: str, *, is_guess: bool = False) -> Iterator[tuple[int, int] | None]:
+        """Like :meth:`frame_size`, and stays connected until the block ends."""
         from edgesdk.capture import parse_source
-        from edgesdk.capture.frames import CameraRefusal
+        from edgesdk.capture.policies.reconnection import status_of
         from edgesdk.capture.worker import open_reader
 
-        if self.is_rejected:
-            return None
         if is_guess:
             url += f"{'&' if '?' in url else '?'}edge.timeout={_GUESS_TIMEOUT}"
 
-        try:
-            with closing(open_reader(parse_source(self.with_login(url)), time.sleep)) as reader:
-                for frame in reader:
-                    return frame.width, frame.height
-        except CameraRefusal as error:
-            self.is_rejected = error.status in (401, 403)
-        except EdgeError:
-            pass
-        return None
+        size = None
+        with ExitStack() as stack:
+            try:
+                if not self.is_rejected:
+                    reader = open_reader(parse_source(self.with_login(url)), time.sleep)
+                    stack.callback(reader.close)
+                    size = next((frame.size for frame in reader), None)
+            except EdgeError as error:
+                self.is_rejected = status_of(error) in (401, 403)
+                self.failure = str(error)
+            yield size
 
 
 def login_of(url: str) -> str:

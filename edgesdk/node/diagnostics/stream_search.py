@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -12,6 +12,7 @@ from edgesdk.capture.onvif import OnvifStream
 from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import StreamProbe, at_host, open_ports
+from edgesdk.support.redaction import redact, redact_url
 
 _ONVIF_TIMEOUT_S = 5.0
 _USEFUL_WIDTH = 480  # a narrower sub-stream hides the motion of distant people
@@ -38,17 +39,32 @@ class ChannelStreams(NamedTuple):
     substream: str = ""
 
 
+class DeviceStreams(NamedTuple):
+    """Holds the *channels* that deliver frames, by number from 1, and *notes* for the user."""
+
+    channels: dict[int, ChannelStreams]
+    notes: list[str]
+
+
 class LoginRejected(CaptureError):
     """Reports a camera that has refused the user name or password, or needs them."""
 
 
 def find_streams(
+    host: str, account: CameraAccount, port: int | None = None, services: Sequence[str] = ()
+) -> list[ChannelStreams]:
+    """Returns the channels that :func:`search_device` finds, in order."""
+    return list(search_device(host, account, port, services).channels.values())
+
+
+def search_device(
     host: str,
     account: CameraAccount,
     port: int | None = None,
     services: Sequence[str] = (),
-) -> list[ChannelStreams]:
-    """Returns the streams of each channel of the device at *host* that delivers frames.
+    numbers: Container[int] | None = None,
+) -> DeviceStreams:
+    """Returns the streams of the device at *host*: of all its channels, or those with *numbers*.
 
     *port* is tried first, for ONVIF and for the streams. *services* are the URLs of its ONVIF
     service, if they are known. A rejected password is sent to at most ONVIF and one stream, since
@@ -61,7 +77,7 @@ def find_streams(
             f"{host} is neither a file nor a known host; use the camera's IP address"
         ) from None
 
-    search = _Search(host, account)
+    search = _Search(host, account, numbers)
     channels = search.ask_onvif(services)
     if not channels and port is not None:
         channels = search.try_ports([port], {"rtsp": [port], "http": [port]})
@@ -69,35 +85,48 @@ def find_streams(
         channels = search.try_ports(onvif.PORTS, vendors.PORTS)
     if not channels:
         raise search.failure()
-    return channels
+    return DeviceStreams(channels, search.notes)
+
+
+_Channels = dict[int, ChannelStreams]
 
 
 class _Search:
-    def __init__(self, host: str, account: CameraAccount) -> None:
+    def __init__(self, host: str, account: CameraAccount, numbers: Container[int] | None) -> None:
+        self.notes: list[str] = []
+        self._numbers = numbers
+        self._stream_failure = ""  # of one that ONVIF has listed
         self._host = host
         self._account = account
         self._probe = StreamProbe(account.in_url)
         self._camera: onvif.OnvifCamera | None = None
         self._open_ports: set[int] = set()
 
-    def ask_onvif(self, services: Sequence[str]) -> list[ChannelStreams]:
+    def ask_onvif(self, services: Sequence[str]) -> _Channels:
         if self._camera is not None or self._probe.is_rejected or not services:
-            return []
+            return {}
         self._camera = onvif.ask_onvif_service(services, *self._account, timeout=_ONVIF_TIMEOUT_S)
         if self._camera is None:
-            return []
+            return {}
 
-        channels = []
+        channels = {}
         for main, *others in self._camera.channels():
+            if not self._wants(main.number):
+                continue
             substreams = [at_host(stream.uri, self._host) for stream in _by_preference(others)]
             channel = self._verified(at_host(main.uri, self._host), substreams)
-            if channel is not None:
-                channels.append(channel)
-        return channels
+            if channel is None:
+                self._stream_failure = self._probe.failure
+            else:
+                channels[main.number] = channel
+        return dict(sorted(channels.items()))
+
+    def _wants(self, number: int) -> bool:
+        return self._numbers is None or number in self._numbers
 
     def try_ports(
         self, onvif_ports: Sequence[int], ports_by_scheme: vendors.PortsByScheme
-    ) -> list[ChannelStreams]:
+    ) -> _Channels:
         """Tries ONVIF, and then the vendors' paths, at those ports that are open."""
         stream_ports = [port for ports in ports_by_scheme.values() for port in ports]
         self._open_ports.update(open_ports(self._host, [*onvif_ports, *stream_ports]))
@@ -126,43 +155,66 @@ class _Search:
                 f"{host} does not answer on the usual ports; check the address, and that RTSP or "
                 "ONVIF is enabled in the camera's settings"
             )
+        if self._camera is not None and (cause := self._onvif_cause(self._camera)):
+            return CaptureError(f"no stream was found at {host}: {cause}")
         return CaptureError(
             f"no stream was found at {host}; enable ONVIF and RTSP in the camera's settings, or "
             "give the stream's URL from its manual"
         )
 
+    def _onvif_cause(self, camera: onvif.OnvifCamera) -> str:
+        numbers = sorted({stream.number for stream in camera.streams})
+        if camera.problem:
+            problem = redact(camera.problem, [self._account.password])
+            return f"ONVIF lists none ({problem}); give the stream's URL from the camera's manual"
+        if not any(map(self._wants, numbers)):
+            return f"its channels are {', '.join(map(str, numbers))}; choose one of those"
+        if self._stream_failure:
+            return f"ONVIF lists {self._stream_failure}; enable RTSP in the camera's settings"
+        return ""
+
     def _may_guess(self, scheme: str, port: int) -> bool:
+        if not self._wants(1):  # the usual paths are those of the first channel
+            return False
         # ONVIF and the camera's web pages usually have the same accounts.
         is_refused = self._camera is not None and self._camera.is_refused
         return port not in vendors.UNIFI_PORTS.values() and not (scheme == "http" and is_refused)
 
-    def _try_usual_paths(self, scheme: str, port: int) -> list[ChannelStreams]:
+    def _try_usual_paths(self, scheme: str, port: int) -> _Channels:
         make = "" if self._camera is None else self._camera.make
         channels = []
         for urls in vendors.usual_urls(scheme, self._host, port, make).values():
             substreams = [urls.substream] if urls.substream else []
             channel = self._verified(urls.main, substreams, is_guess=True)
             if channel is not None and channel.substream:
-                return [channel]
+                return {1: channel}
             # Some cameras answer any path with one stream, so another vendor's may still fit.
             if channel is not None:
                 channels.append(channel)
-        return channels[:1]
+        return {1: channels[0]} if channels else {}
 
     def _verified(
         self, main: str, substreams: Sequence[str], *, is_guess: bool = False
     ) -> ChannelStreams | None:
         """Returns *main* if it delivers frames, with the first of *substreams* that delivers
-        smaller ones."""
+        smaller ones at the same time."""
         probe = self._probe
-        main_size = probe.frame_size(main, is_guess=is_guess)
-        if main_size is None:
-            return None
+        failed = []
+        with probe.playing(main, is_guess=is_guess) as main_size:
+            if main_size is None:
+                return None
+            for substream in substreams:
+                size = probe.frame_size(substream, is_guess=is_guess)
+                if size is None:
+                    failed.append(substream)
+                elif size[0] < main_size[0]:
+                    return ChannelStreams(probe.with_login(main), probe.with_login(substream))
 
-        for substream in substreams:
-            size = probe.frame_size(substream, is_guess=is_guess)
-            if size is not None and size[0] < main_size[0]:
-                return ChannelStreams(probe.with_login(main), probe.with_login(substream))
+        if failed and probe.frame_size(failed[0], is_guess=is_guess) is not None:
+            self.notes.append(
+                f"{redact_url(failed[0])} is left out: the camera does not admit it beside the "
+                "main stream. To save CPU time, allow more connections, and set it as substream."
+            )
         return ChannelStreams(probe.with_login(main))
 
 

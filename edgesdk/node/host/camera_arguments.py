@@ -6,7 +6,7 @@ import mimetypes
 import os
 import re
 import unicodedata
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -20,16 +20,20 @@ _ADDRESS = re.compile(
     r"(?:(?P<user>[^:=\s]+)(?::(?P<password>.*))?@)?"
     r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:]+\])"
     r"(?::(?P<port>[0-9]{1,5}))?/?"
+    r"(?:#(?P<channels>all|[0-9][0-9, -]*))?"
 )
 _IP_ADDRESS = r"[0-9]{1,3}(?:\.[0-9]{1,3}){3}"
 _NAME_STEM_LENGTH = 60  # leaves room for a number
 _MAX_PORT = 65535
+MAX_CHANNEL = 512
+ALL_CHANNELS = range(1, MAX_CHANNEL + 1)
 
 
 class CameraAddress(NamedTuple):
     """Names a camera whose streams are not known yet. *user* is None if it was not given.
 
-    Unless it *is_certain*, the text may also mean a file that does not exist.
+    Unless it *is_certain*, the text may also mean a file that does not exist. *channels* are the
+    numbers of the chosen inputs of a recorder, or None if there was no choice.
     """
 
     host: str
@@ -37,6 +41,7 @@ class CameraAddress(NamedTuple):
     user: str | None = None
     password: str | None = None
     is_certain: bool = True
+    channels: Sequence[int] | None = None
 
 
 def split_title(text: str) -> tuple[str, str]:
@@ -66,7 +71,10 @@ def _unquoted(text: str) -> str:
 
 
 def read_address(source: str) -> CameraAddress | None:
-    """Returns ``[USER:PASSWORD@]HOST[:PORT]``; None for a URL or a file. Raises UsageError."""
+    """Returns ``[USER:PASSWORD@]HOST[:PORT][#CHANNELS]``; None for a URL or a file.
+
+    Raises UsageError.
+    """
     match = _ADDRESS.fullmatch(source)
     has_scheme = re.match(_SCHEME, source) is not None
     if match is None or (has_scheme and not match["scheme"]) or os.path.exists(source):
@@ -84,7 +92,31 @@ def read_address(source: str) -> CameraAddress | None:
         raise UsageError(f"{host}: the port is {port}; expected 1 to {_MAX_PORT}")
     user = match["user"] and unquote(match["user"])
     password = match["password"] and unquote(match["password"])
-    return CameraAddress(host, port, user, password, is_certain)
+    channels = None if match["channels"] is None else read_numbers(match["channels"], MAX_CHANNEL)
+    if match["channels"] and not channels:
+        raise UsageError(
+            f"{host}: the channels are {match['channels']!r}; expected all, or numbers from 1, "
+            "such as 1,3-5"
+        )
+    return CameraAddress(host, port, user, password, is_certain, channels)
+
+
+def read_numbers(text: str, highest: int) -> Sequence[int] | None:
+    """Returns the numbers from 1 to *highest* in ``1,3-5`` or ``all``; None for other text."""
+    if text.strip().lower() == "all":
+        return range(1, highest + 1)
+
+    numbers: list[int] = []
+    for part in text.replace(",", " ").split():
+        match = re.fullmatch(r"([0-9]{1,4})(?:-([0-9]{1,4}))?", part)
+        if match is None:
+            return None
+        first = int(match[1])
+        last = int(match[2] or first)
+        if not 1 <= first <= last <= highest:
+            return None
+        numbers += range(first, last + 1)
+    return list(dict.fromkeys(numbers))
 
 
 def name_for(title: str, taken: Collection[str]) -> str:
