@@ -113,6 +113,8 @@ def _check(file: Path, *, as_json: bool) -> None:
         print(f"  application {name}: {', '.join(cameras) or 'no camera on this node'}")
     for name in report.models:
         print(f"  model {name}{': will be downloaded' if name in report.downloads else ''}")
+    for warning in report.warnings:
+        print(f"warning: {warning}")
 
 
 def run_agent(

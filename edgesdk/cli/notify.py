@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from typer import Argument, Option
 
@@ -14,6 +15,11 @@ from edgesdk.support.redaction import redact
 
 if TYPE_CHECKING:
     from edgesdk.config import NotificationConfig
+
+
+class _Outcome(NamedTuple):
+    failure: str
+    lacks_image: bool
 
 
 def notify(
@@ -26,6 +32,7 @@ def notify(
 ) -> None:
     """Send a test message, with an image, to the URL of a notification rule.
 
+    It warns of a rule that can never fire, and of an image that the service has not taken.
     The agent need not be running. Exits with code 7 if a service does not accept the message.
 
     \b
@@ -33,6 +40,7 @@ def notify(
       edgesdk notify porch --config node.toml
     """
     from edgesdk.config import load_config
+    from edgesdk.node.check import check_rules
     from edgesdk.runtime.node_spec import node_name
 
     settings = load_config(config)
@@ -42,19 +50,22 @@ def notify(
     if name is not None and name not in rules:
         raise UsageError(f"{config} has no [notifications.{name}]; it has: {', '.join(rules)}")
 
+    selected = rules if name is None else {name: rules[name]}
+    for warning in check_rules(settings, selected):
+        print(f"warning: {warning}", file=sys.stderr)
+
     failures = []
-    for rule_name in rules if name is None else [name]:
-        failure = _send_test(rule_name, rules[rule_name], node_name(settings.node))
-        if failure:
-            failures.append(f"{rule_name} was not sent: {failure}")
+    for rule_name, rule in selected.items():
+        outcome = _send_test(rule_name, rule, node_name(settings.node))
+        if outcome.failure:
+            failures.append(f"{rule_name} was not sent: {outcome.failure}")
         else:
-            print(f"{rule_name}: sent")
+            print(f"{rule_name}: sent{' without its image' if outcome.lacks_image else ''}")
     if failures:
         raise SinkError(f"{'; '.join(failures)}. Check the url, and that the service is running")
 
 
-def _send_test(name: str, rule: NotificationConfig, node: str) -> str:
-    """Returns why the message was not delivered; empty if it was."""
+def _send_test(name: str, rule: NotificationConfig, node: str) -> _Outcome:
     from edgesdk.integrations.notifications.delivery import NotificationWriter
     from edgesdk.integrations.notifications.message import Notification, local_time
     from edgesdk.node.web.drawing import placeholder
@@ -71,7 +82,7 @@ def _send_test(name: str, rule: NotificationConfig, node: str) -> str:
     )
     with closing(NotificationWriter(name, rule.url)) as writer:
         try:
-            failure = writer.send(notification)
+            failure = writer.send(notification, set())
         except WriterUnavailable as error:
             failure = str(error)
-        return redact(failure, writer.secrets).rstrip(".")
+        return _Outcome(redact(failure, writer.secrets).rstrip("."), bool(writer.warning))

@@ -6,14 +6,18 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.integrations.notifications.coverage import rule_warnings
+from edgesdk.integrations.notifications.rules import Rules
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.node.config_warnings import config_warnings
 from edgesdk.node.history import with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of, node_credentials
@@ -30,6 +34,7 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
         applications: The cameras that each application would run on now.
         models: The models that the node would load.
         downloads: Those of them that it would download first.
+        warnings: The cameras that nothing uses, and the notification rules that cannot fire.
     """
 
     schema: Literal[1] = 1
@@ -39,6 +44,7 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
     applications: dict[str, list[str]]
     models: list[str]
     downloads: list[str]
+    warnings: list[str] = []
 
 
 def check_node(config: str | Path | Config) -> ConfigReport:
@@ -51,13 +57,15 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         >>> report = edge.check_node("node.toml")
     """
     config = config if isinstance(config, Config) else load_config(config)
+    own_rules = config.notifications
     if (entries := entry_store_of(config)) is not None:
         config = entries.merged_into(config)
 
     errors = _Errors()
     registry = ModelRegistry(cache_directory(config.node), announces=False)
     _check_cameras(config, errors)
-    applications, cards = _check_applications(config, registry, errors)
+    applications = _check_applications(config, registry, errors)
+    cards = {card.name: card for app in applications.values() for card in app.cards}
 
     if config.serve is not None and config.serve.http is not None:
         with errors.under("serve.model"):
@@ -79,10 +87,38 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     return ConfigReport(
         node=node_name(config.node),
         cameras=list(config.cameras),
-        applications=applications,
+        applications={name: app.cameras for name, app in applications.items()},
         models=sorted(cards),
         downloads=sorted(downloads),
+        warnings=config_warnings(config, config.cameras, own_rules, _plans(applications)),
     )
+
+
+def check_rules(config: Config, rules: Rules) -> list[str]:
+    """Returns a warning for each of *rules* that cannot fire on the node with *config*.
+
+    There are none while it has no camera, or an invalid application.
+    """
+    if not config.cameras:
+        return []
+    errors = _Errors()
+    registry = ModelRegistry(cache_directory(config.node), announces=False)
+    applications = _check_applications(config, registry, errors)
+    return [] if errors.lines else rule_warnings(rules, _plans(applications))
+
+
+class _CheckedApplication(NamedTuple):
+    cameras: list[str]
+    plan: ExecutionPlan
+
+    @property
+    def cards(self) -> list[ModelCard]:
+        models = [operator.model for operator in self.plan.operators]
+        return [model for model in models if isinstance(model, ModelCard)]
+
+
+def _plans(applications: Mapping[str, _CheckedApplication]) -> list[ExecutionPlan]:
+    return [app.plan for app in applications.values() if app.cameras]
 
 
 class _Errors:
@@ -104,32 +140,27 @@ class _Errors:
 
 
 def _check_cameras(config: Config, errors: _Errors) -> None:
+    without_applications = Config(cluster=config.cluster)  # a client's camera needs the table
     for name, camera in config.cameras.items():
         with errors.under(f"cameras.{name}"):
-            node_spec = resolve(Config(), cameras={name: camera.uri}, standing=True)
+            node_spec = resolve(without_applications, cameras={name: camera.uri}, standing=True)
             node_spec.sources[name].check()
 
 
 def _check_applications(
     config: Config, registry: ModelRegistry, errors: _Errors
-) -> tuple[dict[str, list[str]], dict[str, ModelCard]]:
-    """Returns the cameras of each valid application, and the models that these use, by name."""
-    cameras_by_application = {}
-    cards = {}
+) -> dict[str, _CheckedApplication]:
+    """Returns the valid applications, by name."""
+    applications = {}
     for name, app in config.apps.items():
         with errors.under(f"apps.{name}"):
             single_app_config = msgspec.structs.replace(config, apps={name: app})
-            cameras, used_cards = _check_application(single_app_config, registry)
-            cameras_by_application[name] = cameras
-            for card in used_cards:
-                cards[card.name] = card
-    return cameras_by_application, cards
+            applications[name] = _check_application(single_app_config, registry)
+    return applications
 
 
-def _check_application(
-    config: Config, registry: ModelRegistry
-) -> tuple[list[str], list[ModelCard]]:
-    """Compiles the only application of *config*, and returns its cameras and models."""
+def _check_application(config: Config, registry: ModelRegistry) -> _CheckedApplication:
+    """Compiles the only application of *config*."""
     (app,) = config.apps.values()
     if app.where is not None:
         from edgesdk.history.sql.criteria import choose_cameras
@@ -140,10 +171,7 @@ def _check_application(
         # Without a camera here, it is still installed for peers and for cameras that come later.
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
-    used_cards = [
-        operator.model for operator in plan.operators if isinstance(operator.model, ModelCard)
-    ]
-    return list(placement.cameras), used_cards
+    return _CheckedApplication(list(placement.cameras), plan)
 
 
 def _check_models(config: Config, cards: Mapping[str, ModelCard], errors: _Errors) -> list[str]:

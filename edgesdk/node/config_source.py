@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from edgesdk.config import Config, load_config, state_directory
+from edgesdk.config import Config, NotificationConfig, load_config, state_directory
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
@@ -46,6 +46,7 @@ class ConfigSource:
     Attributes:
         probe: Finds the video properties that queries ask for. Its user closes it.
         entries: The shared cameras that other nodes have sent, if the node starts in a cluster.
+        own_rules: The notification rules as last read, without those of the entries.
         applied_content: The bytes of the file that are in force; None if it is not a regular one.
     """
 
@@ -58,6 +59,7 @@ class ConfigSource:
         self._reloading = threading.Lock()
         self.probe = VideoProbe(self._open_camera)
         self.entries: EntryStore | None = None
+        self.own_rules: Mapping[str, NotificationConfig] = {}
         self.applied_content: bytes | None = None
         self._read_content: bytes | None = None
 
@@ -90,6 +92,7 @@ class ConfigSource:
         if not isinstance(config, Config):
             config = load_config(config, again=self._node() is not None)
         check_notifications(config)
+        self.own_rules = config.notifications
         if self._node() is None:
             self.entries = entry_store_of(config)
         if self.entries is not None and config.cluster is not None:

@@ -113,6 +113,9 @@ class NotificationService(NodeService):
         if self._notifier is not None:
             self._notifier.close()
 
+    def warnings(self) -> list[str]:
+        return [] if self._notifier is None else self._notifier.warnings()
+
     def _create_notifier(self) -> Notifier | None:
         if not self._agent.node.config.notifications or not self._agent.standing:
             return None

@@ -19,6 +19,7 @@ from edgesdk.config import Config
 from edgesdk.errors import DamagedBundle, EdgeError
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.config_source import ConfigRefresher, ConfigSource
+from edgesdk.node.config_warnings import ConfigWarnings
 from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
@@ -94,6 +95,8 @@ class NodeServices(NodeHost):
         member = self._member
         self._pool = PoolService(node, member)
         self._home_assistant = HomeAssistantService(agent, member)
+        self._notifications = NotificationService(agent)
+        self._config_warnings = ConfigWarnings(node, self.source)
         overview = ClusterOverview(node, member, self._pool.latency)
         editor = WatchEditor(agent, self.source, member)
         self.web = WebListeners(node, overview, editor)
@@ -117,7 +120,8 @@ class NodeServices(NodeHost):
             services.append(SilenceRecorder(node))
         services += [
             self._home_assistant,  # after the deployments, or it would remove their entities
-            NotificationService(agent),
+            self._notifications,
+            self._config_warnings,
             overview,
             editor,
             self.web,
@@ -202,6 +206,9 @@ class NodeServices(NodeHost):
 
     def sharing_warnings(self) -> tuple[str, ...]:
         return () if self._sharing is None else self._sharing.warnings
+
+    def warnings(self) -> tuple[str, ...]:
+        return (*self._config_warnings.current(), *self._notifications.warnings())
 
     def publish_error(self) -> str:
         return self._home_assistant.problem()

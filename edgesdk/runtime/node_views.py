@@ -77,6 +77,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         pool=node.host.pool(),
         health=node.health(),
         membership=node.host.membership(),
+        warnings=node.host.warnings(),
         fallbacks=node.fallback_warnings(),
     )
 

@@ -86,6 +86,10 @@ class NodeHost:
         """Returns a warning for each shared camera that nobody runs, or whose entry is unusable."""
         return ()
 
+    def warnings(self) -> tuple[str, ...]:
+        """Returns a warning, with its remedy, for each setting that does not have its effect."""
+        return ()
+
     def publish_error(self) -> str:
         """Returns why publishing to Home Assistant fails; empty if it does not."""
         return ""

@@ -317,6 +317,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         membership: The state of the node's certificate, if it is in a cluster.
         fallbacks: A warning, with its remedy, for each fallback model in use.
         publish_error: Why publishing to Home Assistant fails; empty if it works or is off.
+        warnings: A warning, with its remedy, for each unused camera, notification rule that cannot
+            fire, and rule whose last image was dropped.
     """
 
     name: str
@@ -339,6 +341,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     membership: MembershipView | None = None
     fallbacks: tuple[str, ...] = ()
     publish_error: str = ""
+    warnings: tuple[str, ...] = ()
 
     def frames_of(self, camera: str) -> dict[str, CameraFrames]:
         """Returns the counts and outputs of each application that has run on *camera*."""

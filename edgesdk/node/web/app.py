@@ -54,7 +54,8 @@ def node_routes(
         """Returns the state of each camera with its frame counts per application, and the state of
         the node's applications (``health``), inference devices and sinks. ``account`` names the
         client's account if it has signed in, and ``publish_error`` why Home Assistant is
-        unreachable. A camera that is shared by ``nodes`` names its ``owner``.
+        unreachable. ``warnings`` names the settings that have no effect. A camera that is shared by
+        ``nodes`` names its ``owner``.
         """
         snapshot = view.snapshot()
         cameras = {}
@@ -73,6 +74,7 @@ def node_routes(
                 "devices": snapshot.devices,
                 "sinks": snapshot.sinks,
                 "publish_error": snapshot.publish_error,
+                "warnings": snapshot.warnings,
                 "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
             }

@@ -179,7 +179,7 @@ async function poll() {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     if (detection.membership) followPeerCameras();
     show(now, detection.pool);
-    showWarnings([...(now.not_ready ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
+    showWarnings([...(now.not_ready ?? []), ...(now.warnings ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
   } catch {
     const status = document.getElementById("status");
     status.textContent = "node not responding";

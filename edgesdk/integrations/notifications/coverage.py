@@ -1,0 +1,132 @@
+"""Finds the notification rules that name something which no application reports. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from edgesdk.graph.place import did_you_mean
+from edgesdk.integrations.notifications.rules import Rules
+
+if TYPE_CHECKING:
+    from edgesdk.config import NotificationConfig
+    from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+
+_MAX_LISTED = 8
+
+
+class _Output(NamedTuple):
+    """Describes an output that follows a tracker.
+
+    *key* is that under which a rule names it, ``zones`` or ``lines``, or empty. *classes* are those
+    of its objects, in lower case; None if a custom operator decides them.
+    """
+
+    camera: str
+    name: str
+    key: str
+    classes: frozenset[str] | None
+
+
+def rule_warnings(rules: Rules, plans: Iterable[ExecutionPlan]) -> list[str]:
+    """Returns a warning, with the nearest choice, for each name in *rules* that never matches."""
+    all_outputs = [output for plan in plans for output in _tracked_outputs(plan)]
+    warnings = []
+    for name, rule in rules.items():
+        if not rule.problems:
+            outputs = [output for output in all_outputs if rule.covers(output.camera)]
+            warnings += [f"notifications.{name}{fault}" for fault in _faults(rule, outputs)]
+    return warnings
+
+
+def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[str]:
+    if not outputs:
+        yield (
+            ": it never fires, because no application tracks objects on its cameras; add one, such "
+            "as edgesdk.programs:watch"
+        )
+        return
+
+    for key, other_key in (("zones", "lines"), ("lines", "zones")):
+        known = {output.name for output in outputs if output.key == key}
+        for name in getattr(rule, key):
+            if name in known:
+                continue
+            if any(output.name == name and output.key == other_key for output in outputs):
+                remedy = f"; it is a {other_key[:-1]}, so list it under {other_key}"
+            else:
+                remedy = _nearest_name(name, known)
+            yield f".{key}: {name!r} never fires: none of its cameras has that {key[:-1]}{remedy}"
+
+    if rule.directions and not rule.lines and not any(one.key == "lines" for one in outputs):
+        yield ".directions: it never fires: none of its cameras has a line; draw one"
+
+    selected = [output for output in outputs if _selects(rule, output)] or outputs
+    if all(output.classes is not None for output in selected):
+        watched = {label for output in selected for label in output.classes or ()}
+        for name in rule.classes:
+            if name.casefold() not in watched:
+                remedy = _nearest_class(name, watched)
+                yield f".classes: {name!r} never fires: its cameras do not watch for it{remedy}"
+
+
+def _selects(rule: NotificationConfig, output: _Output) -> bool:
+    if output.key == "lines" and rule.directions and not rule.lines:
+        return True
+    return bool(output.key) and output.name in getattr(rule, output.key)
+
+
+def _nearest_name(name: str, known: Collection[str]) -> str:
+    for candidate in known:
+        if candidate.casefold() == name.casefold():
+            return f"; did you mean {candidate!r}?"
+    return did_you_mean(name, known) or (f"; they have {_listed(known)}" if known else "; draw it")
+
+
+def _nearest_class(name: str, watched: Collection[str]) -> str:
+    from edgesdk.models.labels import similar_class  # slow to import
+
+    if nearest := similar_class(name, watched):
+        return f"; did you mean {nearest!r}?"
+    return f"; add it to the application's classes, or choose from {_listed(watched)}"
+
+
+def _listed(names: Collection[str]) -> str:
+    listed = ", ".join(map(repr, sorted(names)[:_MAX_LISTED]))
+    return f"{listed} and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else listed
+
+
+def _tracked_outputs(plan: ExecutionPlan) -> Iterator[_Output]:
+    for (_, camera), indices in plan.outputs.items():
+        for name, index in indices.items():
+            chain = _chain_of(plan, index)
+            # A custom operator may give track ids to detections.
+            if any(one.gives == "tracks" or one.custom is not None for one in chain):
+                last = chain[0]
+                key = "zones" if last.is_zone else "lines" if last.counts == "line" else ""
+                yield _Output(camera, name, key, _classes_of(chain))
+
+
+def _chain_of(plan: ExecutionPlan, index: int) -> list[PlannedOperator]:
+    """Returns the operator *index*, and those from which its objects come, back to the frames."""
+    chain = [plan.operators[index]]
+    while True:
+        inputs = [plan.operators[source] for source in chain[-1].inputs]
+        sources = [source for source in inputs if source.gives != "frames"]
+        if not sources:
+            return chain
+        chain.append(sources[0])
+
+
+def _classes_of(chain: Sequence[PlannedOperator]) -> frozenset[str] | None:
+    """Returns the classes that reach the end of *chain*, or None if any may."""
+    allowed: list[frozenset[str]] = []
+    for operator in chain:
+        if operator.custom is not None:
+            break
+        names = operator.params.get("classes") if operator.kind == "filter" else None
+        if operator.kind == "detect" and operator.model is not None:
+            names = operator.model.labels.values()
+        if names:
+            allowed.append(frozenset(name.casefold() for name in names))
+    return frozenset.intersection(*allowed) if allowed else None

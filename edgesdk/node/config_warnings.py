@@ -1,0 +1,84 @@
+"""Warns of the parts of a valid configuration that have no effect."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Container, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from edgesdk.integrations.notifications.coverage import rule_warnings
+from edgesdk.runtime.service import NodeService
+
+if TYPE_CHECKING:
+    from edgesdk.config import CameraConfig, Config
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.node.config_source import ConfigSource
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+
+def config_warnings(
+    config: Config,
+    cameras: Mapping[str, CameraConfig],
+    own_rules: Container[str],
+    plans: Sequence[ExecutionPlan],
+) -> list[str]:
+    """Returns a warning for each of *cameras* that nothing uses, and each rule that cannot fire.
+
+    Only the *own_rules* of the node's file count. One that came with a shared camera may be meant
+    for cameras that this node does not have.
+    """
+    analysed = {camera for plan in plans for camera in plan.cameras}
+    warnings = []
+    for name, camera in cameras.items():
+        is_recorded = camera.keep and config.history is not None
+        if name not in analysed and not is_recorded:
+            warnings.append(
+                f"camera {name} is neither analysed nor recorded; list it in an application's "
+                "cameras, or give it keep and the node a [history] table"
+            )
+    if cameras:  # or else they may be assigned or shared later
+        rules = {name: rule for name, rule in config.notifications.items() if name in own_rules}
+        warnings += rule_warnings(rules, plans)
+    return warnings
+
+
+class ConfigWarnings(NodeService):
+    """Keeps the warnings of the running *node*, and logs each when it first applies."""
+
+    def __init__(self, node: Node, source: ConfigSource) -> None:
+        self._node = node
+        self._source = source
+        self._lock = threading.Lock()
+        self._is_started = False
+        self._checked: tuple[object, object] = None, None  # a plan and its specification
+        self._warnings: list[str] = []
+
+    def start(self) -> None:
+        self._is_started = True
+        self.current()
+
+    def reload(self) -> None:
+        self.current()
+
+    def close(self) -> None:
+        """Does nothing: it holds no resources."""
+
+    def current(self) -> list[str]:
+        """Returns the warnings, also after a deployment or an assignment. Any thread."""
+        node = self._node
+        with self._lock:
+            plan = node.plan
+            spec = node.spec
+            is_checked = plan is self._checked[0] and spec is self._checked[1]
+            if self._is_started and plan is not None and not is_checked:
+                own_rules = self._source.own_rules
+                warnings = config_warnings(spec.config, spec.cameras, own_rules, [plan])
+                for warning in warnings:
+                    if warning not in self._warnings:
+                        log.warning("%s", warning)
+                self._checked = plan, spec
+                self._warnings = warnings
+            return self._warnings
