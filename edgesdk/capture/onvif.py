@@ -31,10 +31,14 @@ ANSWER_BYTES_MAX = 1 << 20
 _ANSWER_S = 5.0
 _MAX_PROFILES = 512
 _MAX_PROBLEM_CHARACTERS = 200
+_MAX_REFUSALS = 3  # many devices lock an account after five
 # All time zones differ from UTC by a multiple of the step.
 _ZONE_STEP = datetime.timedelta(minutes=15)
 _MAX_ZONE_OFFSET = datetime.timedelta(hours=14, minutes=15)
 _LAST_PLAUSIBLE_YEAR = 2999
+
+_WRONG_LOGIN = "wrong user name or password"
+_NO_LOGIN = "a user name and password are required"
 
 # XML namespaces.
 _DEVICE = "http://www.onvif.org/ver10/device/wsdl"
@@ -190,15 +194,25 @@ def _media_services(device: _Service) -> list[tuple[str, str]]:
     A device that advertises none may still answer at its own address, which is given as empty.
     """
     addresses = {}
-    reply = device.try_call(_DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>")
-    for service in _find_all(reply, "Service"):
-        addresses[_text(service, "Namespace")] = _text(service, "XAddr")
+    is_refused = False
+    try:
+        reply = device.call(_DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>")
+        for service in _find_all(reply, "Service"):
+            addresses[_text(service, "Namespace")] = _text(service, "XAddr")
+    except _FAILURES as error:
+        is_refused = isinstance(error, _Refused)
     namespaces = [namespace for namespace in (_MEDIA2, _MEDIA) if namespace in addresses]
     if namespaces:
         return [(namespace, addresses[namespace]) for namespace in namespaces]
 
-    # Devices before ONVIF 2.0 know only this request.
-    reply = device.try_call(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
+    try:
+        # Devices before ONVIF 2.0 know only this request. By the standard, it needs no login.
+        arguments = "<Category>Media</Category>"
+        reply = device.call(_DEVICE, "GetCapabilities", arguments, login=not is_refused)
+    except _Refused:
+        raise
+    except _FAILURES:
+        return [(_MEDIA, "")]
     media = _find_all(reply, "Media")
     return [(_MEDIA, _text(media[0], "XAddr") if media else "")]
 
@@ -285,14 +299,14 @@ class _Login:
     Attributes:
         clock_offset: The device's time minus this machine's.
         uses_token: Whether a login includes a WS-Security token.
-        has_tried_other_forms: Whether a refusal is final. Many devices lock an account after a few.
+        refusals: How many requests with these credentials it has refused.
     """
 
     user: str
     password: str
     clock_offset: datetime.timedelta = datetime.timedelta()
     uses_token: bool = True
-    has_tried_other_forms: bool = False
+    refusals: int = 0
 
     def offset_without_zone(self) -> datetime.timedelta:
         """Returns the clock's offset if the device tells its local time as UTC."""
@@ -366,29 +380,21 @@ class _Service:
         if camera_time.year <= _LAST_PLAUSIBLE_YEAR:
             self._login.clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
 
-    def try_call(self, namespace: str, operation: str, arguments: str) -> ElementTree.Element:
-        """Like :meth:`call`, but the result is empty after any failure except _Refused."""
-        try:
-            return self.call(namespace, operation, arguments)
-        except _Refused:
-            raise
-        except _FAILURES:
-            return ElementTree.Element("Envelope")
-
     def call(
         self, namespace: str, operation: str, arguments: str = "", *, login: bool = True
     ) -> ElementTree.Element:
         """Returns the response envelope. Raises ParseError, or httpx.HTTPError for any fault."""
         request = f'<{operation} xmlns="{namespace}">{arguments}</{operation}>'
         login = login and bool(self._login.user)
+        if login and self._login.refusals >= _MAX_REFUSALS:
+            raise _Refused(_WRONG_LOGIN)
+
         response, data = self._post(request, login=login, token=login and self._login.uses_token)
-        if login and _is_refusal(response, data) and not self._login.has_tried_other_forms:
+        if login and _is_refusal(response, data) and self._login.refusals == 1:
             response, data = self._post_other_forms(request, response, data)
 
         if _is_refusal(response, data):
-            if self._login.user:
-                raise _Refused("wrong user name or password")
-            raise _Refused("a user name and password are required")
+            raise _Refused(_WRONG_LOGIN if self._login.user else _NO_LOGIN)
 
         failure = _Fault if b"Envelope" in data else httpx.HTTPError
         try:
@@ -406,7 +412,6 @@ class _Service:
     ) -> tuple[httpx.Response, bytes]:
         """Repeats a *request* that was refused, at most twice, and keeps the form that works."""
         login = self._login
-        login.has_tried_other_forms = True
         has_tried_http = response.status_code == 401
 
         told_offset = login.clock_offset
@@ -446,6 +451,9 @@ class _Service:
                     raise httpx.DecodingError("the ONVIF response is too large")
                 if time.monotonic() > deadline_s:
                     raise httpx.DecodingError(f"the ONVIF response took over {_ANSWER_S:g} s")
+
+        if (login or token) and _is_refusal(response, data):
+            self._login.refusals += 1
         return response, data
 
 

@@ -158,9 +158,9 @@ def run_agent(
     try:
         while in_background(start):
             running = started_nodes[0]
-            # Start-up objects live for good. Freezing them keeps later garbage collections short.
             if has_started:
-                gc.collect()
+                gc.collect()  # the node before this one
+            # Start-up objects live for good. Freezing them keeps later garbage collections short.
             gc.freeze()
             gc.enable()
             log.info("%s is up: %s", running.node.name, _status(running))

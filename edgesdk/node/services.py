@@ -121,13 +121,14 @@ class NodeServices(NodeHost):
         services += [
             self._home_assistant,  # after the deployments, or it would remove their entities
             self._notifications,
-            self._config_warnings,
             overview,
             editor,
             self.web,
             ConfigRefresher(agent, self.source),
             MemoryReleaser(),
         ]
+        if agent.standing:  # a trial run may use only a part of the file
+            services.append(self._config_warnings)
         if member is not None:
             services += self._create_sharing(member)  # last, so that it hands over first
         return services

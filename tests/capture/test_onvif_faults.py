@@ -39,6 +39,14 @@ def test_an_optional_request_may_fail(operation, length):
     assert [stream.uri for stream in ask(rewrite=cut, services=services).streams] == [URI]
 
 
+@pytest.mark.parametrize("operation", ["GetDeviceInformation", "GetServices"])
+def test_an_optional_request_may_be_forbidden(operation):
+    def forbid(asked, response):
+        return b"<Envelope>NotAuthorized</Envelope>" if asked == operation else response
+
+    assert [stream.uri for stream in ask(rewrite=forbid).streams] == [URI]
+
+
 def test_a_clock_that_cannot_be_read_is_taken_to_be_right():
     def cut(asked, response):
         return response[:200] if asked == "GetSystemDateAndTime" else response

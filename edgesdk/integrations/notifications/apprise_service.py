@@ -58,7 +58,7 @@ class AppriseService:
 
         self._url = unquote(url)
         self._plugins: list[Any] = list(self._apprise)  # Apprise splits a list of URLs
-        self.takes_images = all(plugin.attachment_support for plugin in self._plugins)
+        self.takes_images = any(plugin.attachment_support for plugin in self._plugins)
         for plugin in self._plugins:
             plugin.retry = 0
             if "rto=" not in url:

@@ -24,7 +24,8 @@ BACKLOG = OutboxLimits(records=1000, bytes=32 << 20)
 
 _MAX_BURST = 5  # more waiting notifications than this are sent as one
 _MIN_SECRET_LENGTH = 4
-_MAX_UNANSWERED = 2  # each such attempt may have delivered a copy
+# Each attempt without an answer may have delivered a copy. The pauses outlast a service's restart.
+_UNANSWERED_PAUSES_S = (10.0, 60.0)
 _MAX_INCOMPLETE = 5
 
 
@@ -113,9 +114,11 @@ class NotificationWriter(RecordWriter):
         try:
             refusal = self.send(message.notification, message.receipts)
         except WriterUnavailable as error:
-            if isinstance(error, OutcomeUnknown):
-                message.unanswered += 1
-            if message.unanswered < _MAX_UNANSWERED:
+            is_unanswered = isinstance(error, OutcomeUnknown)
+            message.unanswered += is_unanswered
+            if message.unanswered <= len(_UNANSWERED_PAUSES_S):
+                if is_unanswered:
+                    error.retry_after = _UNANSWERED_PAUSES_S[message.unanswered - 1]
                 report.away = without_traceback(error)
                 return False
             refusal = f"{message.unanswered} attempts had no answer, but may have arrived: {error}"

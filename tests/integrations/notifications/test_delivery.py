@@ -151,14 +151,14 @@ def test_an_answer_may_take_longer_than_apprise_allows(service, rule_for, monkey
 
 
 @pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
-def test_a_request_without_an_answer_is_repeated_once(service, rule_for, url, monkeypatch):
+def test_a_request_without_an_answer_is_repeated_twice(service, rule_for, url, monkeypatch):
     monkeypatch.setattr(apprise_service, "_ANSWER_S", 0.5)
     monkeypatch.setattr(webhook, "_ANSWER_S", 0.5)
     service.status = lambda topic, body: None
     rule = rule_for(url)
     rule.notify("silent", JPEG)
     rule.retry(5)
-    assert len(service.taken) <= 2
+    assert len(service.taken) <= 3
     assert "may have arrived" in rule.refusals[0]
 
 
