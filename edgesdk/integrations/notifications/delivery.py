@@ -46,7 +46,7 @@ class _Message:
 class NotificationWriter(RecordWriter):
     """Sends the notifications of the rule *name* to *url*, and a backlog as one summary.
 
-    A message that some recipient may have is *incomplete*. It joins no summary, delays no later
+    A message that some recipient may have is incomplete. It joins no summary, delays no later
     message, and is repeated only to those who lack it.
 
     Any part of a URL may be its secret, so only the scheme is ever shown. Raises ConfigError.
