@@ -53,6 +53,7 @@ class NodeStatus(NodeIdentity):
     devices: dict[str, DeviceView]
     sinks: dict[str, SinkStats]
     publish_error: str
+    warnings: list[str]
     past: bool
     account: str | None
 

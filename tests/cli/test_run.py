@@ -308,7 +308,7 @@ def test_camera_that_hangs_or_sends_garbage_stops_no_other(
         port = silent.getsockname()[1]
         process = edgesdk(
             *("run", f"{application}:bright", "--json", "--duration", "4"),
-            *("--camera", "good=synthetic:?width=128&height=96&fps=30&frames=60&seed=1"),
+            *("--camera", "good=synthetic:?width=128&height=96&frames=60&seed=1&pace=fast"),
             *("--camera", "garbage=garbage.mp4"),
             *("--camera", f"silent=http://user:secret@127.0.0.1:{port}/stream"),
             *("--camera", "absent=ring:nobody-writes-this"),
@@ -317,8 +317,7 @@ def test_camera_that_hangs_or_sends_garbage_stops_no_other(
     assert process.returncode == 0, errors
     document = json.loads(out)
     good = document["applications"]["bright"]["cameras"]["good"]["frames"]
-    assert good["captured"] == 60
-    assert good["ok"] >= 55
+    assert good["captured"] == good["ok"] + good["late"] == 60
     assert document["cameras"]["garbage"]["state"] == "ended"
     assert document["cameras"]["garbage"]["reason"]
     assert document["cameras"]["silent"]["state"] != "streaming"

@@ -62,9 +62,13 @@ def test_events_continue_when_a_tracker_with_the_same_settings_returns(
     text = file.read_text()
     with start_node(file) as node:
         wait_for(lambda: len(messages(site, "/event")) == 1, "the first event")
+        people, camera.people = camera.people, []
+        totals = node.node.pipeline_manager.totals
+        wait_for(lambda: not any(total.now for total in totals.totals()), "an empty scene")
         for cameras in ("[]", '["door"]'):
             file.write_text(text.replace('["door"]', cameras))
             node.reload()
+        camera.people = people
         wait_for(lambda: len(messages(site, "/event")) == 2, "the new tracker's event")
 
 

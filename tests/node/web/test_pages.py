@@ -116,7 +116,7 @@ def test_an_error_in_the_node_is_reported_without_its_message(server, scene, mon
 
 @pytest.mark.slow
 def test_a_client_that_sends_nothing_is_disconnected(server, monkeypatch):
-    monkeypatch.setattr("edgesdk.support.web.server._REQUEST_S", 0.2)
+    monkeypatch.setattr("edgesdk.support.web.connections._REQUEST_S", 0.2)
     port = int(server.url.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port), 5) as silent:
         silent.sendall(b"GET / HTTP/1.1\r\nHost: local")
