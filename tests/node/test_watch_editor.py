@@ -51,7 +51,7 @@ def test_any_layout_gets_the_parameters_and_keeps_its_comments(layout, zones):
 
 
 def random_shapes(rng):
-    return {name: rng.choice([AREA, LINE]) for name in rng.sample("abcdef", rng.randint(1, 5))}
+    return {name: rng.choice([[1], [2]]) for name in rng.sample("abcdef", rng.randint(1, 5))}
 
 
 def random_params(rng):

@@ -33,12 +33,13 @@ FIRST = {
     "web": {"remote": "0.0.0.0:1", "certificate": "a.pem"},
     "results": {"out": "a.jsonl", "max_size": "1MB", "backups": 1},
     "cameras": {"door": {"uri": URI}, "yard": {"uri": URI}},
-    "apps": {"site": {"app": "app.py:first", "fps": 2}},
+    "apps": {"site": {"app": "app.py:first", "fps": 2, "isolation": "thread"}},
     "cluster": {"bundle": "a.bundle"},
     "serve": {"http": "127.0.0.1:1"},
     "history": {"path": "a"},
     "emulated": {"name": "a", "models": {"detector": {"base": "1ms"}}},
 }
+ISOLATED = {"apps": {"site": {"app": "app.py:first", "fps": 2}}}
 BROKER = {"home_assistant": {"mqtt": "mqtts://a"}}
 RULE = {"notifications": {"phone": {"url": "http://a"}}}
 # By key: another value, and what the first configuration needs for that value to be valid.
@@ -83,10 +84,10 @@ OTHER = {
     "apps.site.fps": 1,
     "apps.site.accuracy": 0.5,
     "apps.site.keyframes": True,
-    "apps.site.isolation": "thread",
-    "apps.site.memory": "1GB",
-    "apps.site.timeout": "20s",
-    "apps.site.start_timeout": "20s",
+    "apps.site.isolation": "process",
+    "apps.site.memory": ("1GB", ISOLATED),
+    "apps.site.timeout": ("20s", ISOLATED),
+    "apps.site.start_timeout": ("20s", ISOLATED),
     "apps.site.models": {"detect": "b"},
     "apps.site.params": {"gain": 2},
     "cluster.bundle": "b.bundle",

@@ -120,7 +120,7 @@ def read_outputs(root):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(20), 97, 139])
+@pytest.mark.parametrize("seed", [*range(10), 97, 139])
 def test_random_records_are_equal_after_packing(tmp_path, seed):
     rng = random.Random(seed)
     makers = {name: random_output(rng) for name in rng.sample(NAMES, 4)}

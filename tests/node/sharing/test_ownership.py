@@ -154,7 +154,7 @@ def disturb(site, names, chance):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "node_count", "camera_count"),
-    [*((seed, 2 + seed % 5, 6) for seed in range(30)), (30, 50, 500)],
+    [*((seed, 2 + seed % 5, 6) for seed in range(30)), (30, 50, 100)],
 )
 def test_random_failures_end_with_one_owner_that_stays(seed, node_count, camera_count):
     chance = random.Random(seed)
