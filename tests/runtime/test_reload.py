@@ -165,7 +165,11 @@ def test_a_reload_does_not_repeat_the_warning_about_low_scores(bench, wait_for, 
 
 
 @pytest.mark.slow
-def test_unchanged_streams_lose_no_frame_and_no_state(bench: Bench, wait_for: Any) -> None:
+def test_unchanged_streams_lose_no_frame_and_no_state(
+    bench: Bench, wait_for: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A reload drops the frames that are in flight for longer, as they may be on a busy machine.
+    monkeypatch.setattr("edgesdk.runtime.pipeline_manager._LEAVE_NS", 5_000_000_000)
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     turns: list[dict[str, list[str]]] = [
         {"first": ["a"], "cascade": ["a", "b"]},

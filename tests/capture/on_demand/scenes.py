@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import select
 import time
 from fractions import Fraction
 
@@ -66,15 +67,14 @@ class MockTwoStreamCamera:
     """Serves ``/main`` and ``/sub``, which has another rate and aspect ratio, as MPEG-TS.
 
     *delays* has the seconds by which each is late. A stream that is in *failed* is refused, and
-    one in *frozen* shows only the empty scene. *viewers* has the stream of each connection, of
-    which it admits *max_viewers*.
+    one in *frozen* shows only the empty scene. It admits *max_viewers* connections.
     """
 
     def __init__(self, height, delays=(0, 0)):
         self.failed = set()
         self.failure = b"503 Busy"
         self.frozen = set()
-        self.viewers = []
+        self._connections = {}
         self.max_viewers = 100
         self._streams = {
             "main": (MAIN_SIZE, 10, delays[0], _encoded(MAIN_SIZE, 10, height)),
@@ -82,6 +82,18 @@ class MockTwoStreamCamera:
         }
         self._start_s = time.monotonic() - 2
         self._visit_seconds = []
+
+    @property
+    def viewers(self):
+        """Returns the stream of each connection that its client has not closed."""
+        names = []
+        for connection, name in self._connections.copy().items():
+            poller = select.poll()
+            with contextlib.suppress(ValueError):  # it has just ended
+                poller.register(connection, select.POLLRDHUP)
+                if not poller.poll(0):
+                    names.append(name)
+        return names
 
     @contextlib.contextmanager
     def serving(self):
@@ -101,11 +113,11 @@ class MockTwoStreamCamera:
             connection.sendall(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % self.failure)
             return
 
-        self.viewers.append(name)
+        self._connections[connection] = name
         try:
             self._play(connection, name)
         finally:
-            self.viewers.remove(name)
+            del self._connections[connection]
 
     def _play(self, connection, name):
         size, fps, delay_s, seconds = self._streams[name]
