@@ -19,6 +19,15 @@ export function showState(target, state) {
   return target;
 }
 
+// Opens the sign-in page, once: after a sign-out every poll is refused, and each further navigation
+// would abort the one under way.
+let isLeaving = false;
+addEventListener("pageshow", () => { isLeaving = false; }); // the Back button may restore this page
+function openSignIn(address) {
+  if (!isLeaving) location.assign(address);
+  isLeaving = true;
+}
+
 // Returns a JSON response, or throws an Error with the server's message. options are those of fetch.
 export async function readJson(path, options = {}) {
   const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => {
@@ -26,7 +35,7 @@ export async function readJson(path, options = {}) {
   });
   // Only the server with sign-in marks its refusals; the local one asks for a token instead.
   if (answer.status === 401 && answer.headers.has("X-Sign-In")) {
-    location.assign(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+    openSignIn(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
   }
   // A reverse proxy answers with an HTML page of its own.
   if (!answer.ok && answer.headers.get("Content-Type")?.startsWith("text/html")) {
@@ -49,7 +58,7 @@ export async function showNavigation() {
   const button = Object.assign(element("button", "link", "Sign out"), { type: "button", title: `Signed in as ${account}` });
   button.addEventListener("click", async () => {
     await fetch("/api/logout", { method: "POST" });
-    location.assign("/login");
+    openSignIn("/login");
   });
   nav.append(button);
 }
