@@ -60,6 +60,7 @@ from edgesdk.inference.model_file import (
     real_path,
     weight_names,
 )
+from edgesdk.inference.onnx_shapes import with_card_shapes
 from edgesdk.inference.onnx_weights import external_locations
 from edgesdk.inference.session import CheckedSession, rows_agree
 from edgesdk.inference.worker import DeviceWorkers
@@ -172,7 +173,7 @@ class OnnxRuntime(PackageBackend):
         threads = options.threads or cores()
         threads_each = math.ceil(threads / options.parallel)
         is_exact = options.precision == "exact"
-        session = self._session(artifact.model.path, device, threads_each, is_exact)
+        session = self._session(artifact.model, device, threads_each, is_exact)
         graph = Graph(session, artifact.model)
         if device.partition(":")[0] not in graph.providers:
             raise DeviceUnavailable(
@@ -190,8 +191,9 @@ class OnnxRuntime(PackageBackend):
         release_memory()  # parsing the file has left a freed copy of the weights
         return OnnxSession(graph, tuple(batches), artifact, device, options)
 
-    def _session(self, path: Path, device: str, threads: int, is_exact: bool = False) -> Any:
-        """Returns the runtime's ``InferenceSession`` for the model at *path*."""
+    def _session(self, model: ModelFile, device: str, threads: int, is_exact: bool = False) -> Any:
+        """Returns the runtime's ``InferenceSession`` for *model*."""
+        path = model.path
         ort = self.module()
         options = ort.SessionOptions()
         options.intra_op_num_threads = threads
@@ -210,10 +212,11 @@ class OnnxRuntime(PackageBackend):
 
         try:
             weights = _read_weights(path, options)
+            source: str | bytes = os.fspath(real_path(path))
+            if model.is_resized and path.suffix == ".onnx":
+                source = with_card_shapes(model)  # the runtime has no function for that
             # Its fallback prints to standard output and hides the original error.
-            session = ort.InferenceSession(
-                os.fspath(real_path(path)), options, providers=providers, enable_fallback=0
-            )
+            session = ort.InferenceSession(source, options, providers=providers, enable_fallback=0)
         except Exception as error:
             raise self._load_error(path, device, error) from error
         del weights  # the runtime has copied them

@@ -166,6 +166,7 @@ class ModelFile:
         outputs: The card's output names.
         dtypes: The types of the card's inputs.
         decode: The kind of the card's ``[decode]``.
+        is_resized: Whether *inputs* are meant to replace the file's fixed sizes.
     """
 
     path: Path
@@ -175,6 +176,7 @@ class ModelFile:
     outputs: tuple[str, ...] = ()
     dtypes: Mapping[str, str] = field(default_factory=dict)
     decode: str = ""
+    is_resized: bool = False
 
     @classmethod
     def of(cls, path: Path | str, **fields: Any) -> ModelFile:

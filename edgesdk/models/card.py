@@ -247,6 +247,7 @@ class ModelCard:
             outputs,
             {spec.name: spec.dtype for spec in self.inputs_of(variant)},
             str(self.decode.__struct_config__.tag),
+            is_resized="@" in self.name,
         )
 
 
