@@ -123,7 +123,7 @@ def test_a_plain_run_has_every_step_with_python_tests_of_its_own(checkout):
 def test_a_failure_stops_the_other_steps(checkout):
     result = checkout.run(ENDLESS="slow-tests")
     assert result.returncode == 1
-    assert "output of lint" in result.stdout
+    assert result.stdout.endswith("== lint failed:\noutput of lint\nFAILED: lint\n")
     assert "slow-tests was stopped" in result.stdout
     assert "docs starts" not in result.stdout
 

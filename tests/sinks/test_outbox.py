@@ -105,7 +105,7 @@ def test_records_on_disk_survive_a_restart(tmp_path):
 
 
 CHILD = """
-import sys
+import sys, time
 from pathlib import Path
 from edgesdk.sinks.outbox import DiskOutbox
 from edgesdk.sinks.outbox import OutboxLimits
@@ -116,7 +116,7 @@ while True:
         outbox.put(str(number), "", b"x" * 200)
         number += 1
     while outbox.counts().undurable:
-        pass
+        time.sleep(0.001)
     print(number, flush=True)
 """
 
