@@ -20,6 +20,7 @@ BACKLOG_NS = 2_000_000_000
 BACKLOG_INFERENCES = 100
 # A backlog for less than this share of the time is forgotten: it is one frame's regions or crops.
 _HARMLESS_SHARE = 0.2
+_MAX_SLOWDOWN = 2
 
 
 class DeferredBatches:
@@ -58,6 +59,9 @@ class DeferredBatches:
         if backlog is None or not isinstance(model, LoadedModel):
             return
 
+        # A batch that is slow because the cores are taken says nothing for batching, and compiling
+        # would take them even more.
+        duration_ns = min(duration_ns, _MAX_SLOWDOWN * model.costs_ns[-1])
         total_ns, grown_ns = backlog
         now_ns = time.monotonic_ns()
         forgotten_ns = round(_HARMLESS_SHARE * (now_ns - grown_ns))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from edgesdk.inference.host import IdleMeter
 from edgesdk.support.time_units import SECOND
 
 _PERIOD_NS = SECOND
@@ -18,7 +19,9 @@ _HIGH_UTILISATION = 0.7
 _LOW_UTILISATION = 0.45
 # Each change loads the models again, so a rush must be over before it is undone.
 _CALM_NS = 60 * SECOND
-_FIRST_CALM_NS = 3 * SECOND
+# Threads that compete with the decoders for cores wait for each other, and are many times slower
+# than one. So a node begins with few, and takes more only if this many cores are idle.
+_MIN_IDLE_CORES = 0.4
 
 
 class ThreadPolicy:
@@ -28,27 +31,36 @@ class ThreadPolicy:
         self.threads = cores
         self._cores = cores
         self._calm_since_ns: int | None = None
-        self._required_calm_ns = _FIRST_CALM_NS
+        self._required_calm_ns = 0
+        self._last_idle_cores = 0.0
 
-    def update(self, cost_ns: int, deadline_ns: int, utilisation: float, now_ns: int) -> int:
+    def update(
+        self, cost_ns: int, deadline_ns: int, utilisation: float, idle_cores: float, now_ns: int
+    ) -> int:
         """Returns the thread count from now on.
 
         *cost_ns* is the duration of the slowest model on all cores, and *deadline_ns* the shortest
         deadline. *utilisation* is the share of time in which inferences ran, at the present count.
+        *idle_cores* is the machine's mean since the last call.
         """
         work_ns = cost_ns * self._cores
         min_threads = max(1, math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns)))
         min_threads = min(self._cores, min_threads)
-        if self.threads < self._cores and utilisation > _HIGH_UTILISATION:
+        # The utilisation also covers the period before, so the cores must have been idle in both.
+        has_idle_cores = min(idle_cores, self._last_idle_cores) >= _MIN_IDLE_CORES
+        self._last_idle_cores = idle_cores
+        if self.threads < self._cores and utilisation > _HIGH_UTILISATION and has_idle_cores:
             self.threads = self._cores
             self._required_calm_ns = _CALM_NS
         self.threads = max(self.threads, min_threads)
 
         if utilisation * self.threads / min_threads > _LOW_UTILISATION:
             self._calm_since_ns = None
-        elif self._calm_since_ns is None:
+            return self.threads
+
+        if self._calm_since_ns is None:
             self._calm_since_ns = now_ns
-        elif now_ns - self._calm_since_ns >= self._required_calm_ns:
+        if now_ns - self._calm_since_ns >= self._required_calm_ns:
             self.threads = min_threads
         return self.threads
 
@@ -70,6 +82,7 @@ class ThreadControl:
         self._measure = measure
         self._apply = apply
         self._next_ns = 0
+        self._idle_meter = IdleMeter()
 
     def poll(self, now_ns: int) -> None:
         if now_ns < self._next_ns:
@@ -77,4 +90,5 @@ class ThreadControl:
         self._next_ns = now_ns + _PERIOD_NS
         cost_ns, deadline_ns, utilisation = self._measure()
         if cost_ns:
-            self._apply(self._policy.update(cost_ns, deadline_ns, utilisation, now_ns))
+            idle_cores = self._idle_meter.measure(workers=())
+            self._apply(self._policy.update(cost_ns, deadline_ns, utilisation, idle_cores, now_ns))

@@ -13,14 +13,17 @@ SECOND = 10**9
 COST_NS = 10_000_000  # on 8 cores
 
 
-def counts(policy, deadline_s, utilisation, seconds):
+def counts(policy, deadline_s, utilisation, seconds, idle_cores=4):
     deadline_ns = round(deadline_s * SECOND)
-    return [policy.update(COST_NS, deadline_ns, utilisation, now * SECOND) for now in seconds]
+    return [
+        policy.update(COST_NS, deadline_ns, utilisation, idle_cores, now * SECOND)
+        for now in seconds
+    ]
 
 
 @pytest.mark.parametrize(("deadline_s", "threads"), [(2, 1), (0.5, 4), (0.1, 8), (0, 8)])
 def test_a_light_load_gets_the_threads_that_its_deadline_needs(deadline_s, threads):
-    assert counts(ThreadPolicy(8), deadline_s, 0.02, range(5)) == [8, 8, 8, threads, threads]
+    assert counts(ThreadPolicy(8), deadline_s, 0.02, range(5)) == [threads] * 5
 
 
 def test_a_load_that_one_thread_could_not_carry_keeps_all():
@@ -32,6 +35,13 @@ def test_a_rush_gets_all_threads_at_once_and_keeps_them_for_a_minute():
     counts(policy, 2, 0.02, range(5))
     assert counts(policy, 2, 0.9, [5]) == [8]
     assert counts(policy, 2, 0.02, range(6, 67)) == [8] * 60 + [1]
+
+
+def test_a_rush_gets_no_more_threads_while_other_work_has_the_cores():
+    policy = ThreadPolicy(8)
+    counts(policy, 2, 0.02, range(5), idle_cores=0.1)
+    assert counts(policy, 2, 0.9, range(5, 10), idle_cores=0.1) == [1] * 5
+    assert counts(policy, 2, 0.9, [10, 11]) == [1, 8]
 
 
 def test_a_shorter_deadline_gets_more_threads_at_once():
