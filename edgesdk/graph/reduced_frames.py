@@ -22,6 +22,9 @@ class ReducedFrame:
 
     *fetch* requests the main stream's frame, and must lead to one later call of :meth:`settle`. It
     is None if the main stream has failed.
+
+    Attributes:
+        has_detail: Whether the main stream's frame has arrived.
     """
 
     def __init__(
@@ -32,6 +35,7 @@ class ReducedFrame:
     ) -> None:
         self.small = small
         self.size = size
+        self.has_detail = False
         self._fetch = fetch
         self._full_view: FrameView | None = None
         self._callbacks: list[Callable[[], object]] = []
@@ -79,6 +83,7 @@ class ReducedFrame:
         with None if that is not available."""
         if detail is not None and detail.size == self.size:
             self._full_view = detail
+            self.has_detail = True
         self._fetch = None
 
         callbacks, self._callbacks = self._callbacks, []

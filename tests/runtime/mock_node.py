@@ -26,9 +26,8 @@ CARD = SimpleNamespace(
 def mock_detect(region):
     """Finds bright rectangles that are at least 30 px tall in the model's input."""
     x1, y1, x2, y2 = region.box or (0, 0, *region.image.shape[1::-1])
-    _, _, blobs, _ = cv2.connectedComponentsWithStats(
-        (region.image[y1:y2, x1:x2] > 150).view(np.uint8)
-    )
+    grey = np.atleast_3d(region.image)[y1:y2, x1:x2, 0]
+    _, _, blobs, _ = cv2.connectedComponentsWithStats((grey > 150).view(np.uint8))
     least = 30 * max(x2 - x1, y2 - y1) / 416
     boxes = [(x1 + x, y1 + y, x1 + x + w, y1 + y + h) for x, y, w, h in blobs[1:, :4] if h >= least]
     n = len(boxes)
@@ -41,7 +40,9 @@ class MockNode:
 
     name = "mock"
 
-    def __init__(self, apps, *, size=(1920, 1080), lossless=True, heads=None, history=None):
+    def __init__(
+        self, apps, *, size=(1920, 1080), lossless=True, heads=None, history=None, budget=None
+    ):
         self.size, self.heads, self.history = size, heads, history
         self.pending, self.inferences, self.frames = [], 0, 0
         self.results = {app.name: [] for app in apps}
@@ -50,7 +51,10 @@ class MockNode:
         streams = {
             name: ResultStream(ledger.channel(name, "c"), self._deliver) for name in self.results
         }
-        ports = {s.index: Port(0, 8, CARD, exact=s.planned.exact) for s in graph.inferences}
+        ports = {
+            stage.index: Port(0, 8, CARD, exact=stage.planned.exact, search_budget=budget)
+            for stage in graph.inferences
+        }
         clocks = {index: StageClock("", "") for index in graph.stages}
         self.pipeline = CameraPipeline(graph, streams, ports, clocks, self, lossless=lossless)
 

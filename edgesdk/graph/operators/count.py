@@ -49,13 +49,15 @@ class CountedBefore:
 
     After a restart, objects such as parked cars have new track ids. So as many new tracks are
     exempt as the earlier counter last had in view: any track in the first frame, and those that
-    appear standing in the next few.
+    appear standing in the next few, or until the detector has searched the whole frame.
     """
 
     def __init__(self) -> None:
         self._exemptions_left = 0
         self._frame_count = 0
-        self._first_frame_ns = 0
+        # The first frame, or the last one of a search that is spread over several.
+        self._searched_frame = 0
+        self._searched_ns = 0
 
     def expect(self, objects: int) -> None:
         """Sets the number of tracks to exempt. It has no effect after the first frame."""
@@ -69,11 +71,13 @@ class CountedBefore:
 
     def remove_from(self, tracks: list[int], info: FrameInfo, context: TrackContext) -> list[int]:
         """Takes the new *tracks* of the next frame, and returns those that are not exempt."""
-        if not self._frame_count:
-            self._first_frame_ns = info.capture_mono_ns
         self._frame_count += 1
-        elapsed_ns = info.capture_mono_ns - self._first_frame_ns
-        if self._frame_count > _REAPPEARANCE_FRAMES and elapsed_ns > _REAPPEARANCE_NS:
+        if self._frame_count == 1 or context.is_searching:
+            self._searched_frame = self._frame_count
+            self._searched_ns = info.capture_mono_ns
+        later_frames = self._frame_count - self._searched_frame
+        elapsed_ns = info.capture_mono_ns - self._searched_ns
+        if later_frames >= _REAPPEARANCE_FRAMES and elapsed_ns > _REAPPEARANCE_NS:
             self._exemptions_left = 0
 
         tracks_to_count = []

@@ -19,6 +19,7 @@ DEFAULT_THRESHOLD = 0.004
 _DEFAULT_SENSITIVITY = 10
 # A gate that must pass frames more often than this cannot work with those of an idle camera.
 _MIN_IDLE_INTERVAL_NS = 5 * SECOND
+_BRIEF_OPENING_NS = 2 * SECOND
 
 # A frame with a side above _LARGE_FRAME_SIDE gets a finer copy, with one pixel for each cell of
 # _CELL_SIDE pixels, as a 768x576 frame has. An 80 px person would otherwise be a single pixel of a
@@ -112,6 +113,7 @@ class Gate:
         self._last_frame_ns = 0
         self._last_motion_ns = 0
         self._last_pass_ns = 0
+        self._open_until_ns = 0
 
     @property
     def still_ns(self) -> int:
@@ -131,6 +133,11 @@ class Gate:
         """Marks where motion opens the gate, in an image of the whole frame that has *shape*."""
         return GateAreas(FrameView(np.zeros(shape, np.uint8)), shape, *self._polygons).counted
 
+    def open_briefly(self, now_ns: int) -> None:
+        """Passes the frames of the next moments, though nothing moves. A still camera delivers few,
+        and a tracker needs two to confirm an object."""
+        self._open_until_ns = now_ns + _BRIEF_OPENING_NS
+
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now_ns = info.capture_mono_ns
         grey = self._grey_copy(view)
@@ -149,7 +156,7 @@ class Gate:
         if self._has_motion(grey, now_ns):
             self._last_motion_ns = now_ns
             return self._pass(now_ns)
-        if now_ns - self._last_motion_ns < self._hold_ns:
+        if now_ns - self._last_motion_ns < self._hold_ns or now_ns < self._open_until_ns:
             return self._pass(now_ns)
         if self._every_ns is not None and now_ns - self._last_pass_ns >= self._every_ns:
             return self._pass(now_ns)
@@ -168,6 +175,7 @@ class Gate:
         import cv2
 
         self._first_frame_ns = now_ns
+        self._open_until_ns = 0
         self._mean_contrast = 0.0
         self._recent_blobs.clear()
         if any(self._polygons):

@@ -28,6 +28,7 @@ class TrackContext(NamedTuple):
         view_moves: Whether the whole view moves, as when a camera pans.
         is_pan: Whether that is a mounted camera's motion, and not a hand-held one's or a cut.
         resting_ids: The tracks of objects that were in view before a restart, and have not moved.
+        is_searching: Whether the detector has yet to search parts of the frame.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -35,6 +36,7 @@ class TrackContext(NamedTuple):
     view_moves: bool = False
     is_pan: bool = False
     resting_ids: frozenset[int] = frozenset()
+    is_searching: bool = False
 
     def earlier_box(self, track: int, box: Box) -> Box | None:
         """Returns the first box of *track* if this frame has confirmed it at *box*, else None.

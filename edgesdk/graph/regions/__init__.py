@@ -1,7 +1,8 @@
 """Detection on regions of a large frame, at the resolution that small objects need.
 
 :class:`RegionPlanner` chooses the regions of each frame, and :func:`merge` joins their detections.
-Everything here is pure: the runtime submits the regions as ordinary frame groups.
+Everything here is pure: the runtime submits the regions, or the mosaics that they are packed into,
+as ordinary frame groups.
 """
 
 from edgesdk.graph.regions.layout import MAX_REGIONS, Layout, Region, as_detections

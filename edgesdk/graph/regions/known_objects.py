@@ -45,6 +45,8 @@ class KnownObjects:
         self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)
         self._clear_boxes = self._objects.boxes
         self._lost: list[tuple[Target, int]] = []  # with the retries left
+        # The last argument and result of _moving(), which a frame needs several times.
+        self._last_moving: tuple[MotionMap, NDArray[np.bool_]] | None = None
 
     @property
     def has_large_object(self) -> bool:
@@ -52,8 +54,13 @@ class KnownObjects:
         boxes = self._objects.boxes[self._objects.scores >= _CREDIBLE_SCORE]
         return bool((object_sizes(boxes) >= self._layout.large_size).any())
 
+    @property
+    def lost(self) -> list[Target]:
+        """Returns the objects that were just lost."""
+        return [target for target, _ in self._lost]
+
     def targets(self, motion: MotionMap, sweep_step: int) -> tuple[list[Target], list[Target]]:
-        """Returns the objects that move or were just lost, and those that are overdue."""
+        """Returns the objects that move, and those that are overdue."""
         is_credible = self._objects.scores >= _CREDIBLE_SCORE
         boxes = self._objects.boxes[is_credible]
         is_moving = self._moving(motion)[is_credible]
@@ -67,26 +74,34 @@ class KnownObjects:
             for row in np.flatnonzero(is_clear & is_moving).tolist():
                 targets[row] = targets[row]._replace(size=max(large_size, targets[row].size))
 
-        moving_targets = [target for target, _ in self._lost]
+        moving_targets = []
         overdue_targets = []
         for row, target in enumerate(targets):
             if is_moving[row]:
                 moving_targets.append(target)
             elif is_overdue[row]:
-                overdue_targets.append(target)
+                # The result is repeated for long, and without context a post can seem a person.
+                overdue_targets.append(target._replace(context="wide"))
         return moving_targets, overdue_targets
+
+    def count_found(self, detections: Detections, motion: MotionMap) -> tuple[int, int]:
+        """Returns how many credible objects move, and how many of them *detections* touch."""
+        is_expected = (self._objects.scores >= _CREDIBLE_SCORE) & self._moving(motion)
+        boxes = self._objects.boxes[is_expected]
+        return len(boxes), int(_is_touched(boxes, detections).sum())
 
     def unchanged(
         self,
         regions: Sequence[Region],
+        scales: Sequence[float],
         region_detections: Sequence[Detections],
         motion: MotionMap | None,
         sweep_step: int,
     ) -> Detections:
         """Returns the known objects to repeat in a frame: those that do not move, and that none of
-        its *regions* has examined. *region_detections* has the detections of each region."""
+        its *regions* has examined. *scales* and *region_detections* have an entry per region."""
         objects = self._objects
-        if motion is None:
+        if motion is None or self._moving(motion).all():
             return Detections.empty()
 
         no_boxes = objects.boxes[:0]  # there may be no regions
@@ -96,8 +111,10 @@ class KnownObjects:
         is_overdue = self._overdue(sweep_step)
 
         # A region that is only just fine enough can confirm a parked object, but not end it.
-        is_shown = shown_by(objects.boxes, regions, self._layout)
-        is_shown_in_detail = shown_by(objects.boxes, regions, self._layout, _RESOLUTION_MARGIN)
+        is_shown = shown_by(objects.boxes, regions, scales, self._layout)
+        is_shown_in_detail = shown_by(
+            objects.boxes, regions, scales, self._layout, _RESOLUTION_MARGIN
+        )
         is_examined = np.where(is_found | is_weak | is_overdue, is_shown, is_shown_in_detail)
 
         # A weak detection gets no region that could confirm it.
@@ -147,8 +164,14 @@ class KnownObjects:
             steps[motion.affects(detections.boxes) & ~is_repeated] = _UNCONFIRMED
         self._objects = detections
         self._confirmed_steps = steps
+        self._last_moving = None
 
     def _moving(self, motion: MotionMap) -> NDArray[np.bool_]:
+        if self._last_moving is None or self._last_moving[0] is not motion:
+            self._last_moving = motion, self._find_moving(motion)
+        return self._last_moving[1]
+
+    def _find_moving(self, motion: MotionMap) -> NDArray[np.bool_]:
         """Marks the objects with motion, except small parked ones that a large object passes."""
         boxes = self._objects.boxes
         sizes = object_sizes(boxes)
@@ -158,6 +181,8 @@ class KnownObjects:
         is_credible = self._objects.scores >= _CREDIBLE_SCORE
 
         is_passing = has_motion & was_moving & is_large & is_credible
+        if not is_passing.any():
+            return has_motion
         margins = sizes[:, None] * [-_PATH_MARGIN, -_PATH_MARGIN, _PATH_MARGIN, _PATH_MARGIN]
         paths = (boxes + margins)[is_passing]
         is_in_a_path = (iou(boxes[:, None], paths[None]) > 0).any(axis=1)
@@ -171,9 +196,8 @@ class KnownObjects:
                 target = target._replace(size=target.size / _RESOLUTION_MARGIN)
             candidates.append((target, _RETRIES))
 
-        candidate_boxes = np.reshape([target.box for target, _ in candidates], (-1, 1, 4))
-        detected_boxes = detections.boxes[detections.scores >= _CREDIBLE_SCORE / 2]
-        is_found = (iou(candidate_boxes, detected_boxes[None]) > 0).any(axis=1)
+        candidate_boxes = np.reshape([target.box for target, _ in candidates], (-1, 4))
+        is_found = _is_touched(candidate_boxes, detections)
         self._lost = [candidates[row] for row in np.flatnonzero(~is_found)]
 
     def _rows_of(self, detections: Detections) -> NDArray[np.int64]:
@@ -189,6 +213,12 @@ class KnownObjects:
 def _at_same_place(boxes: NDArray[Any], known_boxes: NDArray[Any]) -> NDArray[np.bool_]:
     """Marks the pairs ``[n, m]`` of *boxes* ``[n, 4]`` and *known_boxes* ``[m, 4]`` that match."""
     return iou(boxes[:, None], known_boxes[None]) > _SAME_PLACE_IOU
+
+
+def _is_touched(boxes: NDArray[Any], detections: Detections) -> NDArray[np.bool_]:
+    """Marks each of *boxes* ``[n, 4]`` that overlaps any but the weakest *detections*."""
+    detected_boxes = detections.boxes[detections.scores >= _CREDIBLE_SCORE / 2]
+    return np.asarray((iou(boxes[:, None], detected_boxes[None]) > 0).any(axis=1))
 
 
 def _keys_of(detections: Detections) -> list[tuple[float, ...]]:

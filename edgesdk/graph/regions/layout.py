@@ -33,6 +33,7 @@ _SCALE_TOLERANCE = 1.05
 _MARGIN_OF_TILE = 0.03
 _MARGIN_OF_TARGET = 0.15
 _MAX_MARGIN_OF_TILE = 0.1
+_BORDER_PIXELS = 6
 
 MIN_OBJECT_SIZE = 28.0
 """The :func:`object_size` in the model's input from which detectors are reliable: a person of
@@ -50,11 +51,12 @@ class Region(NamedTuple):
 
 class Target(NamedTuple):
     """A *box* that must be examined, and the *size* of the smallest object expected in it, in frame
-    pixels; 0 if that is unknown."""
+    pixels; 0 if that is unknown. *context* is how much of its surroundings the detector needs."""
 
     box: Box
     kind: Kind
     size: float = 0.0
+    context: Literal["included", "near", "wide"] = "near"
 
 
 def as_detections(regions: Sequence[Region]) -> Detections:
@@ -77,9 +79,17 @@ def intersects(first: Box, second: Box) -> bool:
     return all(first[axis] < second[axis + 2] and second[axis] < first[axis + 2] for axis in (0, 1))
 
 
+def union(first: Box, second: Box) -> Box:
+    """Returns the smallest box that contains both."""
+    left = min(first[0], second[0])
+    top = min(first[1], second[1])
+    return left, top, max(first[2], second[2]), max(first[3], second[3])
+
+
 def object_sizes(boxes: NDArray[Any]) -> NDArray[Any]:
     """Returns the :func:`object_size` of each of *boxes* ``[..., 4]``."""
-    return np.asarray(np.sqrt((boxes[..., 2:] - boxes[..., :2]).clip(0).prod(axis=-1)))
+    sides = np.maximum(boxes[..., 2:] - boxes[..., :2], 0)
+    return np.asarray(np.sqrt(sides[..., 0] * sides[..., 1]))
 
 
 def object_size(box: Sequence[float]) -> float:
@@ -97,6 +107,7 @@ class Layout:
     Attributes:
         whole: The region of the whole area.
         tile: The width and height of a tile.
+        tile_scale: Its scale.
         is_small: Whether the area is too small to be split.
         large_size: The :func:`object_size` from which an object is found in the whole area.
         tiny_size: The :func:`object_size` below which an object is unreliable even in a tile.
@@ -105,15 +116,15 @@ class Layout:
     def __init__(self, area: Box, model_size: tuple[int, int]) -> None:
         self.area = area
         self.whole = Region(area, "frame")
-        self._model_size = model_size
+        self.model_size = model_size
         self._size = area[2] - area[0], area[3] - area[1]
-        self._tile_scale = max(_TILE_SCALE, _MIN_TILE_SIDE / max(model_size))
-        self.tile = self._sides(self._tile_scale)
+        self.tile_scale = max(_TILE_SCALE, _MIN_TILE_SIDE / max(model_size))
+        self.tile = self._sides(self.tile_scale)
         self.is_small = all(
             self._size[axis] <= _MAX_UNSPLIT_RATIO * self.tile[axis] for axis in (0, 1)
         )
         self.large_size = MIN_OBJECT_SIZE * self.scale_of(area)
-        self.tiny_size = _TINY_OBJECT_SIZE * self._tile_scale
+        self.tiny_size = _TINY_OBJECT_SIZE * self.tile_scale
 
     def tiles(self, limit: int = MAX_REGIONS) -> list[Region]:
         """Returns overlapping tiles, and last the whole area for objects larger than a tile.
@@ -123,7 +134,7 @@ class Layout:
         if self.is_small:
             return [self.whole]
 
-        scale = self._tile_scale
+        scale = self.tile_scale
         max_tiles = max(1, limit - 1)
         grid = self._grid(self.area, scale)
         while len(grid) > max_tiles:
@@ -142,7 +153,7 @@ class Layout:
         """
         pieces = []
         for target in targets:
-            for box in self._grid(target.box, self._scale_for(target.size)):
+            for box in self._grid(target.box, self.scale_for(target.size)):
                 pieces.append(target._replace(box=box))
 
         # Any of these orders can give the best packing.
@@ -157,13 +168,17 @@ class Layout:
 
     def scale_of(self, box: Sequence[float]) -> float:
         """Returns the scale of a region."""
-        width, height = self._model_size
+        width, height = self.model_size
         return max((box[2] - box[0]) / width, (box[3] - box[1]) / height)
 
     def resolves(self, regions: NDArray[Any], objects: NDArray[Any]) -> NDArray[np.bool_]:
         """Marks where the scale of *regions* suits *objects*: boxes ``[..., 4]``, broadcast."""
-        scales = ((regions[..., 2:] - regions[..., :2]) / self._model_size).max(axis=-1)
-        suitable_scales = np.maximum(self._tile_scale, object_sizes(objects) / MIN_OBJECT_SIZE)
+        scales = ((regions[..., 2:] - regions[..., :2]) / self.model_size).max(axis=-1)
+        return self.suits(scales, objects)
+
+    def suits(self, scales: NDArray[Any], objects: NDArray[Any]) -> NDArray[np.bool_]:
+        """Marks where *scales* suit the boxes *objects* ``[..., 4]``; they are broadcast."""
+        suitable_scales = np.maximum(self.tile_scale, object_sizes(objects) / MIN_OBJECT_SIZE)
         return np.asarray(scales <= _SCALE_TOLERANCE * suitable_scales)
 
     def fits(self, box: Sequence[float]) -> bool:
@@ -177,8 +192,10 @@ class Layout:
         tile_side = max(self.tile)
         box_side = max(box[2] - box[0], box[3] - box[1])
         margin = _MARGIN_OF_TILE * tile_side + _MARGIN_OF_TARGET * box_side
-        margin = min(margin, _MAX_MARGIN_OF_TILE * tile_side)
+        return self.with_margin(box, min(margin, _MAX_MARGIN_OF_TILE * tile_side))
 
+    def with_margin(self, box: Sequence[float], margin: float) -> Box:
+        """Returns *box* with *margin* pixels more on each side, clipped to the area."""
         x1, y1, x2, y2 = self.area
         left = min(max(x1, int(box[0] - margin)), x2 - 1)
         top = min(max(y1, int(box[1] - margin)), y2 - 1)
@@ -186,22 +203,26 @@ class Layout:
         bottom = min(y2, int(box[3] + margin))
         return left, top, max(right, left + 1), max(bottom, top + 1)
 
-    def _scale_for(self, size: float) -> float:
-        """Returns the largest scale for an object of *size*."""
-        return max(self._tile_scale, size / MIN_OBJECT_SIZE)
+    def is_at_border(self, box: Box) -> bool:
+        """Returns whether the area's border may cut off an object with this *box*."""
+        return any(abs(box[side] - self.area[side]) < _BORDER_PIXELS for side in range(4))
+
+    def scale_for(self, size: float) -> float:
+        """Returns the largest scale at which an object of *size* is found."""
+        return max(self.tile_scale, size / MIN_OBJECT_SIZE)
 
     def _sides(self, scale: float) -> tuple[int, int]:
         """Returns the width and height of a region with this *scale*."""
-        return round(self._model_size[0] * scale), round(self._model_size[1] * scale)
+        return round(self.model_size[0] * scale), round(self.model_size[1] * scale)
 
     def _pack(self, pieces: Sequence[Target]) -> list[Target]:
         """Joins *pieces* into groups that each fit one region, by first fit."""
         groups: list[Target] = []
         for piece in pieces:
             for index, group in enumerate(groups):
-                box = _union(group.box, piece.box)
+                box = union(group.box, piece.box)
                 size = min(group.size, piece.size)
-                if self.scale_of(box) <= self._scale_for(size):
+                if self.scale_of(box) <= self.scale_for(size):
                     groups[index] = Target(box, group.kind, size)
                     break
             else:
@@ -213,7 +234,7 @@ class Layout:
         if group.size >= self.large_size:
             return self.whole
 
-        scale = max(self.scale_of(group.box), _MIN_CROP_SHARE * self._scale_for(group.size))
+        scale = max(self.scale_of(group.box), _MIN_CROP_SHARE * self.scale_for(group.size))
         starts = []
         ends = []
         for axis, full_side in enumerate(self._sides(scale)):
@@ -231,12 +252,6 @@ class Layout:
         columns = _spans(box[0], box[2], width)
         rows = _spans(box[1], box[3], height)
         return [(x1, y1, x2, y2) for (y1, y2), (x1, x2) in itertools.product(rows, columns)]
-
-
-def _union(first: Box, second: Box) -> Box:
-    left = min(first[0], second[0])
-    top = min(first[1], second[1])
-    return left, top, max(first[2], second[2]), max(first[3], second[3])
 
 
 def _spans(start: int, end: int, side: int) -> list[tuple[int, int]]:

@@ -58,12 +58,14 @@ def merge(
     regions: Sequence[Region],
     layout: Layout | Box,
     still: Detections | None = None,
+    scales: Sequence[float] | None = None,
 ) -> Detections:
     """Returns the detections of one frame, best first.
 
     *region_detections* has the detections of each of *regions*, in frame pixels. The edges of the
     *layout*'s area cut nothing off. *still* has earlier detections of stationary objects that no
     crop shows. Given only an area as the *layout*, no region counts as too coarse for an object.
+    *scales* has the factor by which each region was scaled down, unless each filled the input.
     """
     if not isinstance(layout, Layout):
         x1, y1, x2, y2 = layout
@@ -80,7 +82,9 @@ def merge(
     if len(parts) == 1 or not any(map(len, parts)):
         return parts[0]
 
-    candidates = _candidates(parts, np.array(region_boxes, np.float32), regions, layout)
+    if scales is None:
+        scales = [layout.scale_of(region.box) for region in regions]
+    candidates = _candidates(parts, np.array(region_boxes, np.float32), regions, scales, layout)
     clusters = _clusters(_matching_pairs(candidates), candidates.region_indices)
     objects, is_partial = _fuse(candidates, clusters)
     kept_rows = np.flatnonzero(~_redundant(objects, is_partial))
@@ -88,7 +92,11 @@ def merge(
 
 
 def _candidates(
-    parts: Sequence[Detections], part_boxes: Array, regions: Sequence[Region], layout: Layout
+    parts: Sequence[Detections],
+    part_boxes: Array,
+    regions: Sequence[Region],
+    scales: Sequence[float],
+    layout: Layout,
 ) -> _Candidates:
     """Collects the best detections of *parts*, which were found in *part_boxes* ``[parts, 4]``. The
     first parts are those of the frame's *regions*; a further one has repeated detections."""
@@ -100,9 +108,9 @@ def _candidates(
     region_boxes = part_boxes[region_indices]
     interiors = _interiors(part_boxes, layout.area)[region_indices]
     is_cut = ~_is_inside(detections.boxes, interiors)
-    is_new = region_indices < len(regions)
-    is_coarse = ~layout.resolves(region_boxes, detections.boxes) & is_new
-    is_superseded = (is_cut | is_coarse) & shown_by(detections.boxes, regions, layout)
+    part_scales = np.array([*scales, 0.0])  # a repeated detection is never coarse
+    is_coarse = ~layout.suits(part_scales[region_indices], detections.boxes)
+    is_superseded = (is_cut | is_coarse) & shown_by(detections.boxes, regions, scales, layout)
     return _Candidates(detections, region_indices, region_boxes, is_cut, is_coarse, is_superseded)
 
 
@@ -124,6 +132,8 @@ def _matching_pairs(candidates: _Candidates) -> list[tuple[int, int]]:
     has_same_label = detections.label_ids[better] == detections.label_ids[worse]
     regions_differ = candidates.region_indices[better] != candidates.region_indices[worse]
     may_match = has_same_label & regions_differ
+    if not may_match.any():
+        return []
     better = better[may_match]
     worse = worse[may_match]
 
@@ -172,12 +182,12 @@ def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detection
     box_sources = []  # for each object, the rows that define its box
     is_partial = []
     for rows in clusters:
-        if candidates.is_superseded[rows].all():
+        if all(candidates.is_superseded[row] for row in rows):
             continue
         source_rows, is_whole = _box_source(candidates, rows)
-        source_boxes = detections.boxes[source_rows]
+        lefts, tops, rights, bottoms = zip(*detections.boxes[source_rows].tolist(), strict=True)
         best_rows.append(rows[0])
-        boxes.append([*source_boxes[:, :2].min(axis=0), *source_boxes[:, 2:].max(axis=0)])
+        boxes.append([min(lefts), min(tops), max(rights), max(bottoms)])
         box_sources.append(source_rows)
         is_partial.append(not is_whole)
 
@@ -193,6 +203,9 @@ def _box_source(candidates: _Candidates, rows: Array) -> tuple[Array, bool]:
     """Returns those of a cluster's *rows* whose union is the object's box, and whether that is one
     uncut box. It prefers the best uncut box at a sufficient resolution, then the best uncut one,
     and otherwise takes all credible fragments."""
+    if len(rows) == 1:  # as for most objects
+        return rows, not candidates.is_cut[rows[0]]
+
     scores = candidates.detections.scores
     credible_rows = rows[scores[rows] >= _CREDIBLE_SHARE * scores[rows[0]]]
     uncut_rows = credible_rows[~candidates.is_cut[credible_rows]]
@@ -213,6 +226,8 @@ def _most_confident(keypoints: Array) -> Array:
 def _redundant(detections: Detections, is_partial: Array) -> Array:
     """Marks duplicates of a better box, and partial boxes that lie within a credible one."""
     better, worse = _intersecting_pairs(detections)
+    if not len(better):
+        return np.zeros(len(detections), np.bool_)
     better_boxes = detections.boxes[better]
     worse_boxes = detections.boxes[worse]
     shared_areas = _area(_intersection(better_boxes, worse_boxes))
@@ -234,12 +249,18 @@ def _redundant(detections: Detections, is_partial: Array) -> Array:
     return is_redundant
 
 
-def shown_by(boxes: Array, regions: Sequence[Region], layout: Layout, margin: float = 1.0) -> Array:
+def shown_by(
+    boxes: Array,
+    regions: Sequence[Region],
+    scales: Sequence[float],
+    layout: Layout,
+    margin: float = 1.0,
+) -> Array:
     """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting edges
-    and at a scale that would suit it if it were *margin* times smaller."""
+    and at one of *scales* that would suit it if it were *margin* times smaller."""
     region_boxes = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
     is_inside = _is_inside(boxes[:, None], _interiors(region_boxes, layout.area)[None])
-    is_resolved = layout.resolves(region_boxes[None], boxes[:, None] / margin)
+    is_resolved = layout.suits(np.array(scales)[None], boxes[:, None] / margin)
     return np.asarray((is_inside & is_resolved).any(axis=1))
 
 
@@ -266,7 +287,8 @@ def _intersection(first: Array, second: Array) -> Array:
 
 
 def _area(boxes: Array) -> Array:
-    return np.asarray(np.maximum(boxes[..., 2:] - boxes[..., :2], 0).prod(axis=-1))
+    sides = np.maximum(boxes[..., 2:] - boxes[..., :2], 0)
+    return np.asarray(sides[..., 0] * sides[..., 1])
 
 
 def iou(first: Array, second: Array) -> Array:

@@ -4,6 +4,9 @@ In mode ``auto``, an object is examined again while there is motion at its posit
 that suits its size. Otherwise its last detection is repeated, so a full car park costs no more
 inferences than an empty one. Every few seconds, the *sweep* adds the next tile of the frame, in
 turn. It finds stationary objects, and confirms known ones or finds that they are gone.
+
+A region is a *crop*, which takes an inference of its own, or a *patch*, which shares a mosaic with
+others.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,8 +24,11 @@ from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.regions.known_objects import KnownObjects
 from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, Target, intersects
 from edgesdk.graph.regions.merging import merge
+from edgesdk.graph.regions.mosaics import Mosaic, unpack
 from edgesdk.graph.regions.motion import MotionLocator, MotionMap
+from edgesdk.graph.regions.patches import PatchRecord, mosaic_share, mosaics_for
 from edgesdk.graph.regions.search import MotionSearch
+from edgesdk.graph.regions.sweep import Sweep
 from edgesdk.support import deprecated
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
@@ -31,8 +38,13 @@ MODES = ("frame", "tiles", "motion", "auto")
 _CELLS_PER_TILE = 80
 # Mode "motion" knows no objects, so one that pauses keeps its region for this long.
 _MOTION_HOLD_NS = 2 * SECOND
-_SWEEP_STEP_NS = 2 * SECOND
-_COSTLY_SWEEP_STEP_NS = 25 * SECOND  # if a main stream is decoded for the sweep alone
+# A change of the whole scene that lasts longer is not a light, but rain or a moving camera.
+_BRIEF_CHANGE_NS = 2 * SECOND
+# A fuller mosaic costs as much as a crop even on a CPU, and the crop shows more context.
+_MAX_SPARSE_SHARE = 0.65
+# A patch that needs a camera's main stream counts as this many more inferences. Otherwise every
+# twig would keep that stream decoded.
+_MAIN_STREAM_COST = 1.0
 
 
 def keeps_state(params: Mapping[str, Any]) -> bool:
@@ -42,18 +54,47 @@ def keeps_state(params: Mapping[str, Any]) -> bool:
 
 class FramePlan(NamedTuple):
     """The *regions* of the frame captured at *captured_ns*. *moving* has the boxes of motion, and
-    *motion* the map that they come from. Both are None if motion was not located."""
+    *motion* the map that they come from. Both are None if motion was not located. The first
+    regions are the patches of *mosaics*, in order. Their objects can be found in a copy of the
+    frame that is up to *patch_scale* times smaller."""
 
     regions: Sequence[Region]
     layout: Layout
     captured_ns: int
     moving: Sequence[Box] | None = None
     motion: MotionMap | None = None
+    mosaics: Sequence[Mosaic] = ()
+    patch_scale: float = math.inf
+
+    @property
+    def crops(self) -> Sequence[Region]:
+        """The regions that are in no mosaic."""
+        return self.regions[sum(len(mosaic.patches) for mosaic in self.mosaics) :]
+
+    @property
+    def image_count(self) -> int:
+        """The inferences that it needs."""
+        return len(self.mosaics) + len(self.crops)
+
+    @property
+    def scales(self) -> list[float]:
+        """The factor by which each region is scaled down for the model."""
+        scales = []
+        for mosaic in self.mosaics:
+            scales += [patch.scale for patch in mosaic.patches]
+        return scales + [self.layout.scale_of(crop.box) for crop in self.crops]
 
     @property
     def finest_scale(self) -> float:
-        """The least factor by which the model scales a region down; infinite without regions."""
-        return min((self.layout.scale_of(region.box) for region in self.regions), default=math.inf)
+        """The factor by which the frame may be scaled down for all regions; infinite without."""
+        return min([self.patch_scale, *(self.layout.scale_of(crop.box) for crop in self.crops)])
+
+    def by_region(self, image_detections: Sequence[Detections]) -> list[Detections]:
+        """Returns each region's detections, given those of each mosaic and then of each crop."""
+        region_detections = []
+        for mosaic, detections in zip(self.mosaics, image_detections, strict=False):
+            region_detections += unpack(mosaic, detections)
+        return [*region_detections, *image_detections[len(self.mosaics) :]]
 
 
 class RegionPlanner:
@@ -61,8 +102,9 @@ class RegionPlanner:
 
     *mode* is ``tiles``, ``motion`` or ``auto``. *model_size* is the width and height of the
     model's input, and *keypoint_count* its key points per object. Motion in the polygons *ignore*
-    gets no regions. Time is capture time. The state starts again when the source reconnects,
-    changes its size or its clock goes back.
+    gets no regions. With *packs*, mode ``auto`` plans mosaics where they are cheaper than crops.
+    Time is capture time. The state starts again when the source reconnects, changes its size or its
+    clock goes back.
     """
 
     def __init__(
@@ -71,8 +113,11 @@ class RegionPlanner:
         model_size: tuple[int, int],
         keypoint_count: int = 0,
         ignore: Sequence[Points] = (),
+        *,
+        packs: bool = False,
     ) -> None:
         self.mode = mode
+        self._packs = packs
         self._ignore = ignore
         self._model_size = model_size
         self._incarnation = 0
@@ -83,20 +128,34 @@ class RegionPlanner:
 
     def _restart(self, area: Box) -> None:
         self._layout = Layout(area, self._model_size)
-        *tiles, whole = self._layout.tiles()
-        self._sweep_regions = [*(Region(tile.box, "sweep") for tile in tiles), whole]
-        self._sweep_step = 0
-        self._last_sweep_ns = 0
+        self._sweep = Sweep(self._layout)
+        self._patch_record = PatchRecord()
+        self._change_started_ns: int | None = None  # set while the whole scene changes
 
         hold_ns = _MOTION_HOLD_NS if self.mode == "motion" else 0
         cell_side = max(self._layout.tile) / _CELLS_PER_TILE
         self._motion = MotionLocator(cell_side, hold_ns, self._ignore)
         self._search = MotionSearch()
-        self._known_objects = KnownObjects(self._layout, len(self._sweep_regions))
+        self._known_objects = KnownObjects(self._layout, self._sweep.length)
         self._known_objects_ns = 0  # the capture time of the frame that they are from
 
-    def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
-        """Returns at most *limit* regions for a frame; none if nothing needs to be examined."""
+    @property
+    def is_searching(self) -> bool:
+        """Returns whether tiles of a search are left for later frames; see :meth:`plan`."""
+        return self._sweep.is_searching
+
+    def plan(
+        self,
+        view: FrameView,
+        info: FrameInfo,
+        limit: int = MAX_REGIONS,
+        spare_tiles: int = MAX_REGIONS,
+    ) -> FramePlan:
+        """Returns at most *limit* inferences for a frame; none if nothing needs to be examined.
+
+        In the first frame, and after the whole scene has changed, mode ``auto`` searches all tiles.
+        It takes up to *spare_tiles* of them now, and leaves the others to later frames.
+        """
         now_ns = info.capture_mono_ns
         area = view.area
         is_same_stream = area == self._layout.area and info.incarnation == self._incarnation
@@ -110,14 +169,14 @@ class RegionPlanner:
         if self.mode == "motion":
             plan = self._plan_motion(self._motion.step(view, area, now_ns), now_ns)
         elif self.mode == "auto" and not layout.is_small:
-            plan = self._plan_auto(self._motion.step(view, area, now_ns), now_ns)
-            if plan is not None and len(plan.regions) < limit:
-                plan = self._with_sweep(plan, view)
+            plan = self._plan_auto(view, spare_tiles, now_ns)
 
-        # Fall back to tiles if there is no plan, or if tiles need fewer regions.
-        if plan is None or len(plan.regions) > min(limit, len(self._sweep_regions)):
-            self._last_sweep_ns = now_ns
+        # Fall back to tiles if there is no plan, or if tiles need fewer inferences.
+        if plan is None or plan.image_count > min(limit, self._sweep.length):
+            self._sweep.end_search(now_ns)
             return FramePlan(layout.tiles(limit), layout, now_ns)
+        if self.mode == "auto" and plan.image_count < limit:
+            return self._with_sweep(plan, view, min(spare_tiles, limit - plan.image_count))
         return plan
 
     @deprecated.keyword("RegionPlanner.finish(found=)", "found", "region_detections")
@@ -135,19 +194,23 @@ class RegionPlanner:
             motion = MotionMap.of_boxes(plan.moving, layout.area)
 
         known_objects = self._known_objects
-        stationary = known_objects.unchanged(
-            plan.regions, region_detections, motion, self._sweep_step
-        )
+        scales = plan.scales
+        step = self._sweep.step
+        stationary = known_objects.unchanged(plan.regions, scales, region_detections, motion, step)
         detections = self._no_detections
         if region_detections or len(stationary):
-            detections = merge(region_detections, plan.regions, layout, stationary)
-        if motion is not None:
+            detections = merge(region_detections, plan.regions, layout, stationary, scales)
+        # In the tiles of a search, an object that appears without motion is no surprise.
+        if motion is not None and not any(region.kind == "tile" for region in plan.regions):
             detections = known_objects.with_steady_scores(detections, motion)
 
         if plan.captured_ns >= self._known_objects_ns:  # an older frame must not replace them
+            if plan.mosaics and motion is not None:
+                expected, found = known_objects.count_found(detections, motion)
+                self._patch_record.add(expected, found, plan.captured_ns)
             by_region = dict(zip(plan.regions, region_detections, strict=True))
             whole_detections = by_region.get(layout.whole, self._no_detections)
-            known_objects.update(detections, whole_detections, motion, self._sweep_step)
+            known_objects.update(detections, whole_detections, motion, step)
             self._known_objects_ns = plan.captured_ns
         return detections
 
@@ -165,38 +228,108 @@ class RegionPlanner:
         crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
         return FramePlan([*crops, layout.whole], layout, now_ns, motion.boxes, motion)
 
-    def _plan_auto(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
-        """Plans crops for known objects and for new *motion*; None if the frame needs tiles."""
+    def _plan_auto(self, view: FrameView, spare_tiles: int, now_ns: int) -> FramePlan | None:
+        """Plans regions for known objects and for new motion; None if the frame needs tiles."""
         layout = self._layout
+        motion = self._motion.step(view, layout.area, now_ns)
         if motion is None:
             # Large objects change most of the frame by themselves. Without any, it may be rain.
             if not self._known_objects.has_large_object:
-                return None
+                return self._plan_after_change(spare_tiles, now_ns)
             motion = MotionMap.everywhere(layout.area)
+        self._change_started_ns = None
 
-        moving, overdue = self._known_objects.targets(motion, self._sweep_step)
-        moving = [target for target in moving if not motion.ignores(target.box)]
-        overdue = [target for target in overdue if not motion.ignores(target.box)]
-        targets, unexplained = _split_motion(motion.boxes, moving)
-        for target in [*moving, *overdue[:1]]:  # one overdue object per frame
-            targets.append(target._replace(box=layout.padded(target.box)))
+        moving, overdue = self._known_objects.targets(motion, self._sweep.step)
+        moving = _not_ignored(moving, motion)
+        objects = [*_not_ignored(self._known_objects.lost, motion), *moving]
+        explained, unexplained = _split_motion(motion.boxes, objects)
+        first_overdue = _not_ignored(overdue, motion)[:1]
 
-        regions = self._search.extend(layout, targets, unexplained, now_ns)
-        return FramePlan(regions, layout, now_ns, motion.boxes, motion)
+        # The first object is searched for in a crop, in case the model cannot find it in a patch.
+        may_pack = bool(moving) and self._may_pack(now_ns)
+        cost_of = partial(_estimated_cost, layout=layout, view=view, may_pack=may_pack)
+        targets = self._search.extend(
+            layout, [*explained, *objects, *first_overdue], unexplained, cost_of, now_ns
+        )
+        plan = _cheapest_plan(targets, layout, now_ns, may_pack=may_pack)
+        return plan._replace(moving=motion.boxes, motion=motion)
 
-    def _with_sweep(self, plan: FramePlan, view: FrameView) -> FramePlan:
-        """Adds the next region of the sweep, if it is due."""
-        is_decoded_anyway = view.reduced is None or view.reduced.lacks_detail(plan.finest_scale)
-        step_ns = _SWEEP_STEP_NS if is_decoded_anyway else _COSTLY_SWEEP_STEP_NS
-        if plan.captured_ns - self._last_sweep_ns < step_ns:
+    def _plan_after_change(self, spare_tiles: int, now_ns: int) -> FramePlan | None:
+        """Starts a search, and plans the known objects and the whole area for now. Returns None if
+        this frame can take all tiles, or must because the change goes on."""
+        if self._change_started_ns is None:
+            self._change_started_ns = now_ns
+        is_lasting = now_ns - self._change_started_ns > _BRIEF_CHANGE_NS
+        if is_lasting or spare_tiles >= self._sweep.length - 1:
+            return None
+
+        layout = self._layout
+        self._sweep.start_search(now_ns)
+        everywhere = MotionMap.everywhere(layout.area)
+        objects, _ = self._known_objects.targets(everywhere, self._sweep.step)
+        plan = _cheapest_plan(objects, layout, now_ns, may_pack=self._may_pack(now_ns))
+        if layout.whole in plan.regions:
             return plan
+        return plan._replace(regions=[*plan.regions, layout.whole])
 
-        sweep_region = self._sweep_regions[self._sweep_step % len(self._sweep_regions)]
-        self._sweep_step += 1
-        self._last_sweep_ns = plan.captured_ns
-        if any(region.box == sweep_region.box for region in plan.regions):
+    def _may_pack(self, now_ns: int) -> bool:
+        return self._packs and self._patch_record.allows_packing(now_ns)
+
+    def _with_sweep(self, plan: FramePlan, view: FrameView, spare_tiles: int) -> FramePlan:
+        """Adds the regions of the sweep that are due."""
+        is_costly = view.reduced is not None and not view.reduced.lacks_detail(plan.finest_scale)
+        due = self._sweep.next_regions(spare_tiles, plan.captured_ns, is_costly=is_costly)
+        if not due:
             return plan
-        return plan._replace(regions=[*plan.regions, sweep_region])
+        planned_boxes = {region.box for region in plan.regions}
+        new_regions = [region for region in due if region.box not in planned_boxes]
+        return plan._replace(regions=[*plan.regions, *new_regions])
+
+
+def _not_ignored(targets: Sequence[Target], motion: MotionMap) -> list[Target]:
+    return [target for target in targets if not motion.ignores(target.box)]
+
+
+def _cheapest_plan(
+    targets: Sequence[Target], layout: Layout, now_ns: int, *, may_pack: bool
+) -> FramePlan:
+    """Returns a plan with patches for *targets*, or else with crops."""
+    mosaics = mosaics_for(targets, layout) if may_pack else []
+    is_sparse = len(mosaics) == 1 and mosaics[0].height <= _MAX_SPARSE_SHARE * layout.model_size[1]
+    if not is_sparse:
+        crops = _crops_for(targets, layout)
+        if not mosaics or len(crops) <= len(mosaics):
+            return FramePlan(crops, layout, now_ns)
+
+    regions = []
+    for mosaic in mosaics:
+        regions += [patch.region for patch in mosaic.patches]
+    patch_scale = _needed_scale(targets, layout)
+    return FramePlan(regions, layout, now_ns, mosaics=mosaics, patch_scale=patch_scale)
+
+
+def _needed_scale(targets: Sequence[Target], layout: Layout) -> float:
+    return layout.scale_for(min((target.size for target in targets), default=math.inf))
+
+
+def _crops_for(targets: Sequence[Target], layout: Layout) -> list[Region]:
+    padded_targets = []
+    for target in targets:
+        box = target.box if target.context == "included" else layout.padded(target.box)
+        padded_targets.append(target._replace(box=box))
+    return layout.cover(padded_targets)
+
+
+def _estimated_cost(
+    targets: Sequence[Target], layout: Layout, view: FrameView, *, may_pack: bool
+) -> float:
+    """Returns the inferences for *targets*: their share of a mosaic, or their crops."""
+    share = mosaic_share(targets, layout) if may_pack else math.inf
+    if share > 1:
+        return len(_crops_for(targets, layout))
+    if view.reduced is not None and view.reduced.lacks_detail(_needed_scale(targets, layout)):
+        return share + _MAIN_STREAM_COST
+    return share
 
 
 def _split_motion(
@@ -209,7 +342,7 @@ def _split_motion(
         sizes = [target.size for target in objects if intersects(box, target.box)]
         if sizes:
             # Smaller objects get regions of their own.
-            targets.append(Target(box, "motion", max(sizes)))
+            targets.append(Target(box, "motion", max(sizes), "included"))
         else:
             unexplained.append(box)
     return targets, unexplained

@@ -1,11 +1,11 @@
-"""Adds regions for motion that no known object explains."""
+"""Adds targets for motion that no known object explains."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from edgesdk.graph.regions.layout import Box, Layout, Region, Target, contains, object_size
+from edgesdk.graph.regions.layout import Box, Layout, Target, contains, object_size
 from edgesdk.support.time_units import SECOND
 
 # A box of motion is larger than its object: it is dilated, and includes the previous position.
@@ -17,10 +17,10 @@ _RETRY_NS = 2 * SECOND
 _MEMORY_NS = 5 * SECOND
 # Motion that is more than this many times as large as before counts as new.
 _MAX_GROWTH = 2
-# The budget for regions that serve no known object. One that finds an object is refunded.
-_REGIONS_PER_SECOND = 0.25
-_BURST_REGIONS = 3.0
-_RESERVE_REGIONS = 1.0  # for first attempts
+# The budget for inferences that serve no known object. One that finds an object is refunded.
+_INFERENCES_PER_SECOND = 0.25
+_BURST_INFERENCES = 3.0
+_RESERVE_INFERENCES = 1.0  # for first attempts
 _MAX_SEARCHES = 8  # per frame, since each repeats the packing
 
 
@@ -46,44 +46,54 @@ class MotionSearch:
 
     def __init__(self) -> None:
         self._sites: list[_MotionSite] = []
-        self._budget = _BURST_REGIONS
+        self._budget = _BURST_INFERENCES
         self._budget_updated_ns = 0
-        self._last_searches: list[tuple[Box, int]] = []  # the last frame's, with their costs
+        self._last_searches: list[tuple[Box, float]] = []  # the last frame's, with their costs
 
     def extend(
-        self, layout: Layout, targets: Sequence[Target], unexplained: Sequence[Box], now_ns: int
-    ) -> list[Region]:
-        """Returns regions for all *targets*, and for the boxes of *unexplained* that are due."""
-        self._refill_budget(targets, now_ns)
+        self,
+        layout: Layout,
+        targets: Sequence[Target],
+        unexplained: Sequence[Box],
+        cost_of: Callable[[Sequence[Target]], float],
+        now_ns: int,
+    ) -> Sequence[Target]:
+        """Returns *targets*, and further ones for the boxes of *unexplained* that are due.
 
-        regions = layout.cover(targets)
-        for box, site in self._due(unexplained, now_ns):
+        *cost_of* returns the inferences that some targets need.
+        """
+        self._refill_budget(targets, now_ns)
+        searches = self._due(unexplained, now_ns)
+        if not searches:
+            return targets
+
+        total_cost = cost_of(targets)
+        for box, site in searches:
             is_first_attempt = site.attempts == 0
             size = _OBJECT_SHARE * object_size(box) if is_first_attempt else 0.0
-            target = Target(layout.padded(box), "motion", size)
-            extended_targets = [*targets, target]
-            extended_regions = layout.cover(extended_targets)
+            extended_targets = [*targets, Target(box, "motion", size)]
+            extended_cost = cost_of(extended_targets)
 
-            cost = max(0, len(extended_regions) - len(regions))
-            spendable = self._budget if is_first_attempt else self._budget - _RESERVE_REGIONS
-            is_urgent = is_first_attempt and (not regions or size >= layout.large_size)
+            cost = max(0, extended_cost - total_cost)
+            spendable = self._budget if is_first_attempt else self._budget - _RESERVE_INFERENCES
+            is_urgent = is_first_attempt and (not targets or size >= layout.large_size)
             if cost > max(0, spendable) and not is_urgent:
                 continue
 
             self._budget = max(0.0, self._budget - cost)
-            self._last_searches.append((target.box, cost))
+            self._last_searches.append((layout.padded(box), cost))
             targets = extended_targets
-            regions = extended_regions
+            total_cost = extended_cost
             if site.examined_ns != now_ns:  # several boxes of one frame are one attempt
                 site.attempts += 1
             site.examined_ns = now_ns
-        return regions
+        return targets
 
     def _refill_budget(self, targets: Sequence[Target], now_ns: int) -> None:
-        """Adds the regions earned since the last frame, and refunds its successful searches."""
-        earnings = _REGIONS_PER_SECOND * (now_ns - self._budget_updated_ns) / SECOND
+        """Adds the inferences earned since the last frame, and refunds its successful searches."""
+        earnings = _INFERENCES_PER_SECOND * (now_ns - self._budget_updated_ns) / SECOND
         refund = sum(cost for box, cost in self._last_searches if _has_object(box, targets))
-        self._budget = min(_BURST_REGIONS, self._budget + earnings + refund)
+        self._budget = min(_BURST_INFERENCES, self._budget + earnings + refund)
         self._budget_updated_ns = now_ns
         self._last_searches = []
 

@@ -161,8 +161,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             iou: The IoU threshold for non-maximum suppression. None uses the model card's.
             regions: Where the model runs. None or ``"frame"`` scales the whole frame to the model's
                 input, which loses small objects in large frames. ``"tiles"`` covers the frame with
-                overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` sizes its crops for
-                the objects that move, and slowly sweeps the whole frame, so it also finds
+                overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` packs the objects
+                that move into few inputs, and slowly sweeps the whole frame, so it also finds
                 stationary objects.
 
         Examples:

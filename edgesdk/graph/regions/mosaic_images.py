@@ -1,0 +1,49 @@
+"""Draws mosaics with the image kernels, which read only the parts of a frame that they need."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat
+from edgesdk.graph.frames import FrameView
+from edgesdk.graph.regions.layout import Box
+from edgesdk.graph.regions.mosaics import Mosaic
+
+BLANK = 114
+"""The grey between patches. Most detectors were trained with it around their images."""
+
+
+def draw_mosaic(mosaic: Mosaic, view: FrameView, size: tuple[int, int]) -> NDArray[np.uint8]:
+    """Returns a new BGR image ``[height, width, 3]`` of *size* with the patches of *mosaic*.
+
+    They are cut from a sub-stream's frame unless *view* has received that of the main stream.
+    """
+    frame_size = view.size
+    if view.reduced is not None:
+        view = view.reduced.full_view if view.reduced.has_detail else view.reduced.small
+    source = view.source
+    if isinstance(source, np.ndarray):
+        planes = ImagePlanes.of_pixels(source, view.colour)
+    else:
+        planes = source.planes()
+
+    image = np.full((size[1], size[0], 3), BLANK, np.uint8)
+    for patch in mosaic.patches:
+        left, top, right, bottom = patch.place
+        patch_size = right - left, bottom - top
+        part = _rectangle_in(planes, patch.region.box, frame_size)
+        pixels = TensorFormat(*patch_size, "BGR").convert(planes, part, (0, 0, *patch_size))
+        image[top:bottom, left:right] = pixels
+    return image
+
+
+def _rectangle_in(planes: ImagePlanes, box: Box, frame_size: tuple[int, int]) -> Rectangle:
+    """Returns the pixels of *planes* that show *box* of a frame of *frame_size*; at least one."""
+    factor_x = planes.width / frame_size[0]
+    factor_y = planes.height / frame_size[1]
+    left = min(round(box[0] * factor_x), planes.width - 1)
+    top = min(round(box[1] * factor_y), planes.height - 1)
+    width = max(1, round(box[2] * factor_x) - left)
+    height = max(1, round(box[3] * factor_y) - top)
+    return left, top, width, height

@@ -1,0 +1,164 @@
+"""Packs parts of one frame into few images, and maps the detections in these back to the frame.
+
+A *patch* is a part of the frame, scaled so that a detector finds its objects. A *mosaic* is an
+image of the model's input size that holds patches, as near to its top as possible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.graph.regions.layout import Box, Region
+from edgesdk.values import Detections
+
+GUTTER = 8
+"""The blank pixels between two patches of a mosaic."""
+# A detection belongs to the patch that holds this share of it. It may reach into the gutter, since
+# detectors guess the rest of an object that is cut off.
+_MIN_SHARE_IN_PATCH = 0.75
+
+
+class Patch(NamedTuple):
+    """A *region* of the frame, and its *place* in a mosaic: x1, y1, x2, y2 in that one's pixels."""
+
+    region: Region
+    place: Box
+
+    @property
+    def scale(self) -> float:
+        """The factor by which the region is scaled down."""
+        _, top, _, bottom = self.region.box
+        return (bottom - top) / (self.place[3] - self.place[1])
+
+
+class Mosaic(NamedTuple):
+    """One input of a detector. Its *patches* lie in the first *height* rows."""
+
+    patches: Sequence[Patch]
+    height: int
+
+
+class _Ledge(NamedTuple):
+    """The columns *left* to *right* of a mosaic, which are free from the row *top* on."""
+
+    left: int
+    right: int
+    top: int
+
+
+def pack(
+    regions: Sequence[Region], scales: Sequence[float], model_size: tuple[int, int]
+) -> list[Mosaic]:
+    """Returns mosaics of *model_size* (width, height) with each of *regions*, scaled down by its
+    entry of *scales*. A region that would not fit a mosaic is scaled down further."""
+    sizes = [
+        _scaled_size(region.box, scale, model_size)
+        for region, scale in zip(regions, scales, strict=True)
+    ]
+    tallest_first = sorted(range(len(regions)), key=lambda index: sizes[index][::-1], reverse=True)
+
+    skylines: list[_Skyline] = []
+    for index in tallest_first:
+        if not any(skyline.add(regions[index], sizes[index]) for skyline in skylines):
+            skylines.append(_Skyline(model_size))
+            skylines[-1].add(regions[index], sizes[index])
+    return [skyline.mosaic() for skyline in skylines]
+
+
+def _scaled_size(box: Box, scale: float, model_size: tuple[int, int]) -> tuple[int, int]:
+    width = box[2] - box[0]
+    height = box[3] - box[1]
+    scale = max(scale, width / model_size[0], height / model_size[1])
+    return max(1, round(width / scale)), max(1, round(height / scale))
+
+
+class _Skyline:
+    """Fills one mosaic, by putting each patch at the highest place where it fits.
+
+    Each patch takes a gutter to its right and below it, which may lie beyond the mosaic's border.
+    """
+
+    def __init__(self, size: tuple[int, int]) -> None:
+        self._width, self._height = size
+        self._ledges = [_Ledge(0, self._width + GUTTER, 0)]  # from left to right
+        self._patches: list[Patch] = []
+
+    def add(self, region: Region, size: tuple[int, int]) -> bool:
+        """Adds *region* as a patch of *size*. Returns False if there is no room."""
+        width, height = size
+        corners = []
+        for ledge in self._ledges:
+            if ledge.left + width <= self._width:
+                corners.append((self._top_of(ledge.left, ledge.left + width + GUTTER), ledge.left))
+        top, left = min(corners)
+        if top + height > self._height:
+            return False
+
+        self._patches.append(Patch(region, (left, top, left + width, top + height)))
+        self._cover(_Ledge(left, left + width + GUTTER, top + height + GUTTER))
+        return True
+
+    def mosaic(self) -> Mosaic:
+        return Mosaic(self._patches, max(patch.place[3] for patch in self._patches))
+
+    def _top_of(self, left: int, right: int) -> int:
+        """Returns the first row from which all of these columns are free."""
+        return max(ledge.top for ledge in self._ledges if ledge.left < right and left < ledge.right)
+
+    def _cover(self, new_ledge: _Ledge) -> None:
+        """Adds *new_ledge*, which starts where another one does, in place of those above it."""
+        ledges = [ledge for ledge in self._ledges if ledge.left < new_ledge.left]
+        ledges.append(new_ledge)
+        for ledge in self._ledges:
+            if ledge.right > new_ledge.right:
+                ledges.append(ledge._replace(left=max(ledge.left, new_ledge.right)))
+        self._ledges = ledges
+
+
+def unpack(mosaic: Mosaic, detections: Detections) -> list[Detections]:
+    """Returns the detections of each patch in frame pixels, given those of the whole *mosaic*.
+
+    A box that reaches into two patches is discarded: they are not neighbours in the frame. The
+    others are clipped to their patch.
+    """
+    places = np.array([patch.place for patch in mosaic.patches], np.float32)
+    boxes = detections.boxes
+    starts = np.maximum(boxes[:, None, :2], places[:, :2])
+    ends = np.minimum(boxes[:, None, 2:], places[:, 2:])
+    shared_areas = (ends - starts).clip(0).prod(axis=2)  # [detections, patches]
+    areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1, keepdims=True)
+
+    is_in_one_patch = np.count_nonzero(shared_areas, axis=1, keepdims=True) == 1
+    belongs = is_in_one_patch & (shared_areas > _MIN_SHARE_IN_PATCH * areas)
+
+    patch_indices, rows = np.nonzero(belongs.T)  # ordered by patch
+    region_boxes = np.array([patch.region.box for patch in mosaic.patches], np.float32)
+    in_frame = _in_frame(
+        detections.select(rows), places[patch_indices], region_boxes[patch_indices]
+    )
+    return [in_frame.select(patch_indices == index) for index in range(len(places))]
+
+
+def _in_frame(
+    detections: Detections, places: NDArray[np.float32], region_boxes: NDArray[np.float32]
+) -> Detections:
+    """Converts *detections* from a mosaic's pixels to the frame's. *places* and *region_boxes*
+    ``[n, 4]`` are those of each one's patch."""
+    place_starts = places[:, None, :2]
+    starts = region_boxes[:, None, :2]
+    ends = region_boxes[:, None, 2:]
+    steps = (ends - starts) / (places[:, None, 2:] - place_starts)
+
+    def converted(points: NDArray[np.float32]) -> NDArray[np.float32]:
+        return np.asarray(((points - place_starts) * steps + starts).clip(starts, ends))
+
+    boxes = converted(detections.boxes.reshape(-1, 2, 2)).reshape(-1, 4)
+    keypoints = detections.keypoints
+    if keypoints is not None:
+        keypoints = np.concatenate([converted(keypoints[..., :2]), keypoints[..., 2:]], axis=2)
+    return replace(detections, boxes=boxes, keypoints=keypoints)
