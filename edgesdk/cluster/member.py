@@ -284,6 +284,7 @@ class Member:
             self,
             report=self._remote_models.report,
             peer=self._peers.get,
+            submit_shortcut=node.executor_pool.submit_shortcut,
         )
         self._local_route = LocalRoute(
             self.balancer,

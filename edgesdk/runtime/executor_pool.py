@@ -15,6 +15,7 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.execution.executor import MAX_LANES, Executor
 from edgesdk.runtime.execution.request import (
     MAX_GROUP,
+    ImageRegion,
     LocalQueue,
     Outcome,
     Request,
@@ -22,8 +23,10 @@ from edgesdk.runtime.execution.request import (
     Terms,
 )
 from edgesdk.runtime.models.session import KnownModel, LoadedModel, RemoteModel
+from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
+from edgesdk.runtime.pipeline.regions import SearchBudget
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.privacy import CameraPrivacy
 
@@ -60,8 +63,9 @@ class ExecutorPool:
         self._lock = threading.Lock()
         self._started = False
         self._apps: dict[str, tuple[int, float]] = {}  # number and weight
-        self._open: dict[LocalQueue, tuple[int, Runnable]] = {}  # a member's streams
+        self._open: dict[LocalQueue, tuple[int, Runnable]] = {}  # the streams opened on demand
         self._leaving: set[Runnable] = set()
+        self._search_budget = SearchBudget(self._is_idle)
 
     @property
     def executor(self) -> Executor:
@@ -71,6 +75,9 @@ class ExecutorPool:
     def utilisation(self) -> float:
         """Returns the utilisation over the last few seconds, from 0 to 1."""
         return max((executor.utilisation() for executor in self.executors.values()), default=0.0)
+
+    def _is_idle(self) -> bool:
+        return all(executor.is_idle for executor in self.executors.values())
 
     def add_model(self, model: LoadedModel) -> int:
         """Adds *model* to the scheduler; returns its number there."""
@@ -88,7 +95,9 @@ class ExecutorPool:
         return self.executor.add_model(model)
 
     def remove_model(self, model: LoadedModel, timeout: float) -> bool:
-        """Removes *model*, as :meth:`Executor.remove_model` does."""
+        """Removes *model* with its smaller inputs, as :meth:`Executor.remove_model` does."""
+        if not all(self.remove_model(smaller, timeout) for smaller in model.smaller_inputs):
+            return False
         with self._lock:
             self._leaving.add(model)
             queues = [queue for queue, (_, used) in self._open.items() if used is model]
@@ -110,7 +119,7 @@ class ExecutorPool:
             if queue.closed or model in self._leaving:
                 return False
             if queue not in self._open:
-                if model not in self.executor.models():
+                if not self.executor.has_model(model):
                     return False
                 try:
                     self._open[queue] = self._add_stream(queue, model), model
@@ -123,6 +132,19 @@ class ExecutorPool:
             request.stream = NO_STREAM
             return False
         return True
+
+    def submit_shortcut(self, request: Request) -> bool:
+        """Queues *request* at a smaller input size. Returns False, without taking it, if it has no
+        such shortcut, or that is gone."""
+        if request.shortcut is None:
+            return False
+        (pixels, colour, _), model, rows, queue = request.shortcut
+        before = request.stream, request.model, request.images
+        request.images = [ImageRegion(pixels, colour, (0, 0, pixels.shape[1], rows))]
+        if self.submit_queued(request, model, queue):
+            return True
+        request.stream, request.model, request.images = before
+        return False
 
     def _close(self, queue: LocalQueue) -> None:
         with self._lock:
@@ -154,6 +176,9 @@ class ExecutorPool:
         lossless = spec.sources[graph.camera].lossless
         camera = spec.cameras[graph.camera]
         registry = None if lossless else self._operator_registry
+        if len(spec.cameras) > 1:
+            self._search_budget.expect_start()
+
         ports: dict[int, Port] = {}
         try:
             for stage in graph.inferences:
@@ -173,6 +198,12 @@ class ExecutorPool:
                     raise UsageError(
                         f"camera {graph.camera} waits for each result (pace=fast), so it needs "
                         f"model {model.card.name!r} on this node, which has no capacity for it"
+                    )
+                if stage.planned.params.get("regions") == "auto" and not terms.exact:
+                    port = replace(
+                        port,
+                        smaller_queues=tuple(replace(queue) for _ in HEIGHT_SHARES),
+                        search_budget=None if lossless else self._search_budget,
                     )
                 ports[stage.index] = port
         except BaseException:
@@ -209,6 +240,9 @@ class ExecutorPool:
             elif port.terms is not None and port.terms.queue is not None:
                 port.terms.queue.closed = True
                 self._close(port.terms.queue)
+            for queue in port.smaller_queues:
+                queue.closed = True
+                self._close(queue)
 
     def weigh(self, plan: ExecutionPlan) -> None:
         """Applies the weights of the applications in *plan*, and removes all other applications."""

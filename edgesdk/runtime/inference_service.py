@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -17,13 +18,14 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.runtime.accounting.ledger import Ledger
-from edgesdk.runtime.execution.request import Execution, Outcome, Request
+from edgesdk.runtime.execution.request import Execution, LocalQueue, Outcome, Request, SparseImage
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.device_report import with_lost
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.manager import ModelManager
 from edgesdk.runtime.models.session import KnownModel, LoadedModel, ModelLoader
-from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory, Port
+from edgesdk.runtime.models.smaller_inputs import shortcut_for
+from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS, FrameHistory, Port
 from edgesdk.runtime.pipeline.preview import Previews
 from edgesdk.runtime.pipeline.results import FrameResult, decoder_of, provenance
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_SMALLER_INPUTS_DELAY_S = 5.0  # compiling them must not compete with the start of the cameras
 _MAX_CACHED_EXECUTIONS = 64  # cached per operator and camera
 _Offloads = dict[tuple[Execution, Execution | None], tuple[Offload, Provenance]]
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
@@ -190,7 +193,34 @@ class InferenceService:
         request.terms = port.terms
         request.exact = port.exact
         request.holds_frame = holds_frame
-        self.submit(request)
+        if port.smaller_queues and isinstance(images[0], SparseImage):
+            self._submit_mosaic(request, port.smaller_queues)
+        else:
+            self.submit(request)
+
+    def _submit_mosaic(self, request: Request, queues: Sequence[LocalQueue]) -> None:
+        """Submits *request* with the shortcut that suits its image, if its model has one.
+
+        The first mosaic has the smaller inputs loaded. That of a lossless source waits for them, so
+        that its results do not depend on the machine's speed.
+        """
+        is_lossless = queues[0].deadline_ns == NO_DEADLINE_NS
+        delay_s = 0 if is_lossless else _SMALLER_INPUTS_DELAY_S
+        loading = self.model_manager.smaller_inputs(request.model.digest, delay_s)
+
+        def submit(loaded: Future[Sequence[LoadedModel]]) -> None:
+            if queues[0].closed:
+                self.report([Outcome(request, dropped="shutdown")])
+                return
+            request.shortcut = shortcut_for(request.images[0], loaded.result(), queues)
+            self.submit(request)
+
+        if loading.done():
+            submit(loading)
+        elif is_lossless:
+            loading.add_done_callback(submit)
+        else:
+            self.submit(request)
 
     def submit(self, request: Request) -> None:
         """Passes *request* to the member if it has terms, or else to the local executor.
@@ -202,7 +232,8 @@ class InferenceService:
             if member is not None and request.terms is not None:
                 member.place(request)
             elif isinstance(request.model, LoadedModel):
-                self.executor_pool.executor.submit(request)
+                if not self.executor_pool.submit_shortcut(request):
+                    self.executor_pool.executor.submit(request)
             else:
                 self.report([Outcome(request, dropped="shutdown")])
         except Exception as error:

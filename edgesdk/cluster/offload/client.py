@@ -94,6 +94,7 @@ class OffloadClient:
 
     report: receives the outcomes (``node.report``).
     peer: returns the reachable peer with a given number, or None.
+    submit_shortcut: runs a request at a smaller input size; see :class:`ExecutorPool`.
 
     :meth:`apply` is called with the member's lock held, in decision order. The function that it
     returns is called after the lock is released, and does nothing if a later decision superseded
@@ -108,6 +109,7 @@ class OffloadClient:
         *,
         report: Callable[[Sequence[Outcome]], None],
         peer: Callable[[int], Peer | None],
+        submit_shortcut: Callable[[Request], bool] = lambda request: False,
     ) -> None:
         self.counts = OffloadCounts()
         self._scheduler = scheduler
@@ -115,6 +117,7 @@ class OffloadClient:
         self._events = events
         self._report = report
         self._peer = peer
+        self._submit_shortcut = submit_shortcut
         self._open_groups: dict[int, _OutgoingGroup] = {}
         self._numbers = count(1)
         self._worker = PriorityWorker("encode")
@@ -276,24 +279,29 @@ class OffloadClient:
         self._events.failed(outgoing.group.id, own_fault=own_fault)
 
     def _run(self, outgoing: _OutgoingGroup, action: RunLocally) -> None:
-        claim = self._scheduler.take(action.reservation)
-        if claim is not None:
+        requests = outgoing.requests
+        if any(request.shortcut is not None for request in requests):
+            # The group was placed at its model's own input size, which is all that peers run.
+            self._scheduler.cancel(action.reservation)
+            self._remove_from_ring(requests)
+            requests = [request for request in requests if not self._submit_shortcut(request)]
+        elif (claim := self._scheduler.take(action.reservation)) is not None:
             executor, reserved = claim
             wait_ns = action.reservation.ends_ns - time.monotonic_ns()
             group = outgoing.group
             in_ring = not group.interactive
             if in_ring and wait_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
-                self._detach_soon(outgoing.requests)
-            if executor.claim(outgoing.requests, reserved):
+                self._detach_soon(requests)
+            if executor.claim(requests, reserved):
                 return
-        # The reservation was lost after the decision, so submit the requests as on a standalone
-        # node.
-        current_executor = self._scheduler.executor_of(outgoing.requests[0].model)
-        if current_executor is None:
-            self._report([Outcome(request, dropped="deadline") for request in outgoing.requests])
-            return
-        for request in outgoing.requests:
-            current_executor.submit(request)
+
+        # These have no reservation any more, so submit them as on a standalone node.
+        for request in requests:
+            current_executor = self._scheduler.executor_of(request.model)
+            if current_executor is None:
+                self._report([Outcome(request, dropped="deadline")])
+            else:
+                current_executor.submit(request)
 
     def _remove_from_ring(self, requests: Sequence[Request]) -> None:
         with self._ring_lock:

@@ -82,7 +82,7 @@ class LocalRoute:
             queue = self._client_queues[key] = LocalQueue("", 1.0, NO_DEADLINE_NS, _CLIENT_DEPTH)
         done = request.done
         request.done = partial(self._on_done, key, len(request.images), done)
-        if self._pool.submit_queued(request, model, queue):
+        if self._pool.submit_shortcut(request) or self._pool.submit_queued(request, model, queue):
             return True
         request.done = done
         return False

@@ -33,7 +33,7 @@ from edgesdk.support.redaction import redact
 _WARM_SECONDS = 2
 _MIN_FRAMES = 50  # a run is extended to analyse this many,
 _MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
-_METHOD = 3  # increment when the measurement method changes, to invalidate the cache
+_METHOD = 4  # increment when the measurement method changes, to invalidate the cache
 
 
 @dataclass(frozen=True)
@@ -176,8 +176,11 @@ class Profiler:
         seconds: list[Second] = []
         with self._node(cameras, fps) as reports:
             for report in reports:
-                if isinstance(report, Second):
-                    seconds.append(report)
+                if not isinstance(report, Second):
+                    continue
+                if report.is_preparing:  # the node will be cheaper afterwards
+                    seconds.clear()
+                seconds.append(report)
                 if len(seconds) > _WARM_SECONDS + self._run_length_s(streams * fps):
                     break
 

@@ -57,6 +57,7 @@ class Second(msgspec.Struct, frozen=True, kw_only=True, tag="second"):
     looked_at: frames that were analysed or held by a gate, by ``application camera``.
     missed: frames that should have been analysed but were not.
     machine: CPU seconds of the whole machine, including other processes.
+    is_preparing: whether a model is still being loaded at smaller input sizes.
     """
 
     at: float
@@ -66,6 +67,7 @@ class Second(msgspec.Struct, frozen=True, kw_only=True, tag="second"):
     looked_at: dict[str, int]
     missed: dict[str, int]
     machine: float = 0.0
+    is_preparing: bool = False
 
 
 class Muted(Application[Any]):
@@ -163,6 +165,7 @@ def _sample_second(node: Any) -> Second:
         looked_at=analysed,
         missed=missed,
         machine=_machine_seconds(),
+        is_preparing=node.model_manager.is_preparing_smaller_inputs,
     )
 
 

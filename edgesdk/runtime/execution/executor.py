@@ -102,6 +102,7 @@ class Executor:
         self._models = ScheduledModels(self._scheduler, self._failover)
         self._successors: dict[Runnable, Runnable] = {}
         """The models that run in place of others; see :meth:`supersede`."""
+        self._unlisted: set[Runnable] = set()
         self._reservations = Reservations(self._scheduler, self._models.numbers)
         self._streams = StreamTable(self._scheduler)
         self._host = HostStage(f"host-{device}", self._wake, self._upcoming_requests, self._deliver)
@@ -124,8 +125,11 @@ class Executor:
         with self._lock:
             return self._scheduler.add_app(weight, archive=archive)
 
-    def add_model(self, model: Runnable) -> int:
-        """Adds *model* and returns its number. A known model keeps its number."""
+    def add_model(self, model: Runnable, *, is_listed: bool = True) -> int:
+        """Adds *model* and returns its number. A known model keeps its number.
+
+        Unless it *is_listed*, :meth:`models` omits it, so that peers are not told of it.
+        """
         with self._lock:
             if model not in self._models:
                 instances = self._usable_instances(model)
@@ -135,6 +139,8 @@ class Executor:
                         "together; configure fewer devices"
                     )
                 self._models.add(model, instances)
+                if not is_listed:
+                    self._unlisted.add(model)
             return self._models.numbers[self._successors.get(model, model)]
 
     def supersede(self, model: Runnable, successor: Runnable) -> None:
@@ -146,7 +152,7 @@ class Executor:
         with self._lock:
             if model not in self._models or self._is_stopping:
                 return
-            successor_number = self.add_model(successor)
+            successor_number = self.add_model(successor, is_listed=False)
             self._successors[model] = successor
 
             outcomes = self._take_drops()
@@ -173,10 +179,12 @@ class Executor:
             self._on_device_changed(self._failover.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
-        """Returns its models without their successors, in the order in which they were added."""
+        """Returns its listed models, in the order in which they were added."""
         with self._lock:
-            successors = self._successors.values()
-            return [model for model in self._models.numbers if model not in successors]
+            return [model for model in self._models.numbers if model not in self._unlisted]
+
+    def has_model(self, model: Runnable) -> bool:
+        return model in self._models
 
     def add_stream(
         self, app: int, model: int, *, period_ns: int, deadline_ns: int, depth: int
@@ -209,9 +217,10 @@ class Executor:
             with self._lock, suppress(UsageError):  # the model is still in use
                 if model in self._successors:
                     self._models.remove(self._successors[model])
-                    del self._successors[model]
+                    self._unlisted.discard(self._successors.pop(model))
                 if model in self._models:
                     self._models.remove(model)
+                    self._unlisted.discard(model)
                 return True
             if self._is_stopping or time.monotonic() >= give_up_s:
                 return False

@@ -247,6 +247,7 @@ class Request:
             (``cancelled``) instead of run.
         preparation_tried: The host stage has tried to preprocess it.
         prepared: Its inputs, if it was preprocessed while it waited.
+        shortcut: Set if this node can run it at a smaller input size.
     """
 
     stream: int
@@ -266,6 +267,7 @@ class Request:
     preparation_tried: bool = False
     prepared: PreparedInputs | None = None
     holds_frame: bool = False
+    shortcut: Shortcut | None = None
 
     def complete(self, outcome: Outcome) -> None:
         """Calls ``done``, unless it has been called.
@@ -393,6 +395,22 @@ class ImageRegion(NamedTuple):
     image: NDArray[np.uint8] | YuvImage
     colour: str
     box: tuple[float, float, float, float] | None = None
+
+
+class SparseImage(ImageRegion):
+    """An image of a model's input size that is blank below its first *used_rows*."""
+
+    used_rows = 0
+
+
+class Shortcut(NamedTuple):
+    """Runs the one *image* of a request on *model*, its model at an input of only *rows* rows. The
+    request then waits in *queue*."""
+
+    image: SparseImage
+    model: Runnable
+    rows: int
+    queue: LocalQueue
 
 
 class OperatorCall(NamedTuple):

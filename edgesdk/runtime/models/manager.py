@@ -31,6 +31,7 @@ from edgesdk.runtime.models.session import (
     ModelLoader,
     RemoteModel,
 )
+from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
 from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
@@ -90,6 +91,21 @@ def download_progress(
 def _raise_if_cancelled(cancel: threading.Event) -> None:
     if cancel.is_set():
         raise Cancelled("stopped before the first frame")
+
+
+def _start_thread(name: str, work: Callable[[], None]) -> threading.Thread:
+    """Runs *work*, which calls a runtime, on a new thread for which an exiting program waits."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            atexit.unregister(thread.join)
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    atexit.register(thread.join, EXIT_S)
+    thread.start()
+    return thread
 
 
 def _without(models: Mapping[str, _Model], digest: str) -> dict[str, _Model]:
@@ -185,6 +201,7 @@ class ModelManager:
         self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
         self._threads: dict[LoadedModel, int] = {}  # of the models that were adjusted
+        self._smaller_inputs: dict[LoadedModel, Future[Sequence[LoadedModel]]] = {}
         self._adjusting: threading.Thread | None = None
         self._stop = threading.Event()
         self._seeker = BackgroundLoop("device search", self._seek, SEEK_S, delay_s=SEEK_S)
@@ -319,6 +336,44 @@ class ModelManager:
                 log.info("%s now runs in batches of up to %d", model.name, batched.batches[-1])
         return True
 
+    def smaller_inputs(self, digest: str, delay_s: float = 0) -> Future[Sequence[LoadedModel]]:
+        """Returns the model *digest* at its smaller input sizes, the smallest first; none if it has
+        none, or is not loaded. The first call loads them in the background, after *delay_s*. Never
+        blocks."""
+        with self._lock:
+            model = self.models.get(digest)
+            if model in self._smaller_inputs:
+                return self._smaller_inputs[model]
+            outcome: Future[Sequence[LoadedModel]] = Future()
+            if model is None or model.load_resized is None:
+                outcome.set_result(())
+                return outcome
+            self._smaller_inputs[model] = outcome
+
+        def work() -> None:
+            try:
+                self._stop.wait(delay_s)
+                self._add_smaller_inputs(model)
+            finally:
+                outcome.set_result(model.smaller_inputs)
+
+        _start_thread(f"sizes-{model.name}", work)
+        return outcome
+
+    @property
+    def is_preparing_smaller_inputs(self) -> bool:
+        with self._lock:
+            return not all(loading.done() for loading in self._smaller_inputs.values())
+
+    def _add_smaller_inputs(self, model: LoadedModel) -> None:
+        with self._one_at_a_time, self._closing:
+            if self._stop.is_set() or self.models.get(model.digest) is not model:
+                return
+            model.smaller_inputs.extend(load_smaller_inputs(model, self._stop))
+            with suppress(SchedulerFull):  # they are then not used
+                for smaller in model.smaller_inputs:
+                    self._executor_pool.executor.add_model(smaller, is_listed=False)
+
     @property
     def adjustable_models(self) -> list[LoadedModel]:
         """Returns the models whose thread count can be changed."""
@@ -344,12 +399,9 @@ class ModelManager:
         def work() -> None:
             for model in outdated:
                 self._adjust(model, threads)
-            atexit.unregister(thread.join)
 
         self._threads.update(dict.fromkeys(outdated, threads))
-        thread = self._adjusting = threading.Thread(target=work, name="threads", daemon=True)
-        atexit.register(thread.join, EXIT_S)
-        thread.start()
+        self._adjusting = _start_thread("threads", work)
 
     def _adjust(self, model: LoadedModel, threads: int) -> None:
         with self._one_at_a_time, self._closing:
@@ -357,7 +409,8 @@ class ModelManager:
                 return
             self._sessions.active_threads = threads
             try:
-                model.revive()
+                for instance in (model, *model.smaller_inputs):
+                    instance.revive()
             except EdgeError as error:
                 log.warning("%s keeps its number of threads: %s", model.name, error)
             else:
@@ -419,11 +472,8 @@ class ModelManager:
 
         def work() -> None:
             outcome.set_result(self._load_in_background(card))
-            atexit.unregister(thread.join)
 
-        thread = threading.Thread(target=work, name=f"load-{card.name}", daemon=True)
-        atexit.register(thread.join, EXIT_S)
-        thread.start()
+        _start_thread(f"load-{card.name}", work)
 
         _, ready_ns = self._loading.setdefault(card.digest, (card.name, ready_ns))
         self._background_loads[card.digest] = _BackgroundLoad(ready_ns, outcome)
@@ -530,6 +580,7 @@ class ModelManager:
                     self.models = {**self.models, digest: model}
                 return False
             self._requested.discard(digest)
+            self._smaller_inputs.pop(model, None)
             self._deferred.remove(model)
             self._sessions.unload(digest)
             return True

@@ -29,7 +29,7 @@ from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.host import cores
 from edgesdk.inference.selftest import require_correct
 from edgesdk.inference.session import RenewableSession
-from edgesdk.models.card import ModelCard
+from edgesdk.models.card import ModelCard, at_size
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
 from edgesdk.models.preprocess import ResizedImage
@@ -57,6 +57,7 @@ _OTHER_FORMAT = (
 _Refusals = list[tuple[str, EdgeError | None]]
 """The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
+_RESIZING = ("openvino", "onnxruntime")  # the backends that can change a file's input size
 # Two timings of one runtime differ by this much, so it is not worth loading another one again.
 _TIE_RATIO = 1.1
 NO_PEER = "no peer runs model"
@@ -121,6 +122,8 @@ class LoadedModel(KnownModel):
     *others* holds the same model on the node's other devices. If larger batches were deferred,
     *load_batched* loads a second, independent instance with them, on any thread; its argument
     cancels that. If it *is_adjustable*, :meth:`revive` applies the loader's ``active_threads``.
+    On a CPU, *load_resized* loads another instance with an input of the given height, and
+    *smaller_inputs* holds those that are in use.
     """
 
     session: Session
@@ -134,6 +137,8 @@ class LoadedModel(KnownModel):
     others: list[LoadedModel] = field(default_factory=list)
     load_batched: Callable[[threading.Event], LoadedModel] | None = None
     is_adjustable: bool = False
+    load_resized: Callable[[int, threading.Event], LoadedModel] | None = None
+    smaller_inputs: list[LoadedModel] = field(default_factory=list)
     settled = True  # it is warmed up during loading
 
     @property
@@ -165,7 +170,7 @@ class LoadedModel(KnownModel):
 
     def unload(self) -> None:
         """Unloads its sessions on all devices, after the inferences in flight."""
-        for instance in self.instances:
+        for instance in (*self.instances, *self.smaller_inputs):
             instance.session.unload()
 
     def execution(self, node: str = "") -> Execution:
@@ -537,6 +542,17 @@ class ModelLoader:
             def load_batched(cancel: threading.Event) -> LoadedModel:
                 return self._open(card, option, deferred_request._replace(cancel=cancel))
 
+            def load_resized(height: int, cancel: threading.Event) -> LoadedModel:
+                width, own_height = codec.size
+                resized = at_size(card, width, height)
+                resized_option = replace(
+                    option, variant=resized.variants[card.variants.index(variant)]
+                )
+                # The device is busy, so this is a better first estimate than a timing.
+                cost_ns = max(1, costs[1] * height // own_height)
+                resized_request = _LoadRequest((1,), cancel=cancel, single_ns=cost_ns)
+                return self._open(resized, resized_option, resized_request)
+
             return LoadedModel(
                 card,
                 variant,
@@ -552,6 +568,7 @@ class ModelLoader:
                 option.runs_on,
                 load_batched=load_batched if request.deferred else None,
                 is_adjustable=request.is_adjustable,
+                load_resized=load_resized if on_cpu and backend.name in _RESIZING else None,
             )
         except BaseException:
             session.unload()

@@ -177,6 +177,7 @@ class CameraPipeline:
         The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
         the time for which its source has buffered it on purpose; deadlines count from its end.
         """
+        self._open_gates_for_searches(info)
         active, values = self.graph.select(info, view, self._services.history)
         for counter, rates in self._count_rates(active.gated_counters):
             rates.hold(counter, info)
@@ -263,6 +264,13 @@ class CameraPipeline:
             stream.release(now_ns)
 
     # Starting tasks and stages.
+
+    def _open_gates_for_searches(self, info: FrameInfo) -> None:
+        """Lets a still camera's frame through if it is that camera's turn to search its tiles."""
+        for stage in self.graph.inferences:
+            if stage.regions is not None and stage.regions.has_search_turn(self.ports[stage.index]):
+                for gate in self.graph.gates_before(stage):
+                    gate.open_briefly(info.capture_mono_ns)
 
     def _apply_verdicts(
         self, all_requested: Sequence[RequestedOutputs], info: FrameInfo, started_ns: int
@@ -376,8 +384,10 @@ class CameraPipeline:
         """Returns the regions of *stage* for this frame, which are chosen only once."""
         assert stage.regions is not None
         if stage.index not in task.region_frames:
-            is_exact = self.ports[stage.index].exact or self.lossless
-            task.region_frames[stage.index] = stage.regions.begin(view, task.info, exact=is_exact)
+            port = self.ports[stage.index]
+            task.region_frames[stage.index] = stage.regions.begin(
+                view, task.info, port, exact=port.exact or self.lossless
+            )
         return task.region_frames[stage.index]
 
     def _start_stage(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
@@ -516,8 +526,9 @@ class CameraPipeline:
     def _reuse_or_submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
         executing_stage = self.ladders.executing_stage(task, stage)
         group_size = self.ports[executing_stage.index].group
-        images = stage.request_items(inputs, task.info)
-        if not images:
+        # Regions come later, and may not need the whole frame, which a sub-stream must enlarge.
+        images = stage.request_items(inputs, task.info) if stage.regions is None else ()
+        if not images and stage.regions is None:
             return []
 
         value_count = stage.stored_count(len(images))
@@ -532,15 +543,17 @@ class CameraPipeline:
         if executing_stage.planned.kind == "detect" and not stage.on_backbone:
             images, region_frame = self._detector_images(task, stage, executing_stage, inputs[0])
 
-        group_starts = range(0, len(images), group_size)
+        # Each mosaic is a group of its own, since it may run at a smaller input size.
+        mosaic_count = 0 if region_frame is None else len(region_frame.plan.mosaics)
+        group_starts = [*range(mosaic_count), *range(mosaic_count, len(images), group_size)]
         task.inference_groups[stage.index] = InferenceGroups(
             [None] * len(images), len(group_starts), region_frame=region_frame
         )
         if not images:  # no region was chosen
             return self._complete_inference(task, stage)
         deadline_ns = self._next_deadline_ns(task, stage, time.monotonic_ns())
-        for start in group_starts:
-            self._submit_group(task, stage, start, images[start : start + group_size], deadline_ns)
+        for start, stop in itertools.pairwise([*group_starts, len(images)]):
+            self._submit_group(task, stage, start, images[start:stop], deadline_ns)
         return task.values[stage.index]
 
     def _detector_images(
@@ -556,9 +569,7 @@ class CameraPipeline:
         view = self._attach_score_head(task, stage, executing_stage, view)
         if region_frame is None:
             return [ImageRegion(view.source, view.colour, view.box)], None
-        regions = region_frame.plan.regions
-        images = [ImageRegion(view.source, view.colour, region.box) for region in regions]
-        return images, region_frame
+        return region_frame.images(view), region_frame
 
     def _check_downscaling(self, stage: Stage, view: FrameView, frame_width: int) -> None:
         if self._has_warned_of_downscaling or self._checked_widths.get(stage.index) == frame_width:
@@ -668,7 +679,8 @@ class CameraPipeline:
         deadline_ns = self._next_deadline_ns(task, stage, missed_deadline_ns)
         if deadline_ns <= missed_deadline_ns or task.values.get(stage.index) is not Mark.RUNNING:
             return False
-        self._submit_group(task, stage, start, request.images, deadline_ns)
+        images = request.images if request.shortcut is None else [request.shortcut.image]
+        self._submit_group(task, stage, start, images, deadline_ns)
         return True
 
     def _complete_inference(self, task: FrameTask, stage: Stage) -> Any:

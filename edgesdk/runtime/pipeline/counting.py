@@ -90,6 +90,8 @@ class Counting:
             value = stage.run(inputs, task.info)
             if isinstance(stage.step, ByteTrack):
                 context = self._context(stage.step, stage, value, task.info)
+                if any(frame.is_searching for frame in task.region_frames.values()):
+                    context = context._replace(is_searching=True)
                 task.contexts[stage.index] = self._with_presence(context, stage, value, task.info)
             return value
 

@@ -1,14 +1,15 @@
-"""Runs a detector on regions of a camera's frames, and limits how many regions are in flight.
+"""Runs a detector on regions of a camera's frames, and limits how many images are in flight.
 
-A frame has a result only if all of its regions finish before the deadline. Without a limit an
-overloaded node would finish some regions of every frame and no frame at all. So each detector has
-a window, like TCP's congestion window: it shrinks when a frame misses its deadline and grows while
-frames finish. Peers that take regions let it grow further.
+A frame's images are its mosaics and crops. It has a result only if all of them finish before the
+deadline. Without a limit an overloaded node would finish some images of every frame and no frame
+at all. So each detector has a window, like TCP's congestion window: it shrinks when a frame misses
+its deadline and grows while frames finish. Peers that take images let it grow further.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,22 +19,63 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.graph.regions import MAX_REGIONS, FramePlan, RegionPlanner, as_detections
+from edgesdk.graph.regions.mosaic_images import draw_mosaic
+from edgesdk.runtime.execution.request import ImageRegion, Outcome, SparseImage
+from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.execution.request import Outcome
+    from edgesdk.runtime.pipeline.services import Port
 
 log = logging.getLogger(__name__)
 
-# The window is in regions. After a miss, it shrinks to a share of the regions that were in flight.
+# The window is in images. After a miss, it shrinks to a share of the images that were in flight.
 # After each timely frame, it grows by a factor and an increment.
 _MAX_WINDOW = 2.0 * MAX_REGIONS
 _SHRINK_FACTOR = 0.7
 _GROWTH_FACTOR = 1.02
 _GROWTH_INCREMENT = 0.05
 
+# A camera's turn in a search takes up to this much of a device's time. The turns of all cameras
+# together get a share of it.
+_TURN_NS = 300 * MILLISECOND
+_SEARCH_SHARE = 0.3
+_START_NS = 3 * SECOND  # for this long, cameras that start together keep the CPU busy
+_UNKNOWN_COST_NS = 50 * MILLISECOND  # of a model that is not loaded on this node
+
 MAX_DOWNSCALE = 3.0
 """A detector that scales frames down by more than this factor misses small objects."""
+
+
+class SearchBudget:
+    """Spreads the searches of all of a node's cameras over time. Owned by the dispatcher.
+
+    A search takes all tiles of a frame, and a start or a light makes every camera begin one at the
+    same moment. The frames with moving objects would have to wait for them all. The cameras take
+    turns, rather than a tile each, because each turn may also have a main stream decoded.
+    """
+
+    def __init__(self, is_device_idle: Callable[[], bool]) -> None:
+        self._is_device_idle = is_device_idle
+        self._next_turn_ns = 0
+        self._is_starting = False
+
+    def expect_start(self) -> None:
+        """Delays the first turn, because several cameras are about to start. Any thread."""
+        self._is_starting = True
+
+    def spare_tiles(self, cost_ns: int, now_ns: int) -> int:
+        """Returns how many tiles that take *cost_ns* each may be examined now."""
+        if self._is_starting:
+            self._is_starting = False
+            self._next_turn_ns = now_ns + _START_NS
+        if now_ns < self._next_turn_ns or not self._is_device_idle():
+            return 0
+        return max(1, _TURN_NS // cost_ns)
+
+    def spend(self, work_ns: int, now_ns: int) -> None:
+        """Records tiles that take *work_ns* together."""
+        self._next_turn_ns = max(self._next_turn_ns, now_ns + int(work_ns / _SEARCH_SHARE))
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +84,26 @@ class RegionFrame:
 
     plan: FramePlan
     load: int
-    """The number of regions in flight at that time, including this frame's."""
+    """The number of images in flight at that time, including this frame's."""
+    is_searching: bool
+    """Whether a search has tiles left, so that stationary objects may still be missing."""
+
+    def images(self, view: FrameView) -> list[ImageRegion]:
+        """Returns the detector's inputs: the mosaics, which are drawn now, and then the crops."""
+        images: list[ImageRegion] = []
+        for mosaic in self.plan.mosaics:
+            image = SparseImage(draw_mosaic(mosaic, view, self.plan.layout.model_size), "BGR")
+            image.used_rows = mosaic.height
+            images.append(image)
+        images += [ImageRegion(view.source, view.colour, crop.box) for crop in self.plan.crops]
+        return images
 
 
 class RegionControl:
     """Holds the state of one ``detect`` with regions on one camera. Owned by the dispatcher.
 
     Attributes:
-        in_flight: The number of regions that were submitted and have no outcome yet.
+        in_flight: The number of images that were submitted and have no outcome yet.
         waiting: The calls that start further frames of a lossless source, such as a file. These
             frames run one at a time, so that their regions do not depend on the machine's speed.
     """
@@ -62,43 +116,53 @@ class RegionControl:
             planned.model.input_size,
             keypoint_count,
             _ignored_polygons(plan, planned),
+            packs=True,
         )
         self.in_flight = 0
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
         self._window = _MAX_WINDOW
-        self._last_region_count = 0  # of the previous frame
+        self._last_image_count = 0  # of the previous frame
         self._has_warned = False
 
     @property
     def has_room(self) -> bool:
         """Returns whether another live frame is likely to finish before its deadline."""
-        return not self.in_flight or self.in_flight + self._last_region_count <= self._window
+        return not self.in_flight or self.in_flight + self._last_image_count <= self._window
 
-    def begin(self, view: FrameView, info: FrameInfo, *, exact: bool) -> RegionFrame:
-        """Chooses the regions of a frame.
+    def begin(self, view: FrameView, info: FrameInfo, port: Port, *, exact: bool) -> RegionFrame:
+        """Chooses the regions of a frame, which will be submitted through *port*.
 
         Unless *exact*, the modes ``motion`` and ``auto`` use fewer and larger regions if the window
         is too small for one frame.
         """
         ignores_window = exact or self.planner.mode == "tiles"
-        max_regions = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window))
-        plan = self.planner.plan(view, info, max_regions)
-        self._last_region_count = len(plan.regions)
-        return RegionFrame(plan, load=self.in_flight + self._last_region_count)
+        max_images = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window))
+
+        plan = self.planner.plan(view, info, max_images, _spare_tiles(port))
+        if port.search_budget is not None:
+            tile_count = sum(crop.kind == "tile" for crop in plan.crops)
+            port.search_budget.spend(tile_count * _cost_ns(port), time.monotonic_ns())
+
+        self._last_image_count = plan.image_count
+        return RegionFrame(plan, self.in_flight + plan.image_count, self.planner.is_searching)
+
+    def has_search_turn(self, port: Port) -> bool:
+        """Returns whether the next frame would continue a search."""
+        return self.planner.is_searching and _spare_tiles(port) > 0
 
     def on_group_done(
-        self, region_count: int, done: Callable[[Outcome], None], outcome: Outcome
+        self, image_count: int, done: Callable[[Outcome], None], outcome: Outcome
     ) -> None:
-        """Passes the *outcome* of a group of regions to *done*, and starts waiting frames."""
-        self.in_flight -= region_count
+        """Passes the *outcome* of a group of images to *done*, and starts waiting frames."""
+        self.in_flight -= image_count
         done(outcome)
         while self.waiting and not self.in_flight:
             start_frame = self.waiting.popleft()
             start_frame()
 
     def finish(
-        self, frame: RegionFrame, per_region: Sequence[Detections], *, in_time: bool
+        self, frame: RegionFrame, per_image: Sequence[Detections], *, in_time: bool
     ) -> list[Detections]:
         """Adjusts the window, and returns the values of *frame* as they are stored.
 
@@ -108,19 +172,20 @@ class RegionControl:
             self.record_miss(frame)
         elif frame.plan.regions:
             self._window = min(_MAX_WINDOW, self._window * _GROWTH_FACTOR + _GROWTH_INCREMENT)
-        return [self.planner.finish(frame.plan, per_region), as_detections(frame.plan.regions)]
+        detections = self.planner.finish(frame.plan, frame.plan.by_region(per_image))
+        return [detections, as_detections(frame.plan.regions)]
 
     def record_miss(self, frame: RegionFrame) -> None:
         """Shrinks the window because *frame* missed its deadline."""
         self._window = max(1.0, min(self._window, _SHRINK_FACTOR * frame.load))
 
-        region_count = len(frame.plan.regions)
-        was_alone = frame.load == region_count
-        if was_alone and region_count > 1 and not self._has_warned:
+        image_count = frame.plan.image_count
+        was_alone = frame.load == image_count
+        if was_alone and image_count > 1 and not self._has_warned:
             self._has_warned = True
-            self._warn_of_too_many_regions(region_count)
+            self._warn_of_too_many_regions(image_count)
 
-    def _warn_of_too_many_regions(self, region_count: int) -> None:
+    def _warn_of_too_many_regions(self, image_count: int) -> None:
         if self.planner.mode == "tiles":
             consequence = "such frames are dropped"
         else:
@@ -129,10 +194,22 @@ class RegionControl:
             "camera %s: the %d regions of one frame missed the deadline (%s), so %s. Raise the "
             "application's deadline, or add a node or an accelerator",
             self._planned.camera,
-            region_count,
+            image_count,
             self._planned.location,
             consequence,
         )
+
+
+def _spare_tiles(port: Port) -> int:
+    if port.search_budget is None:
+        return MAX_REGIONS
+    return port.search_budget.spare_tiles(_cost_ns(port), time.monotonic_ns())
+
+
+def _cost_ns(port: Port) -> int:
+    """Returns the time of one inference through *port* on an idle device."""
+    costs_ns: Sequence[int] = getattr(port.model, "costs_ns", [_UNKNOWN_COST_NS])
+    return costs_ns[0]
 
 
 def _ignored_polygons(plan: ExecutionPlan, planned: PlannedOperator) -> list[Points]:

@@ -11,7 +11,8 @@ from edgesdk.sinks import Sink
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.execution.request import Outcome, Terms
+    from edgesdk.runtime.execution.request import LocalQueue, Outcome, Terms
+    from edgesdk.runtime.pipeline.regions import SearchBudget
     from edgesdk.runtime.pipeline.results import FrameResult
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
     from edgesdk.runtime.pipeline.stages import Stage
@@ -97,7 +98,9 @@ class FrameHistory(Protocol):
 class Port:
     """Describes where the requests of one stage of one camera enter a scheduler.
 
-    *group* is the maximum number of images per request. The other fields are those of each
+    *group* is the maximum number of images per request. *smaller_queues* has a queue for each
+    smaller input size at which its mosaics may run, the smallest first. *search_budget* is the
+    node's, if its searches may be spread over time. The other fields are those of each
     :class:`~edgesdk.runtime.execution.request.Request`; *terms* is set if it can be offloaded.
     """
 
@@ -107,3 +110,5 @@ class Port:
     options: tuple[tuple[str, Any], ...] = ()
     terms: Terms | None = None
     exact: bool = False
+    smaller_queues: tuple[LocalQueue, ...] = ()
+    search_budget: SearchBudget | None = None

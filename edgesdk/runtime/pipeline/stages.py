@@ -356,6 +356,16 @@ class StageGraph:
     def gates(self) -> list[Gate]:
         return [stage.step for stage in self._selectors if isinstance(stage.step, Gate)]
 
+    def gates_before(self, stage: Stage) -> list[Gate]:
+        """Returns the gates that a frame must pass to reach *stage*."""
+        gates = []
+        for index in stage.planned.selectors:
+            selector = self.stages[index]
+            if isinstance(selector.step, Gate):
+                gates.append(selector.step)
+            gates += self.gates_before(selector)
+        return gates
+
     @property
     def still_ns(self) -> int:
         """Returns for how long the whole scene is known not to have changed."""

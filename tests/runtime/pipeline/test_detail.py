@@ -10,6 +10,7 @@ import edgesdk as edge
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
+from edgesdk.runtime.execution.request import SparseImage
 from tests.runtime.mock_node import MockNode
 
 SIZE = 1920, 1080
@@ -63,6 +64,14 @@ def with_regions(camera):
 def test_small_people_need_the_main_stream_and_large_ones_do_not():
     assert ReducedNode(with_regions).walk(80) == [1] * 20
     assert ReducedNode(with_regions).walk(400) == [1] + [0] * 19
+
+
+def test_patches_are_cut_from_the_sub_stream_if_that_has_their_detail():
+    node = ReducedNode(with_regions)
+    assert node.walk(200, frames=4) == [1, 0, 0, 0]
+    node.frame([(348, 300, 448, 500)])
+    (request,) = node.pending
+    assert isinstance(request.images[0], SparseImage)
 
 
 @pytest.mark.parametrize(

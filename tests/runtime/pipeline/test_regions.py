@@ -50,9 +50,8 @@ def test_results_of_a_file_do_not_depend_on_the_order_of_answers(mode):
         return node.outputs("people"), node.inferences
 
     outputs, _ = first = run(0)
-    assert [[i["box"] for i in o["found"]["items"]] for *_, o in outputs] == [
-        [list(walker(number)[0])] for number in range(8)
-    ]
+    boxes = [[item["box"] for item in output["found"]["items"]] for *_, output in outputs]
+    np.testing.assert_allclose(boxes, [walker(number) for number in range(8)], atol=2)
     assert run(1) == run(2) == first
 
 

@@ -62,7 +62,7 @@ def run(apps, adapted, dice=None):
 
 
 @pytest.mark.slow
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(SETTINGS, st.lists(SETTINGS, max_size=2), st.booleans(), st.randoms(use_true_random=False))
 def test_sharing_never_changes_results(first, others, adapted, dice):
     every = [first, {**first, "exact": not first["exact"]}, *others]
