@@ -12,7 +12,7 @@ _COSTLY_STEP_NS = 25 * SECOND  # if a main stream is decoded for the sweep alone
 class Sweep:
     """Goes round the tiles of *layout* and its whole area, one step every few seconds.
 
-    It also holds the tiles of a *search*: one round as fast as the node has time for, after the
+    It also holds the tiles of a search: one round as fast as the node has time for, after the
     whole scene has changed. Not thread-safe. Times are capture times.
 
     Attributes:
