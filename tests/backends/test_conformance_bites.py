@@ -9,8 +9,6 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.waiting import PATIENCE
-
 pytestmark = pytest.mark.slow
 
 CAUGHT_BY = {
@@ -42,11 +40,9 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
     settings = Path(__file__).parents[2] / "pyproject.toml"
     command = [sys.executable, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider"]
     command += ["--tb=short", "-c", str(settings)]
+    # This is a whole suite, too long for the patience. pytest's timeout ends a hang.
     subprocess.run(
-        [*command, f"--junitxml={report}", *wanted],
-        cwd=report.parent,
-        capture_output=True,
-        timeout=PATIENCE,
+        [*command, f"--junitxml={report}", *wanted], cwd=report.parent, capture_output=True
     )
     found: dict[tuple[str, str], set[str]] = {}
     for case in ElementTree.parse(report).iter("testcase"):
