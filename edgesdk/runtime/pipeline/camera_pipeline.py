@@ -24,10 +24,12 @@ from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.graph.plan import PlannedOperator
+from edgesdk.graph.regions import FramePlan
+from edgesdk.graph.regions.mosaic_images import draw_mosaic
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
 from edgesdk.runtime.accounting.totals import TotalsStore
-from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome
+from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
 from edgesdk.runtime.pipeline.counting import Counting
@@ -569,7 +571,7 @@ class CameraPipeline:
         view = self._attach_score_head(task, stage, executing_stage, view)
         if region_frame is None:
             return [ImageRegion(view.source, view.colour, view.box)], None
-        return region_frame.images(view), region_frame
+        return _region_images(region_frame.plan, view), region_frame
 
     def _check_downscaling(self, stage: Stage, view: FrameView, frame_width: int) -> None:
         if self._has_warned_of_downscaling or self._checked_widths.get(stage.index) == frame_width:
@@ -815,3 +817,13 @@ def _first_missing(values: Sequence[Any]) -> Missing | None:
         if isinstance(value, Missing):
             return value
     return None
+
+
+def _region_images(plan: FramePlan, view: FrameView) -> list[ImageRegion]:
+    """Returns the mosaics of *plan*, which are drawn now, and then its crops."""
+    images: list[ImageRegion] = []
+    for mosaic in plan.mosaics:
+        image = SparseImage(draw_mosaic(mosaic, view, plan.layout.model_size), "BGR")
+        image.used_rows = mosaic.height
+        images.append(image)
+    return images + [ImageRegion(view.source, view.colour, crop.box) for crop in plan.crops]

@@ -19,12 +19,11 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.graph.regions import MAX_REGIONS, FramePlan, RegionPlanner, as_detections
-from edgesdk.graph.regions.mosaic_images import draw_mosaic
-from edgesdk.runtime.execution.request import ImageRegion, Outcome, SparseImage
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.execution.request import Outcome
     from edgesdk.runtime.pipeline.services import Port
 
 log = logging.getLogger(__name__)
@@ -87,16 +86,6 @@ class RegionFrame:
     """The number of images in flight at that time, including this frame's."""
     is_searching: bool
     """Whether a search has tiles left, so that stationary objects may still be missing."""
-
-    def images(self, view: FrameView) -> list[ImageRegion]:
-        """Returns the detector's inputs: the mosaics, which are drawn now, and then the crops."""
-        images: list[ImageRegion] = []
-        for mosaic in self.plan.mosaics:
-            image = SparseImage(draw_mosaic(mosaic, view, self.plan.layout.model_size), "BGR")
-            image.used_rows = mosaic.height
-            images.append(image)
-        images += [ImageRegion(view.source, view.colour, crop.box) for crop in self.plan.crops]
-        return images
 
 
 class RegionControl:
