@@ -68,7 +68,8 @@ class BufferedReader:
 
         context = self._stream.codec_context
         self.codec: str = context.name
-        self._extradata = context.extradata
+        # A bound method would create a reference cycle that keeps all packets alive.
+        self._new_decoder = partial(_new_decoder, source, self.codec, context.extradata)
         self._fps = self._demuxer.frame_rate(self._stream)
         self._aspect = self._demuxer.pixel_aspect(self._stream)
         self._parameter_sets = ParameterSets.from_stream(self._stream, source.max_pixels)
@@ -77,7 +78,7 @@ class BufferedReader:
 
         self._clock = ArrivalClock()
         self._converter = FrameConverter()
-        self._buffer = PacketBuffer(self._new_decoder())
+        self._buffer = PacketBuffer(self._new_decoder(), self._new_decoder)
         self._display_order = Backlog(getattr(context, "reorder_depth", 0))
         self._undisplayed: dict[HeldPacket, BufferedPacket] = {}
         self._keyframe_pts: int | None = None
@@ -213,12 +214,11 @@ class BufferedReader:
         self._source.refuse_bomb(frame.width, frame.height)
         return self._converter.wrap(frame, aspect=self._aspect)
 
-    def _new_decoder(self) -> VideoCodecContext:
-        import av
 
-        decoder = cast("VideoCodecContext", av.CodecContext.create(self.codec, "r"))
-        decoder.extradata = self._extradata
-        configure_decoder(
-            decoder, self._source, self.codec, is_recorded=False, measures_qp=self._source.qp
-        )
-        return decoder
+def _new_decoder(source: Source, codec: str, extradata: bytes | None) -> VideoCodecContext:
+    import av
+
+    decoder = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))
+    decoder.extradata = extradata
+    configure_decoder(decoder, source, codec, is_recorded=False, measures_qp=source.qp)
+    return decoder

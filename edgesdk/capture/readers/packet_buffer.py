@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ _MAX_PACKETS = 1500
 _MAX_BYTES = 32 << 20
 # A frame is often asked for again just after the next one, which would mean decoding its GOP again.
 _CACHED_FRAMES = 3
+_MAX_IDLE_KEYFRAMES = 2  # after a whole GOP, decoding must begin at a keyframe anyway
 _MAX_REORDER_DEPTH = 16  # packets; H.264 and H.265 reorder no further
 
 
@@ -41,17 +43,22 @@ class PacketBuffer:
     """Decodes buffered frames with *decoder*. One thread may add while another decodes.
 
     Decoding continues from the previous frame if that is an earlier one of the same GOP, and
-    otherwise begins at the keyframe.
+    otherwise begins at the keyframe. An idle decoder is replaced by the result of *new_decoder*.
 
     Attributes:
         damaged: The number of requested frames that could not be decoded.
         reorder_depth: The most packets that the decoder was found to need beyond a frame's own.
     """
 
-    def __init__(self, decoder: VideoCodecContext) -> None:
+    def __init__(
+        self,
+        decoder: VideoCodecContext,
+        new_decoder: Callable[[], VideoCodecContext] | None = None,
+    ) -> None:
         self.damaged = 0
         self.reorder_depth = 0
         self._decoder = decoder
+        self._new_decoder = new_decoder
 
         self._lock = threading.Lock()  # for the packets
         self._packets: deque[BufferedPacket] = deque()
@@ -60,6 +67,8 @@ class PacketBuffer:
         self._next_number = 0
 
         # The decoder's state. Packets are given by number, and a damaged frame is None.
+        self._decoder_lock = threading.Lock()
+        self._idle_keyframes: int | None = None  # since it was last used; None while it is new
         self._position: int | None = None  # the packet that it needs next
         self._start_number = 0  # the keyframe at which it began
         self._is_damaged = False  # since the last keyframe
@@ -93,10 +102,33 @@ class PacketBuffer:
             if packet.is_keyframe:
                 self._keyframes.append(buffered)
             self._discard_old(arrived_ns)
+        if packet.is_keyframe:
+            self._replace_idle_decoder()
         return buffered
 
     def decode(self, target: BufferedPacket) -> VideoFrame | None:
         """Returns the frame of *target*, or None if it is damaged or no longer buffered."""
+        with self._decoder_lock:
+            self._idle_keyframes = 0
+            return self._frame_of(target)
+
+    def _replace_idle_decoder(self) -> None:
+        """Frees the frames that an unused decoder keeps in its pool: 20 MB and more at 1080p."""
+        if self._new_decoder is None or not self._decoder_lock.acquire(blocking=False):
+            return
+        try:
+            if self._idle_keyframes is not None:
+                self._idle_keyframes += 1
+            if self._idle_keyframes == _MAX_IDLE_KEYFRAMES:
+                self._decoder = self._new_decoder()
+                self._idle_keyframes = None
+                self._position = None
+                self._outputs = {}
+                self._cache.clear()
+        finally:
+            self._decoder_lock.release()
+
+    def _frame_of(self, target: BufferedPacket) -> VideoFrame | None:
         for number, frame in self._cache:
             if number == target.number:
                 return frame

@@ -79,3 +79,23 @@ def test_frames_after_a_loss_are_withheld_until_the_next_keyframe():
     is_whole = [buffer.decode(entries[index]) is not None for index in (13, 14, 19, 20)]
     assert is_whole == [True, False, False, True]
     assert buffer.damaged == 2
+
+
+def test_an_idle_decoder_is_replaced_once_and_its_frames_decode_again():
+    _, entries, pixels = buffered("h264")
+    decoders = []
+
+    def new_decoder():
+        decoders.append(av.CodecContext.create("h264", "r"))
+        return decoders[-1]
+
+    buffer = PacketBuffer(new_decoder(), new_decoder)
+    added = []
+    for number in range(40):
+        packet = entries[number].packet
+        added.append(buffer.add(packet, number, is_leading=False, follows_loss=False))
+        if number == 5:
+            buffer.decode(added[5])
+    assert len(decoders) == 2
+    for number in (6, 5, 39):
+        assert np.array_equal(buffer.decode(added[number]).to_ndarray(), pixels[number])
