@@ -86,6 +86,7 @@ _DTYPES = {
     **{f"u{bits}": f"uint{bits}" for bits in (8, 16, 32, 64)},
 }
 _PRECISIONS = {"f32": "fp32", "f16": "fp16", "bf16": "bf16"}
+_OTHER_GPU_VENDOR = re.compile(r"NVIDIA|GeForce|Quadro|Tesla|AMD|Radeon|gfx\d")
 _MAX_MESSAGE_LENGTH = 300
 _TELEMETRY = "openvino_telemetry"
 
@@ -168,7 +169,9 @@ class OpenVino(CompilerBackend["Compiled"]):
         for name in core.available_devices:
             full_name = str(core.get_property(name, "FULL_DEVICE_NAME"))
             kind: Any = _KINDS.get(name.split(".")[0], "other")
-            physical_devices.append(Device(name, kind, full_name, self._pci(name)))
+            # It also lists other vendors' OpenCL GPUs, which it does not support.
+            if kind != "gpu" or not _OTHER_GPU_VENDOR.search(full_name):
+                physical_devices.append(Device(name, kind, full_name, self._pci(name)))
 
         virtual_names = [name for name in declared_devices(self.name) if _is_virtual(name)]
         if not virtual_names:
@@ -599,7 +602,8 @@ def _heavy_layer_types(model: ov.CompiledModel) -> set[str]:
         return {
             layer["runtimePrecision"].value
             for layer in layers
-            if layer["layerType"].value in _HEAVY_LAYERS
+            # OpenVINO 2025's NPU reports a placeholder, whose missing keys raise TypeError.
+            if "layerType" in layer and layer["layerType"].value in _HEAVY_LAYERS
         }
     except (RuntimeError, KeyError):
         return set()

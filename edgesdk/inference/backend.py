@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
@@ -14,7 +15,7 @@ from typing import Any, Literal, Protocol, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, Reason
+from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, EdgeError, Reason
 from edgesdk.inference.model_file import ModelFile, check_file
 from edgesdk.inference.quantisation import Quantisation as Quantisation
 from edgesdk.support import deprecated
@@ -485,3 +486,21 @@ def zeros(spec: IOSpec, batch: int = 1) -> Tensors:
 def batched(shape: tuple[int, ...], batch: int) -> tuple[int, ...]:
     """Returns *shape* with axis 0 multiplied by *batch*."""
     return (shape[0] * batch, *shape[1:]) if shape else shape
+
+
+@contextmanager
+def device_errors(backend: str, device: str = "") -> Iterator[None]:
+    """Turns an unexpected exception of a runtime into DeviceUnavailable, so that it costs only
+    *device*; without one, only *backend*."""
+    try:
+        yield
+    except EdgeError:
+        raise
+    except Exception as error:
+        logging.getLogger(__name__).debug("%s %s failed", backend, device, exc_info=True)
+        raise DeviceUnavailable(
+            f"{device or 'listing its devices'} failed unexpectedly: {type(error).__name__}: "
+            f"{error}; try another version of the runtime or the driver, and see: edgesdk doctor",
+            backend=backend,
+            device=device,
+        ) from error

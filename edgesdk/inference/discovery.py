@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib.metadata import Distribution, EntryPoint, entry_points
+from pathlib import Path
 
 from edgesdk.errors import BackendError, BackendUnavailable, Reason
 from edgesdk.inference.backend import API, Backend, Probe
@@ -16,6 +18,11 @@ from edgesdk.inference.backend import API, Backend, Probe
 GROUP = "edgesdk.backends"
 ALLOW = "EDGESDK_BACKENDS"
 DEVICES = "EDGESDK_DEVICES"
+ACCELERATOR_FILES = (
+    *("dri/render*", "accel/*", "kfd", "dxg", "nvidia*", "nvmap"),
+    *("apex_*", "hailo*", "h1x-*", "rknpu"),
+)
+"""The patterns under ``/dev`` of the files that accelerators' drivers create."""
 
 
 @dataclass
@@ -74,6 +81,20 @@ def declared_devices(backend: str) -> list[str]:
     """Returns the addresses of the declared devices of *backend*."""
     parts = [device.partition(":") for device in all_declared_devices()]
     return list(dict.fromkeys(address for name, _, address in parts if name == backend and address))
+
+
+def accelerator_files() -> list[Path]:
+    return sorted(file for pattern in ACCELERATOR_FILES for file in Path("/dev").glob(pattern))
+
+
+def installation_id() -> str:
+    """Returns a digest that changes with the installed packages, the accelerators' drivers, and the
+    choice of backends and devices. It imports no runtime."""
+    folders = [Path(entry) for entry in sys.path if entry.endswith("-packages")]
+    modified_ns = [folder.stat().st_mtime_ns for folder in folders if folder.is_dir()]
+    choice = _allowed_backends(), sorted(_registered), all_declared_devices()
+    description = repr((modified_ns, accelerator_files(), choice))
+    return hashlib.sha256(description.encode()).hexdigest()
 
 
 def register_backend(backend: Backend) -> None:

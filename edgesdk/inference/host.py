@@ -30,6 +30,21 @@ def memory_bytes() -> int:
     return min(installed, memory_limit() or installed)
 
 
+def available_bytes(root: Path = Path("/")) -> int:
+    """Returns the memory that can still be allocated, on the machine and within the cgroup's limit.
+
+    Cached files count as available, since the kernel evicts them. Swap does not.
+    """
+    machine_kb = _statistics(root / "proc/meminfo").get("MemAvailable:")
+    amounts = [memory_bytes() if machine_kb is None else 1024 * machine_kb]
+    for folder in _folders(root, "memory"):
+        if limit := _numbers(folder, "memory.max") or _numbers(folder, "memory.limit_in_bytes"):
+            use = _statistics(folder / "memory.stat")
+            names = ("anon", "shmem") if "anon" in use else ("total_rss", "total_shmem")  # v2, v1
+            amounts.append(limit[0] - sum(use.get(name, 0) for name in names))
+    return max(0, min(amounts))
+
+
 @cache
 def _quota_cores() -> int | None:
     limit = cpu_limit()
@@ -147,6 +162,14 @@ def _numbers(folder: Path, *files: str) -> list[int]:
         numbers = [int(token) for file in files for token in (folder / file).read_text().split()]
         return numbers if min(numbers) > 0 else []
     return []
+
+
+def _statistics(file: Path) -> dict[str, int]:
+    """Returns the number after the name in each line of *file*; none if it is missing."""
+    with suppress(OSError, ValueError):
+        rows = map(str.split, file.read_text().splitlines())
+        return {name: int(number) for name, number, *_ in rows}
+    return {}
 
 
 def _folders(root: Path, controller: str) -> Iterator[Path]:

@@ -25,9 +25,11 @@ from edgesdk.inference.backend import (
     Device,
     LoadOptions,
     Session,
+    device_errors,
     open_session,
 )
 from edgesdk.inference.model_file import ModelFile
+from edgesdk.inference.protobuf import encode_field
 from edgesdk.inference.session import samples
 
 # As a fraction of the output's range. It admits float16 and bfloat16 arithmetic.
@@ -101,15 +103,17 @@ def run_self_test(
     with test.file() as model:
         options = LoadOptions(threads=1, precision="fast", store=store)
         try:
-            session = open_session(backend, model, device, options)
+            with device_errors(backend.name, device):
+                session = open_session(backend, model, device, options)
         except ModelUnsupported:  # for example, an NPU that runs quantised models only
             return None
         except EdgeError as error:
             return SelfTestResult(test.name, "unavailable", str(error))
         try:
-            difference = test.difference(session)
-            start_s = time.perf_counter()
-            session.warm((1,), rounds=1)
+            with device_errors(backend.name, device):
+                difference = test.difference(session)
+                start_s = time.perf_counter()
+                session.warm((1,), rounds=1)
             elapsed_ms = round((time.perf_counter() - start_s) * 1e3, 2)
         except EdgeError as error:
             return SelfTestResult(test.name, "failed", str(error))
@@ -181,15 +185,4 @@ def _convolution() -> SelfTest:
 
 
 def _message(*fields: tuple[int, int | bytes]) -> bytes:
-    """Encodes a Protocol Buffers message of (field number, value)."""
-    encoded = b""
-    for number, value in fields:
-        if isinstance(value, int):
-            encoded += _varint(number << 3) + _varint(value)
-        else:  # wire type 2: length-delimited
-            encoded += _varint(number << 3 | 2) + _varint(len(value)) + value
-    return encoded
-
-
-def _varint(number: int) -> bytes:
-    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + _varint(number >> 7)
+    return b"".join(encode_field(number, value) for number, value in fields)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from edgesdk.backends.openvino import OpenVino, runtime
+from edgesdk.backends.openvino import OpenVino, _precision, runtime
 
 from edgesdk.errors import BackendUnavailable, Cancelled, ModelInvalid
 from edgesdk.inference import LoadOptions, ModelFile, get_backend, open_session
@@ -304,3 +304,21 @@ def test_a_loop_that_resizes_images_to_their_own_size_is_removed(tmp_path, size,
     resized, shape = session.infer({"pictures": pictures}).values()
     assert shape.tolist() == [1, size, size, 3]
     assert size != 8 or np.array_equal(resized, pictures + np.float32(1))
+
+
+def test_a_runtime_model_without_layer_types_has_the_precision_of_its_hint():
+    """OpenVINO 2025's NPU plugin returns such a placeholder."""
+    value = ov.opset13.parameter([1], ov.Type.f32)
+    mock_compiled_model = SimpleNamespace(
+        get_property=lambda name: ov.Type.f16,
+        get_runtime_model=lambda: ov.Model([ov.opset13.relu(value)], [value]),
+    )
+    assert _precision(mock_compiled_model) == "fp16"
+
+
+def test_another_vendors_gpu_is_not_offered(monkeypatch):
+    names = {"GPU.0": "Intel(R) UHD Graphics (iGPU)", "GPU.1": "NVIDIA GeForce RTX 3060 (dGPU)"}
+    mock_core = SimpleNamespace(available_devices=names, get_property=lambda name, key: names[name])
+    monkeypatch.setattr(OpenVino, "core", staticmethod(lambda: mock_core))
+    monkeypatch.setattr(OpenVino, "_pci", lambda self, device: "")
+    assert [device.name for device in OpenVino().devices()] == ["GPU.0"]

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from edgesdk.inference import host
-from edgesdk.inference.host import cpu_limit, memory_limit
+from edgesdk.inference.host import available_bytes, cpu_limit, memory_limit
 
 V1 = {"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}
 LAYOUTS = {
@@ -28,13 +28,36 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.parametrize(("own", "files", "cores", "memory"), LAYOUTS.values(), ids=LAYOUTS)
-def test_the_tightest_limit_is_found(tmp_path, own, files, cores, memory):
+def write_groups(root, own, files):
     paths = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in {"proc/self/cgroup": own, **paths}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
+@pytest.mark.parametrize(("own", "files", "cores", "memory"), LAYOUTS.values(), ids=LAYOUTS)
+def test_the_tightest_limit_is_found(tmp_path, own, files, cores, memory):
+    write_groups(tmp_path, own, files)
     assert (cpu_limit(tmp_path), memory_limit(tmp_path)) == (cores, memory)
+
+
+@pytest.mark.parametrize(
+    ("own", "files", "available"),
+    [
+        ("0::/", {"memory.max": "max"}, 8192),
+        ("0::/", {"memory.max": "1000", "memory.stat": "anon 300\nfile 600\nshmem 100"}, 600),
+        ("0::/", {"memory.max": "1000", "memory.stat": "anon 1200"}, 0),
+        (
+            "4:memory:/",
+            {"memory/memory.limit_in_bytes": "1000", "memory/memory.stat": "total_rss 300"},
+            700,
+        ),
+    ],
+)
+def test_cached_files_count_as_available_memory(tmp_path, own, files, available):
+    write_groups(tmp_path, own, files)
+    (tmp_path / "proc/meminfo").write_text("MemTotal: 16 kB\nMemAvailable:  8 kB\n")
+    assert available_bytes(tmp_path) == available
 
 
 @pytest.mark.parametrize(("quota", "expected"), [(None, 16), (0.25, 1), (2.5, 3), (64, 16)])

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
 from edgesdk.inference import Backend, LoadOptions, Session, discover, open_session
+from edgesdk.inference.backend import device_errors
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import (
     Classify,
@@ -260,7 +261,8 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
             continue
 
         try:
-            devices = [device.name for device in backend.devices()]
+            with device_errors(name):
+                devices = [device.name for device in backend.devices()]
             no_device_reason = probe.detail or "none of its devices is available"
         except EdgeError as error:
             devices = []
@@ -283,11 +285,12 @@ def run_variant(
     """Loads *variant* on one device, and calls :func:`measure`. A failure is a result."""
     try:
         card.check_file(variant)
-        session = open_session(backend, card.model_file(variant), device, LoadOptions(threads))
-        try:
-            return measure(card, variant, session, distance, _ROUNDS, backend.name)
-        finally:
-            session.unload()
+        with device_errors(backend.name, device):
+            session = open_session(backend, card.model_file(variant), device, LoadOptions(threads))
+            try:
+                return measure(card, variant, session, distance, _ROUNDS, backend.name)
+            finally:
+                session.unload()
     except EdgeError as e:
         return VerifyResult(variant.file, backend.name, "failed", str(e))
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
+from edgesdk.inference.discovery import ACCELERATOR_FILES
 from edgesdk.node.host.unit import DEVICE_GROUPS, quoted, render_unit
 
 if TYPE_CHECKING:
@@ -23,8 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["REMOVE_SERVICE", "check_installable", "install_service", "removal", "service_unit"]
 
-_ACCELERATORS = ("dri/render*", "accel/*", "kfd", "apex_*", "hailo*", "h1x-*", "nvidia*", "nvmap")
-_DEVICES = (*_ACCELERATORS, "rknpu", "mpp_service", "video*", "media*", "dma_heap/*")
+_DEVICES = (*ACCELERATOR_FILES, "mpp_service", "video*", "media*", "dma_heap/*")
 # What made the command work in the terminal, and is no secret.
 _INHERITED = (
     "XDG_STATE_HOME",

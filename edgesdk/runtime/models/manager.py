@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from edgesdk.config import NodeConfig
 from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import BackendError, Cancelled, EdgeError, ModelError, UsageError
+from edgesdk.errors import BackendError, Cancelled, EdgeError, ModelError, OutOfMemory, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.discovery import declare_devices
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.memory import has_spare_memory
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
@@ -482,6 +483,7 @@ class ModelManager:
     def _load_in_background(self, card: ModelCard) -> LoadedModel | EdgeError:
         """Returns the model, or the error that has prevented loading it."""
         try:
+            self._require_memory(card)
             model = self.load(card, cancel=self._stop)
             self._executor_pool.add_model(model)
             self.on_loaded()
@@ -497,6 +499,14 @@ class ModelManager:
                 self._loading.pop(card.digest, None)
                 del self._background_loads[card.digest]
         return model
+
+    def _require_memory(self, card: ModelCard) -> None:
+        """Raises OutOfMemory if loading *card* would endanger the models that already run."""
+        if self.models and card.digest not in self.models and not has_spare_memory(card):
+            raise OutOfMemory(
+                f"this node has too little free memory for model {card.name!r} beside its others; "
+                "use fewer or smaller models, or another node"
+            )
 
     def expected_ns(self, card: ModelCard) -> int:
         """Returns the expected duration of loading *card*. May raise BackendError."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -24,14 +25,15 @@ from edgesdk.inference import (
     Session,
     discover,
 )
-from edgesdk.inference.backend import PROCESSOR
-from edgesdk.inference.discovery import declared_devices
+from edgesdk.inference.backend import PROCESSOR, device_errors
+from edgesdk.inference.discovery import declared_devices, installation_id
 from edgesdk.inference.host import cores
 from edgesdk.inference.selftest import require_correct
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard, at_size
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
+from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.preprocess import ResizedImage
 from edgesdk.models.validation.batch_check import validate_batches
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution, ImageRegion, SerialBatch
@@ -57,6 +59,10 @@ _OTHER_FORMAT = (
 _Refusals = list[tuple[str, EdgeError | None]]
 """The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
+# Each batch size is compiled separately, with buffers in proportion. On a few cores, a larger image
+# than this gains little from it, yet noise in the timing can choose it and double the memory.
+_MAX_BATCHED_VALUES = 3 * 320 * 320
+_MANY_CORES = 8
 _RESIZING = ("openvino", "onnxruntime")  # the backends that can change a file's input size
 # Two timings of one runtime differ by this much, so it is not worth loading another one again.
 _TIE_RATIO = 1.1
@@ -335,6 +341,14 @@ class ModelLoader:
                     failures[name] = refusals[first_refusal][0]
                 else:
                     instances.append(best)
+            if not instances and self._forget_losers(card):
+                return self.load(
+                    card,
+                    batches=batches,
+                    progress=progress,
+                    cancel=cancel,
+                    defer_batches=defer_batches,
+                )
             if not instances:
                 self._report(card, failures)
                 raise _nothing_runs(card, refusals)
@@ -345,6 +359,7 @@ class ModelLoader:
             incompatible = [instance for instance in others if instance not in loaded.others]
             format_failures = {instance.runs_on: _OTHER_FORMAT for instance in incompatible}
             self._report(card, format_failures | failures)
+            self._remember_losers(loaded, by_device)
         except BaseException:
             for model in instances:
                 model.unload()
@@ -419,7 +434,8 @@ class ModelLoader:
                 candidates.sort(key=paces_ns.__getitem__)  # those without a timing come first
             option = candidates[0]
             try:
-                loaded = self._open(card, option, request)
+                with device_errors(option.backend.name, option.device.name):
+                    loaded = self._open(card, option, request)
             except (ModelError, BackendError) as error:
                 refusals.append((f"{option.backend.name}: {error}", error))
                 candidates.remove(option)
@@ -437,6 +453,31 @@ class ModelLoader:
                 return loaded
             loaded.unload()
         return None
+
+    def _remember_losers(
+        self, model: LoadedModel, by_device: Mapping[str, Sequence[_RunOption]]
+    ) -> None:
+        """Spares later starts the import of the runtimes that have only the CPU, and lost there."""
+        if self._preferred or by_device.keys() != {PROCESSOR}:
+            return
+        for option in by_device[PROCESSOR]:
+            pace_ns = self._speeds.get(self._speed_key(model.card, option))
+            if pace_ns and option.backend.name != model.spec.backend:
+                self._speeds.put(self._loser_key(model.card, option.backend.name), pace_ns)
+
+    def _forget_losers(self, card: ModelCard) -> bool:
+        """Lets all runtimes compete for *card* again. Returns whether any had been left out."""
+        losers = [entry.name for entry in discover() if self._has_lost(card, entry.name)]
+        for backend in losers:
+            self._speeds.put(self._loser_key(card, backend), 0)
+        return bool(losers)
+
+    def _has_lost(self, card: ModelCard, backend: str) -> bool:
+        return bool(self._speeds.get(self._loser_key(card, backend)))
+
+    def _loser_key(self, card: ModelCard, backend: str) -> str:
+        threads = f"{self.initial_threads}/{self._parallel}"
+        return f"{card.digest} {backend} lost {threads} {installation_id()}"
 
     def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
         backend = option.backend
@@ -471,6 +512,8 @@ class ModelLoader:
             declared = [name for name in by_name if declared_devices(name)]
             names = dict.fromkeys([*self._preferred, *declared])
             entries = [by_name[name] for name in names if name in by_name]
+        elif not late:
+            entries = [entry for entry in entries if not self._has_lost(card, entry.name)]
 
         by_device: dict[str, list[_RunOption]] = {}
         for entry in entries:
@@ -507,6 +550,10 @@ class ModelLoader:
         self._comparison.require_correct(card, variant, backend, device)
 
         on_cpu = device.kind == "cpu"
+        if on_cpu and not self._may_batch_on_cpu(card, file, request.batches):
+            request = request._replace(batches=(1,))
+        if not self._may_batch_on_cpu(card, file, request.deferred):
+            request = request._replace(deferred=())
         parallel = self._parallel if backend.caps.concurrent and on_cpu else 1
         # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
         # fast as float32. Provenance records the precision.
@@ -574,6 +621,11 @@ class ModelLoader:
             session.unload()
             raise
 
+    def _may_batch_on_cpu(self, card: ModelCard, file: ModelFile, batches: Sequence[int]) -> bool:
+        values = sum(abs(math.prod(shape)) for shape in file.inputs.values())
+        may_gain = values <= _MAX_BATCHED_VALUES or self.initial_threads >= _MANY_CORES
+        return may_gain and has_spare_memory(card, len(batches))
+
     def _open_and_warm_up(
         self, option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
     ) -> tuple[Session, Mapping[int, int]]:
@@ -616,7 +668,8 @@ def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
         step = f"; {probe.next_step}" if probe.next_step else ""
         return [], f"{probe.reason}: {probe.detail}{step}"
     try:
-        devices = entry.backend.devices()
+        with device_errors(entry.name):
+            devices = entry.backend.devices()
     except BackendError as error:
         return [], str(error)
     if devices:

@@ -17,6 +17,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph.regions.merging import iou
 from edgesdk.graph.regions.mosaic_images import BLANK
 from edgesdk.inference.model_file import model_files
+from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.probe import golden_image
 from edgesdk.runtime.execution.request import ImageRegion, LocalQueue, Shortcut, SparseImage
 from edgesdk.runtime.models.session import LoadedModel
@@ -47,10 +48,11 @@ def load_smaller_inputs(model: LoadedModel, cancel: threading.Event) -> list[Loa
     width, own_height = model.codec.size
     heights = {_STRIDE * round(share * own_height / _STRIDE) for share in HEIGHT_SHARES}
 
-    smaller_inputs = []
-    for height in sorted(height for height in heights if height >= _MIN_HEIGHT):
+    smaller_inputs: list[LoadedModel] = []
+    # If the memory suffices for only one, the taller one serves more mosaics.
+    for height in sorted((height for height in heights if height >= _MIN_HEIGHT), reverse=True):
         try:
-            smaller_inputs.append(_load_tested(model, height, cancel))
+            smaller_inputs.insert(0, _load_tested(model, height, cancel))
         except (EdgeError, OSError) as error:  # noqa: PERF203
             log.info("%s is not used at %dx%d: %s", model.name, width, height, error)
     return smaller_inputs
@@ -60,7 +62,8 @@ def _load_tested(model: LoadedModel, height: int, cancel: threading.Event) -> Lo
     """Raises EdgeError, with the reason, unless *model* works with an input of *height* rows."""
     assert model.load_resized is not None
     files = model_files(model.card.file_of(model.variant))
-    if sum(file.stat().st_size for file in files) > _MAX_MODEL_BYTES:
+    file_bytes = sum(file.stat().st_size for file in files)
+    if file_bytes > _MAX_MODEL_BYTES or not has_spare_memory(model.card):
         raise EdgeError("another copy of its weights would need too much memory")
 
     smaller = model.load_resized(height, cancel)

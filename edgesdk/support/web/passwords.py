@@ -155,4 +155,4 @@ def _scrypt(password: str, salt: bytes) -> bytes:
     return salt + hashlib.scrypt(password.encode(), salt=salt, n=1 << 14, r=8, p=1)
 
 
-_DUMMY_HASH = _scrypt(secrets.token_hex(), bytes(16))
+_DUMMY_HASH = secrets.token_bytes(16 + 64)  # a salt and a hash, which no password has

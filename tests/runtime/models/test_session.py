@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import json
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -47,14 +48,15 @@ def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
     assert by_backend.keys() == {"onnxruntime", "openvino"}
     assert first.spec.backend == min(by_backend, key=by_backend.__getitem__)
 
-    for key in list(timed._costs_ns):
-        timed.put(key, 1 if " openvino " in key else 10**9)
+    timings = {
+        key: 1 if " openvino " in key else 10**9 for key in timed._costs_ns if " lost " not in key
+    }
+    file.write_text(json.dumps(timings))
     again = ModelLoader(threads=1, speeds=file)
     assert again.load(card).spec.backend == "openvino"
     again.close()
-    assert (
-        BenchmarkCache(file)._costs_ns == timed._costs_ns
-    )  # a slower moment changes no later choice
+    # A slower moment changes no later choice.
+    assert timings.items() <= BenchmarkCache(file)._costs_ns.items()
 
 
 @pytest.mark.slow

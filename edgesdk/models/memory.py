@@ -1,0 +1,31 @@
+"""Decides whether the node has the memory for another compiled model."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from edgesdk.inference.host import available_bytes
+from edgesdk.inference.model_file import model_files
+from edgesdk.models.card import ModelCard
+
+# OpenVINO's kernels and buffers for a small detector take this much, whatever the input's size.
+_COMPILED_BYTES = 25_000_000
+_COPIES_OF_WEIGHTS = 2  # a runtime also holds them in its own layout
+# Left for the libraries' code, which the kernel would otherwise evict and read again and again, and
+# for a query or an export.
+_RESERVE_BYTES = 200_000_000
+
+
+def model_bytes(card: ModelCard) -> int:
+    """Estimates the memory of one compiled instance of *card*. A missing file counts as empty."""
+    file_sizes = [0]
+    for variant in card.variants:
+        with suppress(OSError):
+            files = model_files(card.file_of(variant))
+            file_sizes.append(sum(file.stat().st_size for file in files))
+    return _COMPILED_BYTES + _COPIES_OF_WEIGHTS * max(file_sizes)
+
+
+def has_spare_memory(card: ModelCard, instances: int = 1) -> bool:
+    """Returns whether so many more *instances* of *card* fit, which the node could do without."""
+    return available_bytes() >= instances * model_bytes(card) + _RESERVE_BYTES

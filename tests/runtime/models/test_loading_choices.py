@@ -1,0 +1,114 @@
+"""A node loads only the runtimes, sizes and devices that serve it, and that fit its memory."""
+
+import queue
+import threading
+
+import pytest
+from edgesdk.backends import onnxruntime, openvino
+
+from edgesdk.errors import OutOfMemory
+from edgesdk.inference import Device, discovery
+from edgesdk.models import load_card, memory
+from edgesdk.runtime.models import session
+from edgesdk.runtime.models.session import BATCHES, ModelLoader
+from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
+from tests.runtime.models.test_deferred_batches import Bench
+from tests.runtime.models.test_session import card_for
+from tests.runtime.models.test_smaller_inputs import write_detector
+from tests.waiting import PATIENCE
+
+pytestmark = pytest.mark.slow
+
+MB = 1_000_000
+BACKENDS = {"onnxruntime": onnxruntime.backend(), "openvino": openvino.backend()}
+
+
+def fail(*arguments):
+    raise TypeError("the runtime has a fault")
+
+
+def backend_of(card, speeds):
+    loader = ModelLoader(threads=1, speeds=speeds)
+    name = loader.load(card).spec.backend
+    loader.close()
+    return name
+
+
+def test_a_runtime_that_lost_is_left_alone_until_it_is_needed(cards, tmp_path, monkeypatch):
+    card = card_for(cards, tmp_path, '["onnxruntime", "openvino"]')
+    speeds = tmp_path / "speeds.json"
+    winner = backend_of(card, speeds)
+    (loser,) = BACKENDS.keys() - {winner}
+    probed = []
+    probe = discovery.BackendEntry.probe
+    monkeypatch.setattr(
+        discovery.BackendEntry, "probe", lambda entry: probed.append(entry.name) or probe(entry)
+    )
+    assert backend_of(card, speeds) == winner
+    assert loser not in probed
+
+    with monkeypatch.context() as patch:
+        patch.setattr(discovery, "accelerator_files", lambda: ["/dev/nvidia0"])
+        backend_of(card, speeds)
+        assert loser in probed
+
+    monkeypatch.setattr(BACKENDS[winner], "load", fail)
+    assert backend_of(card, speeds) == loser
+
+
+def test_an_unexpected_exception_costs_only_its_device(cards, tmp_path, monkeypatch):
+    backend = BACKENDS["openvino"]
+    devices = [*backend.devices(), Device("NPU", "npu")]
+    real_load = backend.load
+
+    def mock_load(artifact, device, options):
+        return fail() if device == "NPU" else real_load(artifact, device, options)
+
+    monkeypatch.setattr(backend, "devices", lambda: devices)
+    monkeypatch.setattr(backend, "require", lambda device: None)
+    monkeypatch.setattr(backend, "load", mock_load)
+    monkeypatch.setattr(BACKENDS["onnxruntime"], "devices", fail)
+    loader = ModelLoader(threads=1)
+    model = loader.load(card_for(cards, tmp_path, '["onnxruntime", "openvino"]'))
+    assert [instance.runs_on for instance in model.instances] == ["CPU"]
+    assert "TypeError: the runtime has a fault" in loader.failures["cells"]["openvino:NPU"]
+    loader.close()
+
+
+@pytest.mark.parametrize(
+    ("is_large", "free_mb", "is_batched"),
+    [(False, 900, True), (False, 250, False), (True, 900, False)],
+)
+def test_batches_on_the_cpu_need_a_small_input_and_spare_memory(
+    cards, tmp_path, monkeypatch, is_large, free_mb, is_batched
+):
+    monkeypatch.setattr(memory, "available_bytes", lambda: free_mb * MB)
+    monkeypatch.setattr(session, "worthwhile_sizes", lambda costs: tuple(sorted(costs)))
+    card = load_card(write_detector(tmp_path) if is_large else cards.cells)
+    loader = ModelLoader(threads=1, backends=["onnxruntime"])
+    model = loader.load(card, batches=BATCHES, defer_batches=True)
+    assert (model.load_batched is not None) == is_batched
+    loader.close()
+    assert (loader.load(card, batches=BATCHES).batches == BATCHES) == is_batched
+    loader.close()
+
+
+def test_with_memory_for_one_smaller_input_the_taller_is_loaded(tmp_path, monkeypatch):
+    loader = ModelLoader(threads=1, backends=["onnxruntime"])
+    model = loader.load(load_card(write_detector(tmp_path)))
+    free_bytes = iter([240 * MB, 215 * MB])
+    monkeypatch.setattr(session, "has_spare_memory", lambda *arguments: True)
+    monkeypatch.setattr(memory, "available_bytes", lambda: next(free_bytes))
+    model.smaller_inputs.extend(load_smaller_inputs(model, threading.Event()))
+    assert [smaller.codec.size for smaller in model.smaller_inputs] == [(416, 256)]
+    loader.close()
+
+
+def test_a_further_model_is_refused_without_spare_memory(cards, monkeypatch):
+    bench = Bench(load_card(cards.cells))
+    monkeypatch.setattr(memory, "available_bytes", lambda: 100 * MB)
+    results = queue.SimpleQueue()
+    bench.manager.load_soon(load_card(cards.colours), results.put)
+    assert isinstance(results.get(timeout=PATIENCE), OutOfMemory)
+    assert list(bench.manager.models) == [bench.model.digest]
+    bench.close()
