@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from edgesdk.errors import EdgeError
 from edgesdk.inference import nvidia
+from edgesdk.inference.backend import device_errors
 from edgesdk.inference.discovery import discover
 from edgesdk.inference.selftest import run_self_test
 
@@ -42,6 +43,8 @@ class _Kind(NamedTuple):
 
 
 _RENDER = "dri/renderD*"
+_COMPUTE = "accel/accel*"
+_NPU_SOURCE = "github.com/intel/linux-npu-driver"
 _KINDS = (
     # The USB accelerator changes its id when it is first opened.
     _Kind("Coral Edge TPU", (("1a6e", "089a"), ("18d1", "9302")), "", "", "coral", "usb"),
@@ -49,7 +52,8 @@ _KINDS = (
         "Coral Edge TPU (PCIe)",
         (("1ac1", "089a"),),
         "apex_*",
-        "install the driver gasket-dkms",
+        "install gasket-dkms from github.com/feranick/gasket-driver; Google's does not build on "
+        "current kernels",
         "coral",
         "pci",
     ),
@@ -60,16 +64,18 @@ _KINDS = (
         "load the kernel's driver i915 or xe",
         "openvino",
         "GPU",
-        "apt install intel-opencl-icd, in a version that supports this GPU",
+        "install Intel's OpenCL driver in a version that supports this GPU: intel-opencl-icd, from "
+        "your distribution or else from github.com/intel/compute-runtime",
     ),
     _Kind(
         "Intel NPU",
         (("8086", "0x12"),),
-        "accel/accel*",
-        "install Intel's Linux NPU driver",
+        _COMPUTE,
+        f"load the kernel's NPU driver intel_vpu, and install intel-fw-npu from {_NPU_SOURCE}",
         "openvino",
         "NPU",
-        "install Intel's Linux NPU driver: its user-space library (libze-intel-npu1) is missing",
+        "install libze1, and Intel's NPU driver (intel-level-zero-npu and "
+        f"intel-driver-compiler-npu) from {_NPU_SOURCE}",
     ),
     _Kind(
         "NVIDIA GPU",
@@ -152,9 +158,11 @@ def find_accelerators(
     """
     for kind, where, nodes in _find_accelerators(root):
         routes = [route for address, route in routes_by_pci.items() if address in where]
-        routes += [
-            (kind.backend, d) for d in devices.get(kind.backend, ()) if d.startswith(kind.device)
-        ]
+        # A device with another known address belongs to another accelerator.
+        located_routes = list(routes_by_pci.values()) if where.startswith("PCI") else []
+        for device in devices.get(kind.backend, ()):
+            if device.startswith(kind.device) and (kind.backend, device) not in located_routes:
+                routes.append((kind.backend, device))
         closed = next((node for node in nodes if not os.access(node, os.R_OK | os.W_OK)), None)
 
         obstacle = ""
@@ -204,7 +212,7 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
                 unavailable[entry.name] = f"{probe.detail}; next: {probe.next_step}"
                 continue
             backends[entry.name] = entry.backend
-            with suppress(EdgeError):
+            with suppress(EdgeError), device_errors(entry.name):
                 accelerators = [
                     device for device in entry.backend.devices() if device.kind != "cpu"
                 ]
@@ -232,6 +240,8 @@ def _find_accelerators(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
     for kind in _KINDS:
         addresses = _bus_addresses(kind, root)
         nodes = _nodes(kind, root) if kind.node else _usb_nodes(addresses, root)
+        if kind.node == _COMPUTE:  # AMD's NPU has such a node too
+            nodes = [node for node in nodes if _is_driven_by("intel_vpu", node, "accel", root)]
         # Only the bus shows which GPU a render node belongs to, and a Jetson has /dev/nvidia0 too.
         is_ambiguous = kind.node == _RENDER or (is_jetson and kind.device == "CUDA")
         if addresses or (nodes and not is_ambiguous):
@@ -239,17 +249,19 @@ def _find_accelerators(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
     if is_jetson:
         yield _JETSON, "on this board", []
     if "rockchip,rk35" in _read_attribute(root / "proc/device-tree/compatible"):
-        yield _ROCKCHIP, "on this board", [n for n in _nodes(_ROCKCHIP, root) if _is_npu(n, root)]
+        nodes = _nodes(_ROCKCHIP, root)  # the display has a render node too
+        npu_nodes = [node for node in nodes if _is_driven_by("rknpu", node, "drm", root)]
+        yield _ROCKCHIP, "on this board", npu_nodes
 
 
 def _nodes(kind: _Kind, root: Path) -> list[Path]:
     return sorted(node for pattern in kind.node.split() for node in (root / "dev").glob(pattern))
 
 
-def _is_npu(node: Path, root: Path) -> bool:
-    """Returns False for a render node of another driver than Rockchip's RKNPU: the display's."""
-    driver = root / "sys/class/drm" / node.name / "device/driver"
-    return not driver.exists() or driver.resolve().name.lower() == "rknpu"
+def _is_driven_by(name: str, node: Path, device_class: str, root: Path) -> bool:
+    """Returns False if *node* is known to have another driver than *name*."""
+    driver = root / "sys/class" / device_class / node.name / "device/driver"
+    return not driver.exists() or driver.resolve().name.lower() == name
 
 
 def _bus_addresses(accelerator_kind: _Kind, root: Path) -> list[str]:

@@ -176,6 +176,27 @@ def test_a_gpu_is_found_by_its_address_whichever_runtime_lists_it(tmp_path):
     assert (found.level, "tensorrt:gpu:0" in found.detail) == ("loads", True)
 
 
+def test_another_gpus_result_is_not_credited_to_the_intel_gpu(tmp_path):
+    gpu = tmp_path / "sys/bus/pci/devices/0000:00:02.0"
+    put(gpu / "vendor", "0x8086")
+    put(gpu / "class", "0x030000")
+    put(tmp_path / "dev/dri/renderD128")
+    places = {"0000:01:00.0": ("openvino", "GPU")}
+    trial = VerifyResult("self-test.onnx", "openvino", "agrees", device="GPU")
+    intel, _ = check_accelerators(tmp_path, {}, {"openvino": ["GPU"]}, [trial], places=places)
+    assert (intel.name, intel.state) == ("Intel GPU", "limited")
+
+
+@pytest.mark.parametrize(("driver", "names"), [("intel_vpu", ["Intel NPU"]), ("amdxdna", [])])
+def test_an_npu_is_told_by_its_driver(tmp_path, driver, names):
+    put(tmp_path / "dev/accel/accel0")
+    put(tmp_path / "sys/bus/pci/drivers" / driver / "bind")
+    device = tmp_path / "sys/class/accel/accel0/device"
+    device.mkdir(parents=True)
+    (device / "driver").symlink_to(tmp_path / "sys/bus/pci/drivers" / driver)
+    assert [check.name for check in check_accelerators(tmp_path, {}, {})] == names
+
+
 def test_boards_and_cameras_are_seen(tmp_path):
     put(tmp_path / "dev/video0")
     put(tmp_path / "proc/device-tree/model", "NVIDIA Jetson Orin Nano\0")
