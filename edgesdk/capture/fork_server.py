@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from edgesdk.support.child import python_command
+from edgesdk.support.child import python_command, set_oom_score
 
 __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 
@@ -35,6 +35,7 @@ _NAME_BYTES = 64
 # In /proc/self/stat, arg_end is field 49 of proc(5), and the fields after the command begin with 3.
 _ARGUMENTS_END_INDEX = 49 - 3
 _PR_SET_PDEATHSIG = 1
+_WORKER_OOM_SCORE = 800  # it is restarted at once, but a query should go first
 _STANDARD_STREAMS = 3
 _REQUEST_DESCRIPTORS = _STANDARD_STREAMS + 1
 _READ_BYTES = 4096
@@ -189,6 +190,7 @@ def serve() -> None:
     importlib.import_module("edgesdk.capture.worker")
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     serve_forks(_import_reader)
+    set_oom_score(_WORKER_OOM_SCORE)
 
 
 def _import_reader(kind: str) -> None:

@@ -54,6 +54,12 @@ def doctor(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the result as one JSON document.")
     ] = False,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Also check that this node configuration fits into the memory."
+        ),
+    ] = None,
 ) -> None:
     """Check this machine, a camera or a cluster, and suggest fixes.
 
@@ -73,7 +79,13 @@ def doctor(
     if peer:
         raise typer.BadParameter("--peer requires --cluster BUNDLE")
 
-    document = examine(conformance=report)
+    needed_bytes = None
+    if config is not None:
+        from edgesdk.node.check import check_node
+
+        needed_bytes = check_node(config).memory
+
+    document = examine(conformance=report, needed_bytes=needed_bytes)
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
     if as_json:

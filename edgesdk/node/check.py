@@ -18,6 +18,7 @@ from edgesdk.integrations.notifications.coverage import rule_warnings
 from edgesdk.integrations.notifications.rules import Rules
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.config_warnings import config_warnings
+from edgesdk.node.diagnostics.memory import check_memory, needed_bytes
 from edgesdk.node.history import with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of, node_credentials
@@ -34,7 +35,9 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
         applications: The cameras that each application would run on now.
         models: The models that the node would load.
         downloads: Those of them that it would download first.
-        warnings: The cameras that nothing uses, and the notification rules that cannot fire.
+        warnings: The cameras that nothing uses, the notification rules that cannot fire, and a
+            lack of memory.
+        memory: An estimate of the bytes that the node needs, if its cameras have 1080p.
     """
 
     schema: Literal[1] = 1
@@ -45,6 +48,7 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
     models: list[str]
     downloads: list[str]
     warnings: list[str] = []
+    memory: int = 0
 
 
 def check_node(config: str | Path | Config) -> ConfigReport:
@@ -84,13 +88,19 @@ def check_node(config: str | Path | Config) -> ConfigReport:
 
     if errors.lines:
         raise ConfigError("\n".join(errors.lines))
+
+    warnings = config_warnings(config, config.cameras, own_rules, _plans(applications))
+    memory = needed_bytes(config, cards.values())
+    if (finding := check_memory(memory)).state != "ok":
+        warnings.append(f"{finding.detail}; {finding.next_step}")
     return ConfigReport(
         node=node_name(config.node),
         cameras=list(config.cameras),
         applications={name: app.cameras for name, app in applications.items()},
         models=sorted(cards),
         downloads=sorted(downloads),
-        warnings=config_warnings(config, config.cameras, own_rules, _plans(applications)),
+        warnings=warnings,
+        memory=memory,
     )
 
 

@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Literal
 
 from edgesdk.errors import EdgeError, UsageError
@@ -25,6 +26,7 @@ _LENGTH = struct.Struct("<Q")
 _ERROR_TAIL_BYTES = 4096
 _EXIT_S = 5.0
 _LOW_NICE = 10
+_CHILD_OOM_SCORE = 1000
 
 Priority = Literal["normal", "low", "idle"]
 
@@ -37,6 +39,13 @@ def python_command(code: str, *arguments: str, unbuffered: bool = False) -> list
     """
     program = f"import sys; sys.path = [p for p in sys.path if p]; {code}"
     return [sys.executable, *(["-u"] if unbuffered else []), "-c", program, *arguments]
+
+
+def set_oom_score(score: int) -> None:
+    """Lets the kernel kill this process before the node if the memory runs out. Of several such
+    processes, it prefers that with the highest *score*, which is at most 1000."""
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text(str(score))
 
 
 class OwnerProcess:
@@ -256,6 +265,8 @@ def main() -> None:
         request = _receive(_parent, MAX_REPLY_BYTES)
     except (EOFError, ConnectionError):
         return
+    set_oom_score(_CHILD_OOM_SCORE)
+
     module, _, name = function.partition(":")
     try:
         # Imported first: a process of low priority may wait long on a busy machine.

@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import numpy as np
 
-from edgesdk.errors import HistoryError
+from edgesdk.errors import HistoryError, OutOfMemory
 from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.events.summary import (
     Box,
@@ -267,7 +267,7 @@ class PackedResults:
     """Reads a Parquet file that :func:`~edgesdk.history.sql.packing.pack_file` wrote.
 
     It loads DuckDB, so a node uses it only in a subprocess. Not thread-safe. Raises UsageError
-    without DuckDB, and HistoryError if the file is damaged.
+    without DuckDB, HistoryError if the file is damaged, and OutOfMemory.
     """
 
     def __init__(self, file: Path) -> None:
@@ -278,7 +278,7 @@ class PackedResults:
         try:
             outputs = read_metadata(database, str(file)).outputs
         except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
-            raise HistoryError(f"{file} cannot be read: {error}") from None
+            raise _read_error(file, error) from None
 
         self._names = {column: name for name, column in column_names(outputs).items()}
         self._types = {column: outputs[name] for column, name in self._names.items()}
@@ -478,7 +478,16 @@ class PackedResults:
         try:
             return database.execute(sql)
         except duckdb.Error as error:
-            raise HistoryError(f"{self._file} cannot be read: {error}") from None
+            raise _read_error(self._file, error) from None
+
+
+def _read_error(file: Path, error: Exception) -> HistoryError | OutOfMemory:
+    """Only a HistoryError marks *file* as damaged in its cache; a lack of memory passes."""
+    import duckdb
+
+    if isinstance(error, duckdb.OutOfMemoryException):
+        return OutOfMemory(f"there is too little free memory to read {file}; try again later")
+    return HistoryError(f"{file} cannot be read: {error}")
 
 
 def _zone_type(column: ColumnType) -> StructType | None:

@@ -27,6 +27,7 @@ from edgesdk.history.sql.result_sql import (
     column_names,
     connect,
     parquet_source,
+    query_memory_bytes,
     read_metadata,
     select_lines,
     select_list,
@@ -56,7 +57,7 @@ _FORMAT = "FORMAT parquet, COMPRESSION zstd, PARQUET_VERSION V2"  # V2 stores ti
 _MAX_DAMAGED_BYTES = 1 << 20
 _MIN_GROUP_ROWS = 2048
 _MAX_GROUP_ROWS = 122_880  # DuckDB's default
-_ROW_GROUP_BYTES = 64 << 20  # of JSON lines; DuckDB holds a whole group in memory
+_ROW_GROUP_SHARE = 16  # DuckDB holds a whole group in memory: its lines may take 1/16 of the limit
 _IN_COLUMNS = {"app", "captured", "outputs", *LEADING, *TRAILING}
 
 
@@ -125,7 +126,8 @@ def _write_verified(database: DuckDBPyConnection, file: Path) -> None:
         for name, column in column_names(outputs).items()
     }
     select = f"SELECT {select_list(values)}, {sql_name(OTHER_FIELDS)} FROM ({lines})"
-    group_rows = min(_MAX_GROUP_ROWS, max(_MIN_GROUP_ROWS, rows * _ROW_GROUP_BYTES // size))
+    group_bytes = query_memory_bytes() // _ROW_GROUP_SHARE
+    group_rows = min(_MAX_GROUP_ROWS, max(_MIN_GROUP_ROWS, rows * group_bytes // size))
 
     draft = file.with_suffix(".packing")
     try:

@@ -8,6 +8,7 @@ and cannot write.
 from __future__ import annotations
 
 import re
+import signal
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -111,7 +112,9 @@ def ask(
             "the query timed out after a minute; narrow it, or use edgesdk query"
         ) from None
     except (ChildFailure, OSError) as error:
-        raise UsageError(f"the query was aborted: {error}") from None
+        was_killed = isinstance(error, ChildFailure) and error.exit_code == -signal.SIGKILL
+        cause = ", probably for lack of memory; narrow the query" if was_killed else ""
+        raise UsageError(f"the query was aborted: {error}{cause}") from None
     answer: QueryResult | str = msgspec.json.decode(reply, type=QueryResult | str)
     if isinstance(answer, str):
         raise UsageError(answer)

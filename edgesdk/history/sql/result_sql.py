@@ -23,6 +23,7 @@ from edgesdk.history.store.column_types import (
     sql_type,
     with_untyped_nulls,
 )
+from edgesdk.inference.host import available_bytes
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -46,7 +47,10 @@ OTHER_FIELDS = "edgesdk.other_fields"
 
 _RESERVED = {"time", OTHER_FIELDS, *LEADING, *TRAILING}
 _METADATA_KEY = "edgesdk"
-_DEFAULT_LINE_BYTES = 16 << 20
+_DEFAULT_LINE_BYTES = 4 << 20  # each thread's buffers are a multiple of this
+_MAX_MEMORY_BYTES = 1_000_000_000
+_MIN_MEMORY_BYTES = 80_000_000  # enough to pack a busy camera's hour
+_THREAD_BYTES = 125_000_000  # DuckDB's advice for each thread
 
 
 class PackedMetadata(msgspec.Struct, frozen=True):
@@ -66,6 +70,12 @@ class PackedMetadata(msgspec.Struct, frozen=True):
         return f"KV_METADATA {{{_METADATA_KEY}: {sql_text(msgspec.json.encode(self).decode())}}}"
 
 
+def query_memory_bytes() -> int:
+    """Returns the limit for a new database: half of the free memory, since DuckDB does not count
+    all that it allocates."""
+    return min(_MAX_MEMORY_BYTES, max(_MIN_MEMORY_BYTES, available_bytes() // 2))
+
+
 def connect(threads: int = 2) -> DuckDBPyConnection:
     """Returns a new, empty database. Raises UsageError if DuckDB is not installed."""
     try:
@@ -75,9 +85,10 @@ def connect(threads: int = 2) -> DuckDBPyConnection:
             "stored results need DuckDB: pip install duckdb (edgesdk's extra 'history')"
         ) from None
 
+    memory = query_memory_bytes()
     settings: dict[str, Any] = {
-        "threads": threads,
-        "memory_limit": "1GB",
+        "threads": threads if memory >= threads * _THREAD_BYTES else 1,
+        "memory_limit": f"{memory}B",
         # Otherwise large sorts would fill the disk, and queries could read .tmp in the working
         # directory.
         "temp_directory": "",

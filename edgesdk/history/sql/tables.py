@@ -14,7 +14,13 @@ import msgspec
 from edgesdk.errors import UsageError
 from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
-from edgesdk.history.sql.result_sql import column_names, connect, select_table, union_all
+from edgesdk.history.sql.result_sql import (
+    column_names,
+    connect,
+    query_memory_bytes,
+    select_table,
+    union_all,
+)
 from edgesdk.history.sql.scope import Hours, either, query_scope
 from edgesdk.history.store.column_types import (
     BUILT_IN,
@@ -30,6 +36,7 @@ from edgesdk.history.store.column_types import (
     sql_text,
 )
 from edgesdk.history.store.line_types import OutputTypes
+from edgesdk.support.durations import format_size
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -161,6 +168,13 @@ def fetch(database: DuckDBPyConnection, sql: str, limit: int | None = None) -> Q
 
 
 def query_error(error: Exception, tables: Iterable[str]) -> UsageError:
+    import duckdb
+
+    if isinstance(error, duckdb.OutOfMemoryException):  # its own advice is for settings of DuckDB
+        return UsageError(
+            f"the query needs more memory than the {format_size(query_memory_bytes())} that it may "
+            "use here; select a shorter period or fewer columns, or group by fewer values"
+        )
     return UsageError(f"{str(error).strip()}\navailable tables: {', '.join(tables)}")
 
 

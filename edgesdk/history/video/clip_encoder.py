@@ -16,6 +16,8 @@ from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_c
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
 from edgesdk.history.video.overlay import Overlay, OverlayBox, boxes_at
+from edgesdk.inference.host import available_bytes
+from edgesdk.support.durations import format_size
 from edgesdk.support.images.captions import draw_caption
 
 CLOCK = Fraction(1, 90_000)
@@ -34,6 +36,9 @@ _LIMITED_RANGE = 1  # AVColorRange
 _KEYFRAME_SECONDS = 2
 _ROUNDING_PX = 2  # a frame that lacks no more than this fills the clip, without bars
 _GOLDEN_RATIO = 0.618034  # as a step in hue, it gives neighbouring ids distinct colours
+# The memory of decoding, drawing and encoding, for each pixel of a clip's frame.
+_BYTES_PER_PIXEL = 70
+_PREVIEW_BYTES_PER_PIXEL = 50
 _UNSCALED_HEIGHT = 540  # in taller frames, outlines and captions grow
 
 
@@ -59,6 +64,7 @@ class ClipEncoder:
 
         scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
         self._size = _even_size(size, scale)
+        _require_memory(self._size, is_preview=bool(preview))
         self._inner = self._size  # the size of a frame between its bars
         # Some players ignore the tag, so the matrix is the one that they assume for this size.
         self._space = default_colour_space(*self._size)
@@ -185,3 +191,16 @@ def _draw(pixels: Any, box: OverlayBox) -> None:
     cv2.rectangle(pixels, (x1, y1), (x2, y2), colour, round(2 * scale))
     caption = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
     draw_caption(pixels, caption, x1, y1, colour, scale)
+
+
+def _require_memory(size: tuple[int, int], *, is_preview: bool) -> None:
+    """Raises HistoryError if encoding frames of *size* could get the node killed."""
+    width, height = size
+    needed_bytes = width * height * (_PREVIEW_BYTES_PER_PIXEL if is_preview else _BYTES_PER_PIXEL)
+    free_bytes = available_bytes()
+    if needed_bytes > free_bytes:
+        raise HistoryError(
+            f"encoding this clip at {width}x{height} needs about {format_size(needed_bytes)} of "
+            f"memory, and {format_size(free_bytes)} are free; export it without boxes, or on "
+            "another machine"
+        )

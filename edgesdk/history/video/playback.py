@@ -17,6 +17,7 @@ from typing import Any
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
+from edgesdk.inference.host import memory_bytes
 from edgesdk.support.durations import format_size
 from edgesdk.support.time_units import HOUR, SECOND
 
@@ -31,12 +32,13 @@ _SIDE = 1280
 _PLAYBACK_NICE = 5  # for the clips after the first
 _CONCURRENT_PLAYBACKS = 2
 _EXPORT_NS = HOUR
-EXPORT_BYTES = 512 << 20
+# Clips are temporary files, and many systems hold those in memory.
+EXPORT_BYTES = min(512 << 20, memory_bytes() // 8)
 _EXPORT_SECONDS = 240.0
 _EXPORT_NICE = 10
 
 _HELD_CLIPS = 32
-_HELD_BYTES = 768 << 20
+_HELD_BYTES = EXPORT_BYTES * 3 // 2
 _HELD_SECONDS = 600.0
 _WAIT_SECONDS = 15.0
 _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 from edgesdk.cluster.transport.limits import RateLimiter
+from edgesdk.inference.host import memory_bytes
 from edgesdk.integrations.clients.protocol import Refusal, Status
 
 MAX_CONNECTIONS = 256
-_MEMORY_BYTES = 256 << 20
+_MEMORY_BYTES = min(256 << 20, memory_bytes() // 8)
 _RESIZED_BYTES = 1 << 20  # a request also holds its image at the model's input size
 
 

@@ -34,16 +34,18 @@ _TRIAL_FIELDS = (
 )
 
 
-def examine(*, conformance: bool = False) -> dict[str, Any]:
+def examine(*, conformance: bool = False, needed_bytes: int | None = None) -> dict[str, Any]:
     """Runs all checks, which imports every inference runtime. Never raises EdgeError.
 
-    With *conformance*, the conformance checks run on every device as well.
+    With *conformance*, the conformance checks run on every device as well. *needed_bytes* is the
+    memory of the configuration that the machine should run.
     """
     from edgesdk import __version__
     from edgesdk.config import NodeConfig
+    from edgesdk.node.diagnostics.memory import check_memory
     from edgesdk.runtime.node_spec import cache_directory
 
-    findings = check_machine()
+    findings = [*check_machine(), check_memory(needed_bytes)]
     backends: list[dict[str, Any]] = []
     try:
         backends += map(_describe, discover())

@@ -28,6 +28,8 @@ ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u
 ExecStart={program}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=always
+# The kernel kills a query before the node, which must then go on.
+OOMPolicy=continue
 RestartSec=1s
 # The first start downloads and compiles models.
 TimeoutStartSec=15min
