@@ -4,8 +4,10 @@
 #
 ################################################################################
 
-# The source is the checkout that holds this file, of which it needs little.
-LIBEDGESDK_SITE = $(BR2_EXTERNAL_EDGESDK_PATH)/../..
+# By default, the source is the checkout that holds this file, even if a
+# firmware's tree links to its folder. The build needs little of it.
+LIBEDGESDK_OWN_CHECKOUT := $(abspath $(dir $(realpath $(lastword $(MAKEFILE_LIST))))../../../..)
+LIBEDGESDK_SITE = $(or $(call qstrip,$(BR2_PACKAGE_LIBEDGESDK_CHECKOUT)),$(LIBEDGESDK_OWN_CHECKOUT))
 LIBEDGESDK_SITE_METHOD = local
 LIBEDGESDK_OVERRIDE_SRCDIR_RSYNC_EXCLUSIONS = \
 	--exclude='/native/build*' --include=/native --include=/examples \
@@ -15,6 +17,12 @@ LIBEDGESDK_LICENSE = Apache-2.0
 LIBEDGESDK_LICENSE_FILES = LICENSE
 LIBEDGESDK_INSTALL_STAGING = YES
 LIBEDGESDK_CONF_OPTS = -DEDGE_BUILD_TESTS=OFF
+
+ifeq ($(BR2_PACKAGE_LIBEDGESDK)$(BR_BUILDING),yy)
+ifeq ($(wildcard $(LIBEDGESDK_SITE)/native/CMakeLists.txt),)
+$(error $(LIBEDGESDK_SITE) is not a checkout of edgesdk; set BR2_PACKAGE_LIBEDGESDK_CHECKOUT)
+endif
+endif
 
 ifeq ($(BR2_PACKAGE_LIBEDGESDK_OPENSSL),y)
 LIBEDGESDK_DEPENDENCIES += openssl
