@@ -15,7 +15,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 import edgesdk as edge
-from edgesdk.config import Config, NodeConfig, parse_config
+from edgesdk.config import CameraConfig, Config, NodeConfig, parse_config
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import AdmissionRefused, ModelError
 from edgesdk.runtime import Node
@@ -136,11 +136,15 @@ def test_inference_that_fails_names_node_backend_and_cause_and_spares_the_rest(
 
 @pytest.mark.slow
 def test_slow_operator_makes_its_results_late_and_no_others(
-    cards: Any, tmp_path: Path, records: Records
+    cards: Any, tmp_path: Path, records: Records, wait_for: Any
 ) -> None:
+    release_file = str(tmp_path / "release")
+
     @edge.operator(version=1)
     def slow(found: edge.Detections) -> edge.Measurement:
         threading.Event().wait(0.15)
+        while not os.path.exists(release_file):
+            time.sleep(0.01)
         return edge.Measurement("n", {"n": len(found)})
 
     @edge.app(deadline="100ms")
@@ -148,10 +152,20 @@ def test_slow_operator_makes_its_results_late_and_no_others(
         return {"n": camera.sample(fps=5).detect(cards.cells).apply(slow)}
 
     out = tmp_path / "out.jsonl"
-    with Node([patient, finder(cards)], {"cam": LIVE}, out=out) as node:
-        while not node.wait(0.05):
+    # There is room for all frames, so that a busy machine drops none.
+    config = Config(cameras={"cam": CameraConfig(uri=LIVE, queue=64, slots=64)})
+    with Node([patient, finder(cards, deadline="600s")], config=config, out=out) as node:
+
+        def has_finder_ended() -> bool:
             frames = node.snapshot().applications["finder"].cameras["cam"].frames
             assert frames.captured == frames.skipped_sample + frames.held + frames.passed
+            return frames.ok + frames.late + frames.dropped + frames.failed == 50
+
+        try:
+            wait_for(has_finder_ended, "all results of the other application")
+        finally:
+            Path(release_file).touch()
+        assert node.wait(PATIENCE)
         last = node.snapshot()
     assert last.ready
     assert last.cameras["cam"].frames == 50
@@ -162,7 +176,7 @@ def test_slow_operator_makes_its_results_late_and_no_others(
     assert set(states) <= {"late", "dropped"}
     assert all(r["outputs"] for r in found if r["state"] == "late")
     others = [r["state"] for r in found if r["app"] == "finder"]
-    assert others.count("ok") >= 0.8 * len(others) > 0
+    assert others == ["ok"] * 50
 
 
 @pytest.mark.slow
