@@ -33,6 +33,7 @@ from host_cost import Bench, Program
 from edgesdk.support.listen import free_port
 
 CAMERA = "camera0"
+SAMPLE_INTERVAL_S = 1
 ACTION_INTERVAL_S = 15
 YEAR = timedelta(days=365)
 HEAVY_QUERY = "SELECT count(DISTINCT a.id || n) FROM watch a, range(1000000) numbers(n)"
@@ -108,7 +109,7 @@ def observe(node: Program, user: User | None, seconds: float) -> None:
     start_s = time.monotonic()
     first_count = node.frames()
     while (elapsed_s := time.monotonic() - start_s) < seconds:
-        time.sleep(1)
+        time.sleep(SAMPLE_INTERVAL_S)
         samples.append(megabytes(node))
         if user is not None:
             user.view()

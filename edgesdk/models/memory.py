@@ -27,5 +27,5 @@ def model_bytes(card: ModelCard) -> int:
 
 
 def has_spare_memory(card: ModelCard, instances: int = 1) -> bool:
-    """Returns whether so many more *instances* of *card* fit, which the node could do without."""
+    """Returns whether *instances* more compiled copies of *card* would leave the reserve free."""
     return available_bytes() >= instances * model_bytes(card) + _RESERVE_BYTES

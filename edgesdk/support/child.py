@@ -26,7 +26,7 @@ _LENGTH = struct.Struct("<Q")
 _ERROR_TAIL_BYTES = 4096
 _EXIT_S = 5.0
 _LOW_NICE = 10
-_CHILD_OOM_SCORE = 1000
+MAX_OOM_SCORE = 1000
 
 Priority = Literal["normal", "low", "idle"]
 
@@ -265,7 +265,7 @@ def main() -> None:
         request = _receive(_parent, MAX_REPLY_BYTES)
     except (EOFError, ConnectionError):
         return
-    set_oom_score(_CHILD_OOM_SCORE)
+    set_oom_score(MAX_OOM_SCORE)
 
     module, _, name = function.partition(":")
     try:

@@ -113,7 +113,7 @@ class PacketBuffer:
             return self._frame_of(target)
 
     def _replace_idle_decoder(self) -> None:
-        """Frees the frames that an unused decoder keeps in its pool: 20 MB and more at 1080p."""
+        """Frees the frames that an unused decoder keeps in its pool."""
         if self._new_decoder is None or not self._decoder_lock.acquire(blocking=False):
             return
         try:

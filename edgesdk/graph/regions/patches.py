@@ -144,12 +144,12 @@ class PatchRecord:
     def allows_packing(self, now_ns: int) -> bool:
         return now_ns >= self._paused_until_ns
 
-    def add(self, expected: int, found: int, now_ns: int) -> None:
-        """Records that the mosaics of a frame showed *expected* objects, and yielded *found*."""
-        if not expected:
+    def add(self, expected_count: int, found_count: int, now_ns: int) -> None:
+        """Records how many known objects the mosaics of a frame showed, and how many were found."""
+        if not expected_count:
             return
-        weight = 1 - (1 - _OBJECT_WEIGHT) ** expected
-        self._found_share += weight * (found / expected - self._found_share)
+        weight = 1 - (1 - _OBJECT_WEIGHT) ** expected_count
+        self._found_share += weight * (found_count / expected_count - self._found_share)
         if self._found_share < _MIN_FOUND_SHARE:
             self._found_share = _SHARE_AFTER_PAUSE
             self._paused_until_ns = now_ns + _PAUSE_NS

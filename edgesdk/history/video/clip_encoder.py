@@ -36,7 +36,7 @@ _LIMITED_RANGE = 1  # AVColorRange
 _KEYFRAME_SECONDS = 2
 _ROUNDING_PX = 2  # a frame that lacks no more than this fills the clip, without bars
 _GOLDEN_RATIO = 0.618034  # as a step in hue, it gives neighbouring ids distinct colours
-# The memory of decoding, drawing and encoding, for each pixel of a clip's frame.
+# Estimates of the memory of decoding, drawing and encoding, for each pixel of a clip's frame.
 _BYTES_PER_PIXEL = 70
 _PREVIEW_BYTES_PER_PIXEL = 50
 _UNSCALED_HEIGHT = 540  # in taller frames, outlines and captions grow

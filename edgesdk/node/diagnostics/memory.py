@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.models import ModelCard
 
-# From benchmarks/camera_memory.py, without the smaller inputs, which a node can do without.
+# Estimates for x86-64 and OpenVINO. They exclude the smaller inputs, which are optional.
 _MB = 1_000_000
 _NODE_BYTES = 160 * _MB
 _RUNTIME_BYTES = 100 * _MB

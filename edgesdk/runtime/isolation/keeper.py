@@ -14,7 +14,6 @@ import select
 import signal
 import socket
 import time
-from pathlib import Path
 from typing import NoReturn
 
 import msgspec
@@ -26,6 +25,7 @@ from edgesdk.runtime.isolation.protocol import (
     WorkerSettings,
     WorkerStarted,
 )
+from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score
 from edgesdk.support.durations import format_size
 
 MAX_PROCESSES = 256
@@ -45,8 +45,7 @@ def fork_worker(control: socket.socket) -> None:
         _keep(worker, control, settings)
     libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     os.setpgid(0, 0)  # so that signalling its own process group does not reach the keeper
-    with contextlib.suppress(OSError):  # when memory runs out, the kernel ends it before the agent
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    set_oom_score(MAX_OOM_SCORE)
     with contextlib.suppress(OSError, ValueError):  # each retained frame buffer holds a descriptor
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
