@@ -76,11 +76,12 @@ def watch(bench: Bench, model: str, cameras: list[dict[str, str]], **tables: Any
     app = {"app": "edgesdk.programs:watch", "params": {"model": model}}
     if "cluster" in tables:
         app["deadline"] = "30s"  # a client's only frame must give a result, while other nodes start
+    by_name = {f"camera{number}": {"keep": "1d", **keys} for number, keys in enumerate(cameras)}
     return bench.agent(
         "edgesdk.programs:watch",
         [],
-        cameras={f"camera{number}": {"keep": "1d", **keys} for number, keys in enumerate(cameras)},
-        apps={"watch": app},
+        cameras=by_name,
+        apps={name: {**app, "cameras": [name]} for name in by_name},  # as edgesdk init writes them
         history={"path": tempfile.mkdtemp(dir=bench.folder)},
         **tables,
     )

@@ -36,7 +36,7 @@ CAMERA = "camera0"
 SAMPLE_INTERVAL_S = 1
 ACTION_INTERVAL_S = 15
 YEAR = timedelta(days=365)
-HEAVY_QUERY = "SELECT count(DISTINCT a.id || n) FROM watch a, range(1000000) numbers(n)"
+HEAVY_QUERY = f"SELECT count(DISTINCT a.id || n) FROM {CAMERA} a, range(1000000) numbers(n)"
 
 
 class User:
@@ -69,7 +69,7 @@ class User:
     def export_with_boxes(self) -> str:
         return self.export(boxes=True)
 
-    def query(self, sql: str = "SELECT camera, count(*) FROM watch GROUP BY camera") -> str:
+    def query(self, sql: str = f"SELECT state, count(*) FROM {CAMERA} GROUP BY state") -> str:
         return outcome(self._client.post("/past/query", json=sql))
 
     def heavy_query(self) -> str:

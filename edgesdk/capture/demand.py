@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.limits import buffer_bytes
 from edgesdk.core.sampling import RateSampler, keyframes_suffice
 
 __all__ = [
@@ -150,6 +151,8 @@ def ring_slots(preferred: int, minimum: int, slot_bytes: int, pixels: int) -> in
     usual_ring_bytes = _USUAL_SLOTS * pixels * 3 // 2  # I420 has 1.5 bytes per pixel
     padded_ring_bytes = usual_ring_bytes * (100 + _ROW_PADDING_PERCENT) // 100
     budget_bytes = max(_RING_BYTES, padded_ring_bytes)
+    if buffer_bytes() < _RING_BYTES:
+        budget_bytes = buffer_bytes()
 
     affordable_slots = max(minimum, budget_bytes // slot_bytes)
     return max(_MIN_SLOTS, min(preferred, affordable_slots))

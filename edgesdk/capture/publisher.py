@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
-from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, i420_bytes
 from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind
@@ -45,6 +45,7 @@ _FULL_RING_RETRY_S = 0.001
 _PIPE_SLOTS = 4
 # The node copies small frames at once, and they grow to full size if the sub-stream fails.
 _SUBSTREAM_SLOTS = 6
+_FULL_HD_BYTES = i420_bytes(1920, 1080)
 
 
 class Publisher:
@@ -450,7 +451,8 @@ class Publisher:
         if self._source.kind is Kind.PIPE:
             return _PIPE_SLOTS
         if self._source.substream is not None:
-            return max(_SUBSTREAM_SLOTS, self._config.min_slots)
+            slots = max(_SUBSTREAM_SLOTS, self._config.min_slots)
+            return ring_slots(slots, self._config.min_slots, _FULL_HD_BYTES, pixels)
         if self._is_private:
             return ring_slots(self._config.slots, self._config.min_slots, slot_bytes, pixels)
         return self._config.slots

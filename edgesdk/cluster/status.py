@@ -15,8 +15,9 @@ import msgspec
 
 from edgesdk.cluster.discovery import Address, format_address, parse_address
 from edgesdk.cluster.pki.credentials import WARN_BEFORE
+from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
-from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
+from edgesdk.inference.host import cores, cpu_seconds, proportional_bytes
 from edgesdk.support.node_requests import NodeRequest, Send, fan_out
 from edgesdk.support.records import SlowAnalysis
 from edgesdk.support.snapshot import ApplicationHealth, ClientView

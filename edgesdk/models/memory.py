@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from edgesdk.inference.host import available_bytes
+from edgesdk.core.limits import available_bytes
 from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard
 

@@ -7,6 +7,8 @@ import duckdb
 import pytest
 
 import edgesdk as edge
+from edgesdk.capture.demand import ring_slots
+from edgesdk.core import limits
 from edgesdk.errors import HistoryError, OutOfMemory, UsageError
 from edgesdk.history.events import result_columns
 from edgesdk.history.sql import result_sql
@@ -45,6 +47,18 @@ def test_the_check_warns_of_a_configuration_that_does_not_fit(
     for warning in report.warnings:
         assert f"needs about {report.memory // MB} MB" in warning
         assert f"may use {limit_mb} MB" in warning
+
+
+@pytest.mark.parametrize(
+    ("limit_mb", "buffer_mb", "slots"), [(400, 10, 3), (600, 15, 4), (1000, 25, 6), (8000, 33, 6)]
+)
+def test_rings_and_packet_queues_follow_the_limit(monkeypatch, limit_mb, buffer_mb, slots):
+    monkeypatch.setattr(limits, "memory_limit", lambda: limit_mb * MB)
+    monkeypatch.setattr(limits.os, "sysconf", lambda name: 1 << 20)
+    pixels = 1920 * 1080
+    assert limits.buffer_bytes() // MB == buffer_mb
+    assert ring_slots(12, 0, pixels * 3 // 2, pixels) == slots
+    assert ring_slots(12, 8, pixels * 3 // 2, pixels) == 8  # the camera's own setting
 
 
 @pytest.mark.slow

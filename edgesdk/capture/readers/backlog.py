@@ -6,6 +6,8 @@ import heapq
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.core.limits import buffer_bytes
+
 if TYPE_CHECKING:
     from av import Packet
 
@@ -13,7 +15,7 @@ __all__ = ["Backlog", "HeldPacket"]
 
 # These bound the memory, and the time to catch up, if a keyframe does not come.
 _MAX_PACKETS = 600
-_MAX_BYTES = 16 << 20
+_MAX_BYTES = buffer_bytes() // 2
 
 
 @dataclass(slots=True, eq=False)

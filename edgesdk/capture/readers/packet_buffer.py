@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.core.limits import buffer_bytes
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ RETENTION_NS = 8 * SECOND
 
 # These bound the memory, and the time to catch up, if a keyframe does not come.
 _MAX_PACKETS = 1500
-_MAX_BYTES = 32 << 20
+_MAX_BYTES = buffer_bytes()
 # A frame is often asked for again just after the next one, which would mean decoding its GOP again.
 _CACHED_FRAMES = 3
 _MAX_IDLE_KEYFRAMES = 2  # after a whole GOP, decoding must begin at a keyframe anyway

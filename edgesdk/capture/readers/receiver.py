@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 
 from edgesdk.capture.policies.arrivals import ArrivalCorrector, PacketBatcher, ReceivedPacket
 from edgesdk.capture.policies.shedding import LagPolicy
+from edgesdk.core.limits import buffer_bytes
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["Receiver"]
@@ -20,7 +21,7 @@ __all__ = ["Receiver"]
 T = TypeVar("T")
 
 # A minute of a 4 Mbit/s stream. Beyond it, the receiver waits.
-_QUEUE_BYTES = 32 << 20
+_QUEUE_BYTES = buffer_bytes()
 _ENTRY_BYTES = 1024  # overhead per packet
 _CLOSE_SECONDS = 0.1
 _TIMEOUT_STEPS = 10

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from edgesdk.core.limits import available_bytes
 from edgesdk.errors import UsageError
 from edgesdk.history.store.column_types import (
     JSON,
@@ -23,7 +24,6 @@ from edgesdk.history.store.column_types import (
     sql_type,
     with_untyped_nulls,
 )
-from edgesdk.inference.host import available_bytes
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection

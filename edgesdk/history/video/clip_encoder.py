@@ -13,10 +13,10 @@ import cv2
 import numpy as np
 
 from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
+from edgesdk.core.limits import available_bytes
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
 from edgesdk.history.video.overlay import Overlay, OverlayBox, boxes_at
-from edgesdk.inference.host import available_bytes
 from edgesdk.support.durations import format_size
 from edgesdk.support.images.captions import draw_caption
 
@@ -84,6 +84,8 @@ class ClipEncoder:
         rate = Fraction(1_000_000, step_us).limit_denominator(1001)
         preset, quality = ("ultrafast", "26") if is_preview else ("veryfast", "22")
         options = {"preset": preset, "crf": quality, "bf": "0"}
+        if not is_preview:
+            options["rc-lookahead"] = "3"  # at 1080p, the preset's ten frames take 45 MB more
         stream = self._output.add_stream("libx264", rate=rate, options=options)
         stream.time_base = CLOCK
 

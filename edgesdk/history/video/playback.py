@@ -14,10 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
-from edgesdk.inference.host import memory_bytes
 from edgesdk.support.durations import format_size
 from edgesdk.support.time_units import HOUR, SECOND
 

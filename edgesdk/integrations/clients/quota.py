@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from edgesdk.cluster.transport.limits import RateLimiter
-from edgesdk.inference.host import memory_bytes
+from edgesdk.core.limits import memory_bytes
 from edgesdk.integrations.clients.protocol import Refusal, Status
 
 MAX_CONNECTIONS = 256

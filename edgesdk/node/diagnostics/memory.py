@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from edgesdk.inference.host import memory_bytes
+from edgesdk.core.limits import memory_bytes
 from edgesdk.models.memory import model_bytes
 from edgesdk.support.records import Check
 

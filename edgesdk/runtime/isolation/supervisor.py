@@ -15,8 +15,8 @@ import msgspec
 
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.config import ApplicationConfig
+from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import ConfigError, EdgeError, GraphError
-from edgesdk.inference.host import memory_bytes
 from edgesdk.runtime.isolation.graphs import BuildRequest, DescribedApplication, DescribedGraph
 from edgesdk.runtime.isolation.process import ApplicationFailed, ApplicationProcess
 from edgesdk.support.backoff import backoff_delay

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.accounts import User
 from edgesdk.fleet.portal.cameras.errors import without_addresses
@@ -31,7 +32,6 @@ from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
 from edgesdk.fleet.portal.jobs.results import failures, newest
 from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
 from edgesdk.fleet.portal.programs import Programs
-from edgesdk.inference.host import memory_bytes
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.redaction import redact

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from edgesdk.core.limits import available_bytes, cpu_limit, memory_limit
 from edgesdk.inference import host
-from edgesdk.inference.host import available_bytes, cpu_limit, memory_limit
 
 V1 = {"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}
 LAYOUTS = {
