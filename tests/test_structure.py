@@ -48,14 +48,15 @@ ALLOWED = {
     "history": RUNTIME | {"runtime.isolation", "sinks", "support.web"},
     "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
-    "node.sharing": RUNTIME | {"balance", "cluster", "deployment"},
+    "node.sharing": RUNTIME | {"balance", "cluster"},
+    "node.site": RUNTIME | {"cluster", "deployment", "node.sharing"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
     "node.diagnostics": RUNTIME | {"cluster", "integrations"},
     "node.demo": RUNTIME | {"cluster", "node.host", "node.web", "support.web"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
-    | {"node.diagnostics", "node.sharing", "node.web", "support.web"},
+    | {"node.diagnostics", "node.sharing", "node.site", "node.web", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
     "fleet": FLEET | {"fleet.profiling", "fleet.providers"},
@@ -73,7 +74,7 @@ NAMED_ON_PURPOSE = {
     # Names of loggers, not imports.
     "support.log": {"cluster", "integrations", "models", "node.web"},
     # Recognises a built-in application by its address.
-    "node.sharing.overlay": {"programs"},
+    "node.site.overlay": {"programs"},
     # Recognises the command line of a job that release 9540f5f started; never runs it.
     "node.host.process": {"cli"},
 }

@@ -396,7 +396,7 @@ def invite_command(
     authority = pool_folder() / "authority"
     if config is not None:
         from edgesdk.cli.site import invite_with_config
-        from edgesdk.node.sharing.setup import create_cluster
+        from edgesdk.node.site.setup import create_cluster
 
         if client is None:
             invite_with_config(config, address, shares_cameras=not no_cameras)

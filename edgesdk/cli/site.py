@@ -12,8 +12,8 @@ from edgesdk.config import load_config
 from edgesdk.errors import UsageError
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
-from edgesdk.node.sharing.invitation import open_invitation
-from edgesdk.node.sharing.setup import (
+from edgesdk.node.site.invitation import open_invitation
+from edgesdk.node.site.setup import (
     cameras_to_share,
     create_cluster,
     join_site,

@@ -23,7 +23,7 @@ from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
-    from edgesdk.node.sharing.entry_store import EntryStore
+    from edgesdk.node.site.entry_store import EntryStore
     from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
 

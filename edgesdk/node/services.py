@@ -134,9 +134,9 @@ class NodeServices(NodeHost):
         return services
 
     def _create_sharing(self, member: Member) -> list[NodeService]:
-        from edgesdk.node.sharing.edits import SharedEdits
-        from edgesdk.node.sharing.entry_store import EntryStore
         from edgesdk.node.sharing.service import CameraSharing
+        from edgesdk.node.site.edits import SharedEdits
+        from edgesdk.node.site.entry_store import EntryStore
 
         source = self.source
         node = self.agent.node

@@ -359,7 +359,8 @@ def sharing_protocol() -> Facts:
     from edgesdk.history.operations import NodeEvents
     from edgesdk.integrations.clients import relay
     from edgesdk.node import peer_cameras, watch_editor
-    from edgesdk.node.sharing import claims, edits, entries, handover
+    from edgesdk.node.sharing import claims, handover
+    from edgesdk.node.site import edits, entries
 
     facts: Facts = {f"ClaimState.{state.name}": state.value for state in claims.ClaimState}
     (message,) = claims.pack_announcement(claims.Announcement(), itertools.count())

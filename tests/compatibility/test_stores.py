@@ -42,9 +42,9 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import read_choices
 from edgesdk.models.registry import pin_of
-from edgesdk.node.sharing.entries import decode_entry
-from edgesdk.node.sharing.entry_store import EntryStore
 from edgesdk.node.sharing.owner_log import OwnerLog
+from edgesdk.node.site.entries import decode_entry
+from edgesdk.node.site.entry_store import EntryStore
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.accounting.totals import TotalsStore

@@ -66,9 +66,9 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.registry import pin_of
 from edgesdk.models.score_head import ScoreHead
-from edgesdk.node.sharing.entries import decode_entry
-from edgesdk.node.sharing.entry_store import EntryStore
 from edgesdk.node.sharing.owner_log import OwnerLog
+from edgesdk.node.site.entries import decode_entry
+from edgesdk.node.site.entry_store import EntryStore
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal

@@ -37,7 +37,7 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.transport.endpoint import Peer
-    from edgesdk.node.sharing.edits import SharedEdits
+    from edgesdk.node.site.edits import SharedEdits
     from edgesdk.runtime import Node
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from edgesdk.config import ApplicationConfig, Config, HomeAssistantConfig, Notif
 from edgesdk.deployment.packing import ParamsChoice, pack_application
 from edgesdk.deployment.records import encode_params
 from edgesdk.errors import ProgramError
-from edgesdk.node.sharing.entries import CameraEntry, IndexedCamera, digest_of, encode_entry
+from edgesdk.node.site.entries import CameraEntry, IndexedCamera, digest_of, encode_entry
 from edgesdk.support.listen import is_loopback_url
 
 MAX_PROGRAM_BYTES = 4 << 20

@@ -10,9 +10,9 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import parse_config
 from edgesdk.deployment.records import SignedRecord
 from edgesdk.errors import ConfigError, MalformedMessage
-from edgesdk.node.sharing.editor import build_entries
-from edgesdk.node.sharing.entries import CameraIndex, SharedRevision, SignedIndex
-from edgesdk.node.sharing.overlay import merge_entries
+from edgesdk.node.site.editor import build_entries
+from edgesdk.node.site.entries import CameraIndex, SharedRevision, SignedIndex
+from edgesdk.node.site.overlay import merge_entries
 
 CLUSTER = 'cluster.bundle = "node.bundle"\n'
 DOOR = 'cameras.door = { uri = "rtsp://me:secret@door/main", keep = "2d", nodes = ["a", "b"] }\n'

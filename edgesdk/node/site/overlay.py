@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from edgesdk.config import ApplicationConfig, Config, NotificationConfig
 from edgesdk.errors import ConfigError, EdgeError
-from edgesdk.node.sharing.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
+from edgesdk.node.site.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
 from edgesdk.support.listen import is_loopback_url
 
 _BUILT_IN = "edgesdk.programs:"

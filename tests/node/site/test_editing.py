@@ -3,7 +3,7 @@
 import pytest
 
 from edgesdk.config import load_config
-from edgesdk.node.sharing.setup import cameras_to_share, share_cameras
+from edgesdk.node.site.setup import cameras_to_share, share_cameras
 
 CLUSTER = 'cluster.bundle = "b"  # mine\n'
 FILES = {

@@ -13,8 +13,8 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import Config, state_directory
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.errors import BundleError, ConfigError, MalformedMessage
-from edgesdk.node.sharing.entries import SharedRevision
-from edgesdk.node.sharing.overlay import merge_entries
+from edgesdk.node.site.entries import SharedRevision
+from edgesdk.node.site.overlay import merge_entries
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import DamagedDocument, read_document

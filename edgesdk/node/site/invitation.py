@@ -19,7 +19,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError, JoinError
-from edgesdk.node.sharing.setup import share_cameras
+from edgesdk.node.site.setup import share_cameras
 from edgesdk.support.child import python_command
 
 log = logging.getLogger(__name__)

@@ -14,8 +14,8 @@ import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
-from edgesdk.node.sharing.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
-from edgesdk.node.sharing.entry_store import EntryStore
+from edgesdk.node.site.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
+from edgesdk.node.site.entry_store import EntryStore
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
@@ -139,7 +139,7 @@ class SharedEdits(NodeService):
         latest = self._store.latest
         if latest is None and not any(camera.nodes for camera in config.cameras.values()):
             return
-        from edgesdk.node.sharing.editor import build_entries
+        from edgesdk.node.site.editor import build_entries
 
         administrator = Credentials.load(authority / "operator.bundle")
         cameras, blobs = build_entries(config, self._agent.node.spec.pairs, administrator)
