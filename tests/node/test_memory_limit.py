@@ -36,7 +36,7 @@ def write_config(folder, card, camera_count):
 
 
 @pytest.mark.parametrize(
-    ("camera_count", "limit_mb", "fits"), [(1, 400, True), (4, 600, False), (4, 800, True)]
+    ("camera_count", "limit_mb", "fits"), [(1, 400, True), (4, 500, False), (4, 600, True)]
 )
 def test_the_check_warns_of_a_configuration_that_does_not_fit(
     cards, tmp_path, monkeypatch, camera_count, limit_mb, fits

@@ -18,7 +18,7 @@ _MB = 1_000_000
 _NODE_BYTES = 160 * _MB
 _RUNTIME_BYTES = 100 * _MB
 _CLUSTER_BYTES = 20 * _MB
-_CAMERA_BYTES = 80 * _MB  # while its main stream is decoded, which is assumed to have 1080p
+_CAMERA_BYTES = 70 * _MB  # while its main stream is decoded, which is assumed to have 1080p
 _SMALL_MODEL_BYTES = 35 * _MB
 
 
