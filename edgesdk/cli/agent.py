@@ -230,8 +230,8 @@ def _report_end(
 def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> bool:
     """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP.
 
-    Returns whether the node must start again, because a reload has added ``[cluster]``. Raises
-    EdgeError if the node fails.
+    Returns whether the node must start again, because a reload has changed its cluster or its role
+    there. Raises EdgeError if the node fails.
     """
     from edgesdk.node.config_source import log_failed_reload
 
@@ -259,13 +259,13 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
     reloading = threading.Event()
     lease = running.agent.lease
     wait_s = 0.0
-    is_alone = running.node.config.cluster is None
+    first_membership = _membership(running)
     running.node.dispatcher.listeners.append(wake_if_failed)
     lease.on_released = interrupts.wake
 
     while not interrupts.wait(wait_s):
         running.node.check()
-        if is_alone and running.node.config.cluster is not None and not reloading.is_set():
+        if _membership(running) not in (None, first_membership) and not reloading.is_set():
             return True
 
         wait_s = _MAX_WAIT_S
@@ -285,6 +285,11 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
             reloading.set()
             threading.Thread(target=reload, name="reload", daemon=True).start()
     return False
+
+
+def _membership(running: RunningNode) -> tuple[str, str | None] | None:
+    cluster = running.node.config.cluster
+    return None if cluster is None else (cluster.bundle, cluster.authority)
 
 
 def _modified_ns(file: Path) -> int:

@@ -8,26 +8,30 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
 from edgesdk.cli.display import answer
-from edgesdk.cli.options import Bundle, Json, Peers, duration_option
+from edgesdk.cli.options import Bundle, ConfigFile, Json, Peers, duration_option
 from edgesdk.cluster.administration import (
     InitDocument,
     PushRow,
     RemovedDocument,
+    ask_own_node,
     issued_document,
+    own_address,
     push_revocations,
     remove_member,
     status_collector,
 )
-from edgesdk.errors import UsageError
+from edgesdk.errors import ClusterError, UsageError
 from edgesdk.support import aliases, deprecated
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
     from edgesdk.cluster.pki.authority import Authority, IssuedBundle
     from edgesdk.cluster.pki.credentials import Role
+    from edgesdk.cluster.status import ClusterStatus
 
 
 app = typer.Typer(
@@ -82,20 +86,22 @@ Offline = Annotated[
 @app.command()
 def init(
     directory: Annotated[
-        Path,
+        Path | None,
         typer.Argument(
             metavar="DIRECTORY", help="New directory for the certificate authority (CA)."
         ),
-    ],
+    ] = None,
     name: Annotated[
         str,
         typer.Option("--name", metavar="NAME", help="Cluster name. Default: the directory's name."),
     ] = "",
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Create a cluster's CA and the administrator's bundle.
 
-    Nodes authenticate each other with mutual TLS. The CA's private key stays in DIRECTORY.
+    Nodes authenticate each other with mutual TLS. The CA's private key stays in DIRECTORY. With
+    --config instead, that node becomes the first member, and keeps the key in its state folder.
 
     \b
     Example:
@@ -103,7 +109,14 @@ def init(
     """
     from edgesdk.cluster.pki.authority import Authority
 
-    authority = Authority.create(directory, name)
+    if directory is not None and config is None:
+        authority = Authority.create(directory, name)
+    elif directory is None and config is not None and not name:
+        from edgesdk.node.site.setup import authority_of, create_cluster
+
+        authority = Authority(authority_of(create_cluster(config), config))
+    else:
+        raise UsageError("expected either DIRECTORY, with or without --name, or --config FILE")
     registry = authority.registry
     document = InitDocument(
         directory=str(authority.folder),
@@ -138,6 +151,7 @@ def add(
             "--client", help="Issue a bundle for camera firmware, which can only send its frames."
         ),
     ] = False,
+    config: ConfigFile = None,
 ) -> None:
     """Add a node or a client and write its bundle.
 
@@ -155,7 +169,7 @@ def add(
         role = "operator"
     elif client:
         role = "client"
-    issued = _open(directory).add(name, role=role, days=_if_given(context, days), out=out)
+    issued = _open(directory, config).add(name, role=role, days=_if_given(context, days), out=out)
     answer(issued_document("cluster add", issued), as_json, *issued_lines(issued))
 
 
@@ -175,6 +189,7 @@ def rotate(
     offline: Offline = False,
     directory: Folder = None,
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Issue a new key and certificate for a node.
 
@@ -185,8 +200,8 @@ def rotate(
     Example:
       edgesdk cluster rotate gate --dir site
     """
-    authority = _open(directory)
-    addresses = _addresses(node)
+    authority = _open(directory, config)
+    addresses = [*_addresses(node), *own_node(config)]
     issued = authority.rotate(name, days=_if_given(context, days), out=out, revoke=revoke)
     push_results = push_revocations(authority, addresses, offline=offline) if revoke else []
     lines = [
@@ -203,18 +218,20 @@ def remove(
     offline: Offline = False,
     directory: Folder = None,
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Remove a node or a client and revoke its certificate.
 
-    Reachable nodes receive the revocation list at once and forward it to the others.
+    Reachable nodes receive the revocation list at once and forward it to the others. With --config,
+    the name is also taken out of the nodes of that file's cameras.
 
     \b
     Example:
       edgesdk cluster remove gate --dir site
-      edgesdk cluster remove attic
+      edgesdk cluster remove attic --config node.toml
     """
-    authority = _open(directory)
-    addresses = _addresses(node)
+    authority = _open(directory, config)
+    addresses = [*_addresses(node), *own_node(config)]
     entry = remove_member(authority, name)
     push_results = push_revocations(authority, addresses, offline=offline)
     assert entry.removed is not None
@@ -228,6 +245,12 @@ def remove(
     )
     message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
     lines = list(_describe_push(push_results, offline=offline))
+    if config is not None:
+        from edgesdk.node.site.setup import reload_agent, unlist_nodes
+
+        if cameras := unlist_nodes(config, [name]):
+            reload_agent(config)
+            lines.append(f"It is no longer listed for {', '.join(cameras)}.")
     if entry.role == "node":
         lines.append("It still has the passwords of any cameras that it shared; change them.")
     answer(document, as_json, message, *lines)
@@ -239,10 +262,83 @@ def _if_given(context: typer.Context, days: int) -> int | None:
     return None if source is None or source.name == "DEFAULT" else days
 
 
-def _open(directory: Path | None) -> Authority:
+@app.command()
+def take_over(
+    config: Annotated[
+        Path, typer.Option("--config", metavar="FILE", help="Node configuration file (TOML).")
+    ],
+    is_partial: Annotated[
+        bool, typer.Option("--partial", help="Leave out the cameras that do not list this node.")
+    ] = False,
+) -> None:
+    """Copy the shared cameras into this node's file, and edit them here from now on.
+
+    Run it when the first machine is gone, or was restored from a backup. Without the old
+    authority it creates a new cluster, which the remaining nodes must join.
+
+    \b
+    Example:
+      edgesdk cluster take-over --config node.toml
+    """
+    from edgesdk.cli.site import take_over_site
+
+    take_over_site(config, is_partial=is_partial)
+
+
+def _open(directory: Path | None, config: Path | None) -> Authority:
     from edgesdk.cluster.pki.authority import Authority, default_folder
 
+    if directory is not None and config is not None:
+        raise UsageError("--dir and --config exclude each other; choose one")
+    if config is not None:
+        directory = _authority_folder(config)
     return Authority(default_folder() if directory is None else directory)
+
+
+def _authority_folder(config: Path) -> Path:
+    from edgesdk.config import load_config
+    from edgesdk.node.site.setup import authority_of
+
+    return authority_of(load_config(config, warns=False), config)
+
+
+def administrator_bundle(bundle: Path | None, config: Path | None) -> Path | None:
+    """Returns *bundle*, or else the one in the authority of *config*. Raises EdgeError."""
+    if bundle is None and config is not None:
+        return _authority_folder(config) / "operator.bundle"
+    return bundle
+
+
+def own_node(config: Path | None) -> list[tuple[str, int]]:
+    """Returns the address of the node of *config*, if that is in a cluster. Raises ConfigError."""
+    from edgesdk.config import load_config
+
+    cluster = None if config is None else load_config(config, warns=False).cluster
+    return [] if cluster is None else [own_address(cluster.listen)]
+
+
+def _collect(bundle: Path | None, peers: list[str] | None, config: Path | None) -> ClusterStatus:
+    """Returns the status of all nodes; without the authority, that of the node of *config*."""
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.status import StatusCollector
+    from edgesdk.config import load_config
+
+    settings = None if bundle or config is None else load_config(config, warns=False)
+    if settings is None or settings.cluster is None or settings.effective_authority is not None:
+        return status_collector(
+            administrator_bundle(bundle, config), peers, own_node(config)
+        ).collect()
+
+    cluster = settings.cluster
+    address = own_address(cluster.listen)
+
+    def send(target: tuple[str, int], verb: str, body: object, timeout_s: float) -> object:
+        if target != address:
+            raise ClusterError("only the machine with the cluster's authority may ask it")
+        return ask_own_node(cluster.bundle, cluster.listen, "status.own", body, timeout_s)
+
+    collector = StatusCollector(send, Credentials.read(cluster.bundle).fingerprint, [address])
+    return msgspec.structs.replace(collector.collect(), silent=[])  # its peers were not asked
 
 
 def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
@@ -284,14 +380,18 @@ def status(
     bundle: Bundle = None,
     peer: Peers = None,
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Show nodes, load, models, connections and certificate expiry.
+
+    With the --config of a node that lacks the authority, it shows that node and its connections.
 
     \b
     Example:
       edgesdk cluster status --bundle site/operator.bundle
+      edgesdk cluster status --config node.toml
     """
-    cluster_status = status_collector(bundle, peer).collect()
+    cluster_status = _collect(bundle, peer, config)
     if as_json:
         print_line(cluster_status)
         return
@@ -318,6 +418,7 @@ def top(
     peer: Peers = None,
     duration: Annotated[float | None, duration_option(help="Exit after this time.")] = None,
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Deprecated: use edgesdk top --bundle FILE.
 
@@ -330,7 +431,7 @@ def top(
 
     deprecated.warn_on_command_line("edgesdk cluster top")
     # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
-    bundle = bundle or default_folder() / "operator.bundle"
+    bundle = administrator_bundle(bundle, config) or default_folder() / "operator.bundle"
     replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)
 
 

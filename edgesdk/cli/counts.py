@@ -57,13 +57,14 @@ def counts(
         raise UsageError("--csv and --json exclude each other")
     if step not in (None, "hour", "day"):
         raise UsageError(f"--by {step}: expected hour or day")
-    query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
 
     settings = run_settings(config)
+    _use_site_time_zone(settings)
+    query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
     report = None if history else _from_cluster(settings, query)
     report = report or _from_folder(settings, history, query)
     for node, reason in report.absent.items():
-        print(f"warning: the counts of node {node} are missing: {reason}", file=sys.stderr)
+        print(f"warning: counts that only node {node} has are missing: {reason}", file=sys.stderr)
     for note in report.notes:
         print(f"warning: {note}", file=sys.stderr)
 
@@ -73,6 +74,18 @@ def counts(
         sys.stdout.buffer.writelines(report_csv(report))
     else:
         _print_report(report)
+
+
+def _use_site_time_zone(settings: Config) -> None:
+    from edgesdk.config.time_zones import use_time_zone
+
+    zone = settings.node.time_zone
+    if settings.cluster is not None:
+        from edgesdk.node.site.entry_store import open_entry_store
+
+        if (entries := open_entry_store(settings)) is not None:
+            zone = entries.time_zone(settings)
+    use_time_zone(zone)
 
 
 def _day(text: str | None) -> str | None:

@@ -8,12 +8,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from edgesdk.cli.cluster import administrator_bundle, own_node
 from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.errors import HistoryError
 from edgesdk.support.durations import format_size, format_time
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from edgesdk.config import Config
     from edgesdk.history.retention.deletion import Erasure
 
 _MAX_LISTED_FILES = 5
@@ -58,7 +62,7 @@ def forget(
     needs_confirmation = not yes and sys.stdin is not None and sys.stdin.isatty()
     if cluster or bundle:
         _forget_everywhere(
-            ClusterNodes(bundle, peer),
+            ClusterNodes(administrator_bundle(bundle, config), peer, own_node(config)),
             camera,
             span,
             dry_run=dry_run,
@@ -73,6 +77,7 @@ def forget(
     )
     if warning:
         print(f"warning: {warning}", file=sys.stderr)
+    _warn_of_other_nodes(camera, [archive.root / name for name in folders], settings)
 
     if dry_run or needs_confirmation:
         planned = forget_span(archive, folders, *span, dry_run=True)
@@ -89,6 +94,21 @@ def forget(
             "command where the folder can be written"
         ) from None
     _show(camera, erased, span, done=True)
+
+
+def _warn_of_other_nodes(camera: str, folders: list[Path], settings: Config) -> None:
+    from edgesdk.history.counts.copies import read_sharing
+
+    nodes = set(settings.cameras[camera].nodes if camera in settings.cameras else ())
+    for sharing in filter(None, map(read_sharing, folders)):
+        nodes.update(sharing.nodes)
+    if len(nodes) > 1:
+        print(
+            f"warning: {camera} is shared by {', '.join(sorted(nodes))}, and the other nodes keep "
+            "their own video and results. To delete those too, add --cluster on the machine that "
+            "edits the cameras",
+            file=sys.stderr,
+        )
 
 
 def _forget_everywhere(
@@ -143,6 +163,8 @@ def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
         f"{erasure.values} model outputs, {erasure.results} results and "
         f"{erasure.annotations} annotations"
     )
+    if erasure.copied_counts:
+        yield f"{verb} {erasure.copied_counts} counts that were copied from other nodes"
     if erasure.video_bytes and (erasure.first_ns, erasure.last_ns) != span:
         yield (
             f"video is deleted by whole files, so this includes {erasure.frames_beyond} frames "

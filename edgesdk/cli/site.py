@@ -1,8 +1,9 @@
-"""``edgesdk invite --config`` and ``join --config``: machines that share their cameras."""
+"""The commands for machines that share their cameras: ``invite``, ``join`` and ``cluster``."""
 
 from __future__ import annotations
 
 import shlex
+import sys
 from pathlib import Path
 
 from edgesdk.cli.agent import install_agent, run_agent
@@ -20,6 +21,7 @@ from edgesdk.node.site.setup import (
     reload_agent,
     why_local,
 )
+from edgesdk.node.site.takeover import take_over
 from edgesdk.runtime.agent import Agent
 
 
@@ -77,6 +79,26 @@ def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
         print(f"The running node of {file} has joined.")
     else:
         run_agent(file, started=greet)
+
+
+def take_over_site(file: Path, *, is_partial: bool) -> None:
+    """Makes the node of *file* the editor, and prints what is left to do. Raises EdgeError."""
+    takeover = take_over(file, is_partial=is_partial)
+    print(f"{file} now has the shared cameras, and you can edit them there.")
+    if takeover.tables:
+        print(f"Written: {', '.join(f'[{table}]' for table in takeover.tables)}.")
+    print(f"The previous file is {takeover.backup}.")
+    for warning in takeover.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+
+    if takeover.left_behind is not None:
+        print("This node has a new cluster. Clients of the old one need new bundles.")
+        print(f"To add a machine, run: edgesdk invite --config {_quoted(file)}")
+    if takeover.left_behind:
+        nodes = ", ".join(takeover.left_behind)
+        print(f"Invite {nodes} in that way too. Until then, cameras run in both clusters.")
+    if not reload_agent(file):
+        print(f"This node is not running. Start it: edgesdk agent --config {_quoted(file)}")
 
 
 def _quoted(file: Path) -> str:

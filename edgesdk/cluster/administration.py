@@ -106,14 +106,16 @@ def operator_of(bundle: Path | None) -> Credentials:
     return Credentials.load(file)
 
 
-def status_collector(bundle: Path | None, peers: list[str] | None) -> StatusCollector:
-    """Creates a status collector that authenticates with *bundle*."""
+def status_collector(
+    bundle: Path | None, peers: list[str] | None, own: Sequence[tuple[str, int]] = ()
+) -> StatusCollector:
+    """Creates a status collector that authenticates with *bundle*, and also asks the *own* node."""
     from edgesdk.cluster.status import StatusCollector
     from edgesdk.cluster.transport.requests import sender
 
     credentials = operator_of(bundle)
     return StatusCollector(
-        sender(credentials), credentials.fingerprint, first_members(credentials, peers)
+        sender(credentials), credentials.fingerprint, [*own, *first_members(credentials, peers)]
     )
 
 
@@ -197,20 +199,24 @@ def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> Pu
         return PushRow(address=where, node="", error=str(error))
 
 
+def own_address(listen: str) -> tuple[str, int]:
+    """Returns where this machine reaches its node, which has this ``[cluster] listen``."""
+    from edgesdk.cluster.discovery import parse_address
+
+    host, port = parse_address(listen)
+    return "127.0.0.1" if ip_address(host).is_unspecified else host, port
+
+
 def ask_own_node(bundle: str, listen: str, verb: str, body: Any, timeout_s: float) -> Any:
     """Sends a request to this machine's node, with that node's *bundle* and *listen* address.
 
     Returns the untrusted reply. Raises EdgeError.
     """
-    from edgesdk.cluster.discovery import parse_address
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.transport.endpoint import request
 
     credentials = Credentials.load(bundle)
-    host, port = parse_address(listen)
-    if ip_address(host).is_unspecified:
-        host = "127.0.0.1"
-    address = host, port
+    address = own_address(listen)
     return request(
         credentials, address, verb, body, timeout=timeout_s, expected=credentials.node_id
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +18,18 @@ _ROSTER = NodeRequest[dict[str, Any], list[tuple[int, str]]](
 
 
 class ClusterNodes:
-    """Finds the nodes of the cluster of the administrator's *bundle*, starting at *peers*.
+    """Finds the nodes of the cluster of the administrator's *bundle*, starting at *peers*, and at
+    the address of the *own* node.
 
     ``absent`` maps each unreachable node to the reason. Offline nodes are known from the registry
     next to the bundle and from the other nodes' rosters. Raises EdgeError if no node is found.
     """
 
-    def __init__(self, bundle: Path | None, peers: list[str] | None) -> None:
+    def __init__(
+        self, bundle: Path | None, peers: list[str] | None, own: Sequence[tuple[str, int]] = ()
+    ) -> None:
         self.credentials = operator_of(bundle)
-        collector = status_collector(bundle, peers)
+        collector = status_collector(bundle, peers, own)
         status = collector.collect()
         self._addresses = {member.node: collector.address_of(member) for member in status.members}
         self.absent: dict[str, str] = {}

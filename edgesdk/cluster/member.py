@@ -69,7 +69,7 @@ from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.cluster.transport.limits import PeerBanList
 from edgesdk.cluster.transport.tls import SELF_REVOKED
-from edgesdk.errors import MessageError
+from edgesdk.errors import MessageError, UsageError
 from edgesdk.inference.host import helpers
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.support.snapshot import ClientView, MembershipView, PeerView
@@ -570,11 +570,17 @@ class Member:
         }
         return {
             "status": Handler(lambda caller, body: to_builtins(self.status())),
+            "status.own": Handler(self._answer_own_machine, frozenset({"node"})),
             "box": Handler(self.detection_pool.answer, BOTH_ROLES),
             "identity.left": Handler(self.identity_exchange.answer, frozenset({"node"})),
             **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in calls.items()},
             **self._verbs(),
         }
+
+    def _answer_own_machine(self, caller: Caller, body: Any) -> Any:
+        if caller.node_id != self.credentials.node_id:
+            raise UsageError("a node's certificate gives the status of that node only")
+        return to_builtins(self.status())
 
     def _report_shutdown(self, request: Request) -> None:
         assert self.node is not None

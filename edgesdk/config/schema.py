@@ -14,6 +14,10 @@ from msgspec import Meta
 from edgesdk.config.reload_effects import OnReload
 from edgesdk.support.durations import HOURS_FORM, SIZE_FORM, SPACE_FORM
 from edgesdk.support.listen import OPEN_LISTEN_FORM
+from edgesdk.support.time_units import DAY
+
+DEFAULT_RESULTS_NS = 365 * DAY
+"""The retention period of results."""
 
 
 class Duration(int):
@@ -105,6 +109,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             ``$XDG_STATE_HOME/edgesdk``.
         cache: Folder for downloaded and compiled models. Default: ``$XDG_CACHE_HOME/edgesdk``.
         programs: Accept and run programs that the cluster's administrators upload.
+        time_zone: The time zone of notification hours, days and reports, such as
+            ``"Europe/Berlin"``. Default: the machine's; with shared cameras, their editor's.
     """
 
     name: Name | None = None
@@ -122,6 +128,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     state: Folder | None = None
     cache: Folder | None = None
     programs: Annotated[Flag, OnReload.AT_ONCE] = False
+    time_zone: Annotated[Annotated[str, _text("a time zone", 100)] | None, OnReload.AT_ONCE] = None
 
 
 class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -212,6 +219,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
         nodes: The nodes of the cluster that share this RTSP, HTTP or client camera, such as
             ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
+        results: Retention period of its results. Default: ``results`` under ``[history]``.
     """
 
     uri: Annotated[
@@ -245,6 +253,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     nodes: Annotated[
         tuple[Name, ...], Meta(max_length=256, description=_NODE_NAMES), OnReload.AT_ONCE
     ] = ()
+    results: Annotated[Duration | None, OnReload.RETENTION] = None
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from edgesdk.config.schema import (
     ResultsConfig,
     WebConfig,
 )
+from edgesdk.config.time_zones import TIME_ZONE_FORM, rule_of
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.durations import (
     SIZE_FORM,
@@ -56,11 +57,21 @@ def config_warnings(config: Config) -> Iterator[str]:
     if results.backups is None and (results.max_size or results.max_age):
         yield "results.backups is not set, so rotated files are never deleted"
 
+    for name, camera in config.cameras.items():
+        if camera.frames == "node" and len(camera.nodes) > 1:
+            yield (
+                f'cameras.{name} has frames = "node", so it stays on one of its nodes and has no '
+                "failover; remove one of the two keys"
+            )
+
     yield from _retention_warnings(config)
 
 
 def _retention_warnings(config: Config) -> Iterator[str]:
     periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
+    periods |= {
+        f"cameras.{name}.results": camera.results for name, camera in config.cameras.items()
+    }
     if config.history is not None:
         periods["history.results"] = config.history.results
 
@@ -78,6 +89,8 @@ def check_config(config: Config, errors: ErrorList) -> None:
     """Adds the errors of *config* to *errors*."""
     if config.cluster is not None:
         _check_cluster(config.cluster, errors)
+    if config.node.time_zone is not None and not rule_of(config.node.time_zone):
+        errors.add_value(("node", "time_zone"), config.node.time_zone, TIME_ZONE_FORM)
     _check_web(config.web, errors)
     _check_results(config.results, errors)
     if config.home_assistant is not None:

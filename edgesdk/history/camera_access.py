@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.copies import read_sharing
 from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.silences import CounterName, read_silences
 from edgesdk.history.store.ownership import FolderMark, read_mark, read_owner_id
@@ -19,12 +20,26 @@ if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
 
 
+class FolderCounts(NamedTuple):
+    """Says how the counts in the folder of *camera* relate to those of other nodes.
+
+    Attributes:
+        has_copies: They include those of the nodes with which it is or was shared.
+        is_first_copy: No connected peer with an earlier name has the same copies.
+    """
+
+    camera: str
+    is_shared: bool = False
+    has_copies: bool = False
+    is_first_copy: bool = True
+
+
 class CameraAccess:
     """Applies the current configuration of *node* to the folders under *root*. Thread-safe.
 
     A *caller* is the name in a peer's certificate, empty for an administrator's, and None for the
-    node's own UI. ``node`` is the name by which its peers know it. A command has no *node*, and
-    gives its *config* instead.
+    node's own UI. ``node`` is the name by which its peers know it, and ``owner`` the id in its
+    marks. A command has no *node*, and gives its *config* instead.
     """
 
     def __init__(self, root: Path, node: Node | None, config: Config | None = None) -> None:
@@ -32,7 +47,7 @@ class CameraAccess:
         self._node = node
         self._config = config if node is None else node.config
         self._member: Any = None if node is None else node.inference.member
-        self._owner = "" if node is None else read_owner_id(state_directory(node.config.node))
+        self.owner = "" if node is None else read_owner_id(state_directory(node.config.node))
 
         self.node: str = "" if self._config is None else node_name(self._config.node)
         if credentials := getattr(self._member, "credentials", None):
@@ -41,7 +56,7 @@ class CameraAccess:
     def owns(self, folder: str) -> bool:
         """Returns whether the node has marked a camera's *folder* as its own."""
         mark = self._mark(folder)
-        return mark is not None and mark.belongs_to(self._owner, folder)
+        return mark is not None and mark.belongs_to(self.owner, folder)
 
     def titles(self, folders: Iterable[str], caller: str | None) -> dict[str, str]:
         """Returns the titles of those *folders* that the node answers for.
@@ -55,7 +70,7 @@ class CameraAccess:
             # The UI also shows the folders of a node that is not connected, and cannot list them.
             if (
                 mark
-                and mark.owner != self._owner
+                and mark.owner != self.owner
                 and (caller is not None or mark.node in peer_names)
             ):
                 continue
@@ -85,10 +100,36 @@ class CameraAccess:
     def shared_cameras(self) -> list[str]:
         return [] if self._node is None else list(self._node.pipeline_manager.shared)
 
+    def sharing(self, folder: str) -> FolderCounts:
+        """Raises HistoryError for a newer format."""
+        marked = read_sharing(self._root / folder)
+        camera = folder if marked is None else marked.camera
+        nodes = () if self._node is None else self._node.pipeline_manager.shared.get(camera, ())
+        if not nodes:
+            was_shared = marked is not None
+            return FolderCounts(camera, was_shared and self._camera(folder) is None, was_shared)
+
+        peers = self._copying_peers()
+        is_first = not any(peers.get(node) and node < self.node for node in nodes)
+        return FolderCounts(camera, is_shared=True, has_copies=True, is_first_copy=is_first)
+
+    def catching_up(self, timeout_s: float) -> set[str]:
+        """Returns the cameras whose copies are still being fetched after *timeout_s*."""
+        exchange = None if self._node is None else self._node.host.count_exchange()
+        return set() if exchange is None else exchange.catching_up(timeout_s)
+
     def duplicate_periods(self) -> list[OwnerPeriod]:
-        """Returns when the node ran a shared camera that another node ran too, and kept."""
+        """Returns when the node ran a shared camera that a peer of release 0.5 ran too, and kept.
+
+        Such a peer sends no copies, in which repeated counts would be found.
+        """
         periods = () if self._node is None else self._node.host.owner_periods()
-        return [period for period in periods if period.is_duplicate]
+        old_peers = {peer for peer, copies in self._copying_peers().items() if not copies}
+        return [period for period in periods if period.is_duplicate and period.node in old_peers]
+
+    def _copying_peers(self) -> Mapping[str, bool]:
+        exchange = None if self._node is None else self._node.host.count_exchange()
+        return {} if exchange is None else exchange.copying_peers()
 
     def silences(self, folder: str, period: TimeSpan) -> dict[CounterName, list[TimeSpan]]:
         """Returns when the camera of *folder* was silent in *period*. Raises EdgeError."""
@@ -126,7 +167,7 @@ class CameraAccess:
         mark = self._mark(folder)
         if mark is None:
             return folder
-        return mark.camera if mark.belongs_to(self._owner, folder) else ""
+        return mark.camera if mark.belongs_to(self.owner, folder) else ""
 
     def _mark(self, folder: str) -> FolderMark | None:
         with suppress(HistoryError, OSError):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from edgesdk.history.events.index import EventRow
-from edgesdk.history.operations import NodeEvents
+if TYPE_CHECKING:
+    from edgesdk.history.events.index import EventRow
+    from edgesdk.history.operations import NodeEvents
 
 # The longest pause in a track whose camera is handed over, with the difference between two clocks.
 _HANDOVER_US = 3_000_000
@@ -30,7 +31,7 @@ def merge_events(
             if not _is_duplicate(event, pages):
                 events.append(event)
 
-    events = _with_tracks_joined(events, pages)
+    events = _without_repeated_tracks(_with_tracks_joined(events, pages), pages)
     events = [event for event in events if next_position is None or event.position >= next_position]
     events.sort(key=lambda event: event.position, reverse=True)
     if len(events) > limit:
@@ -56,7 +57,11 @@ def merge_events(
 
 
 def _is_duplicate(event: EventRow, pages: Mapping[str, NodeEvents]) -> bool:
-    """Returns whether another node, which has answered, ran the camera too and kept it."""
+    """Returns whether another node, which has answered, has the event too and keeps it."""
+    other_sources = pages[event.node].repeated.get(event.id, ())
+    if any(page.source in other_sources for page in pages.values()):
+        return True
+
     for period in pages[event.node].duplicates:
         is_inside = period.start_ms <= event.start_us // 1000 <= period.end_ms
         if is_inside and period.camera == event.camera and period.node in pages:
@@ -83,6 +88,29 @@ def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents])
             joined.append(event)
         latest[key] = first, event.node
     return joined
+
+
+def _without_repeated_tracks(
+    events: list[EventRow], pages: Mapping[str, NodeEvents]
+) -> list[EventRow]:
+    """Returns *events* with one of the tracks that several nodes have begun at the same time."""
+    kept = []
+    recent: dict[tuple[str, str], list[tuple[EventRow, set[str]]]] = {}  # with their nodes
+    for event in sorted(events, key=lambda event: event.position):
+        if event.kind != "track" or event.camera not in pages[event.node].shared:
+            kept.append(event)
+            continue
+
+        tracks = recent.setdefault((event.camera, event.app), [])
+        tracks[:] = [one for one in tracks if event.start_us - one[0].start_us < _HANDOVER_US]
+        for track, nodes in tracks:
+            if event.node not in nodes and event.start_us < track.end_us:
+                nodes.add(event.node)
+                break
+        else:
+            tracks.append((event, {event.node}))
+            kept.append(event)
+    return kept
 
 
 def _cameras(pages: Mapping[str, NodeEvents]) -> list[dict[str, str]]:

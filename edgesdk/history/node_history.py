@@ -6,6 +6,7 @@ import errno
 import json
 import logging
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -58,6 +59,7 @@ _TEND_SECONDS = 10.0  # between checks of the free space
 _SWEEP_SECONDS = 300.0  # between checks of the recordings' ages
 _DISK_SECONDS = 8.0  # a disk that takes longer to answer counts as hanging
 _CLOSE_SECONDS = 1.0
+_MIN_FREE_BYTES = 8 << 20  # a few seconds of video
 # Idle work measures ladders and tests score heads. Its first delay, and its interval.
 _FIRST_SECONDS = 600.0
 _WORK_SECONDS = 3600.0
@@ -71,6 +73,9 @@ class LiveHistory(BlankHistory):
     retention periods; *results_ns* is None for the default. *free* is a share of the disk, or an
     amount. *config* is the node's. *clock*: as ``time.monotonic``. *plan* returns what the node
     runs now. Raises OSError where the state directory cannot be written.
+
+    Attributes:
+        is_writable: Whether its disk took data at the last check.
     """
 
     def __init__(
@@ -85,12 +90,13 @@ class LiveHistory(BlankHistory):
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
     ) -> None:
         self.root = root
+        self.is_writable = True
         self._config = config or Config()
         self._clock = clock
 
         state = state_directory(self._config.node)
         space = free if isinstance(free, DiskSpace) else DiskSpace(share=free)
-        settings = RetentionSettings(dict(keep_ns), results_ns, space)
+        settings = RetentionSettings(dict(keep_ns), results_ns, space, _own_periods(self._config))
         owner = read_owner_id(state) or new_owner_id()
         self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
         self._store_owner()
@@ -212,9 +218,20 @@ class LiveHistory(BlankHistory):
         is_available = not (self._is_stuck or self._is_absent)
         return is_available and any(self._folders.claimed_folder(name) for name in unrecorded)
 
+    @property
+    def has_room(self) -> bool:
+        """Returns False while new video is deleted at once, because other files fill the disk."""
+        return self._housekeeper.has_room
+
     def record(self, camera: str) -> str:
         """Returns the folder in which *camera* is recorded; empty if it is not."""
         return self._recorded.get(camera, "")
+
+    def folder(self, camera: str) -> Path:
+        """Returns the folder of *camera*, and may wait for it. Raises HistoryError and OSError."""
+        if self._is_absent:
+            raise HistoryError(f"{self.root} cannot be written")
+        return self._folders.folder(camera)
 
     def latest_keyframe(self, camera: str) -> PreviewFrame | None:
         """Returns the newest recorded keyframe of *camera* that has been decoded. Any thread."""
@@ -308,16 +325,20 @@ class LiveHistory(BlankHistory):
             self._observe_clock()
         with suppress(OSError):
             self._store_state()
+        self.is_writable = not self._is_absent and _can_write(self.root)
 
         if self._is_absent:
             with suppress(OSError, HistoryError):
                 self._mark_root()
                 self._is_absent = False  # the sweep claims the cameras' folders
-        elif self._has_changed or self._clock() >= self._sweep_at or self._housekeeper.is_full():
+        elif self._has_changed or self._clock() >= self._sweep_at or self._lacks_room():
             self._has_changed = False
             self._sweep_at = 0.0  # a failed sweep stays due
             self._start_idle_work(self._housekeeper.sweep())
             self._sweep_at = self._clock() + _SWEEP_SECONDS
+
+    def _lacks_room(self) -> bool:
+        return not self.has_room or self._housekeeper.is_full()
 
     def _start_idle_work(self, hours: Sequence[Hour]) -> None:
         if self._loop.is_stopped:
@@ -353,6 +374,12 @@ class LiveHistory(BlankHistory):
         return child
 
 
+def _can_write(folder: Path) -> bool:
+    with suppress(OSError):
+        return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= _MIN_FREE_BYTES
+    return False
+
+
 @contextmanager
 def _unless_full() -> Iterator[None]:
     """Ignores a full disk, which must not prevent the start: only a running node frees it."""
@@ -368,7 +395,12 @@ def retention_settings(config: Config) -> RetentionSettings:
     assert config.history is not None
     keep_ns = {name: _as_int(camera.keep) for name, camera in config.cameras.items()}
     results_ns = _as_int(config.history.results)
-    return RetentionSettings(keep_ns, results_ns, parse_space(config.history.free))
+    free = parse_space(config.history.free)
+    return RetentionSettings(keep_ns, results_ns, free, _own_periods(config))
+
+
+def _own_periods(config: Config) -> dict[str, int]:
+    return {name: int(camera.results) for name, camera in config.cameras.items() if camera.results}
 
 
 def _as_int(duration: int | None) -> int | None:
@@ -401,7 +433,8 @@ def open_history(
     try:
         with ExitStack() as undo:
             root = Path(config.history.path)
-            history = LiveHistory(root, *retention_settings(config), config, plan=plan)
+            keep_ns, results_ns, free, _ = retention_settings(config)
+            history = LiveHistory(root, keep_ns, results_ns, free, config, plan=plan)
             undo.callback(history.close)
             history.open()
             undo.pop_all()

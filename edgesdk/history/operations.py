@@ -12,6 +12,7 @@ import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.counts.node_counts import CountReader, CountRequest
+from edgesdk.history.counts.repeated_events import repeated_crossings
 from edgesdk.history.events.index import (
     MAX_EVENTS,
     EventIndex,
@@ -44,7 +45,8 @@ class NodeEvents(msgspec.Struct):
     *cameras* maps the names of those with stored data to their titles. It is None if the node has
     no history. *zones* is None in the replies of releases that ignore the filter by zone.
     *shared* names the cameras that have ``nodes``, and *duplicates* the periods in which the node
-    ran one at the same time as the node that kept it.
+    ran one at the same time as a node that kept it, if either has release 0.5. Later releases have
+    a *source*, and name the other sources that have the *repeated* crossings, by event id.
     """
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
@@ -55,6 +57,8 @@ class NodeEvents(msgspec.Struct):
     zones: list[BoundedName] | None = None
     shared: list[BoundedName] = []
     duplicates: list[OwnerPeriod] = []
+    source: BoundedName | None = None
+    repeated: dict[str, list[BoundedName]] = {}
 
 
 class HistoryOperations:
@@ -150,7 +154,21 @@ class HistoryOperations:
             zones=bounded_names(page.zones),
             shared=self._access.shared_cameras(),
             duplicates=self._access.duplicate_periods(),
+            source=self._access.owner,
+            repeated=self._repeated(page.events),
         )
+
+    def _repeated(self, events: list[EventRow]) -> dict[str, list[str]]:
+        events_by_hour: dict[tuple[str, int], list[EventRow]] = {}
+        for event in events:
+            hour = event.start_us * MICROSECOND // HOUR
+            events_by_hour.setdefault((event.camera, hour), []).append(event)
+
+        repeated: dict[str, list[str]] = {}
+        for (camera, _), hour_events in events_by_hour.items():
+            folder = self._archive.root / camera
+            repeated |= repeated_crossings(folder, self._access.owner, hour_events, self._index)
+        return repeated
 
     def _mark_recorded(self, camera: str, events: list[EventRow], caller: str | None) -> None:
         """Sets ``video`` of those *events* that have a recorded frame within a second."""

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 # Large enough for one minute of recorded video that a peer sends for processing.
 _FILL_BYTES = 64 << 20
+_COPIES_BYTES = 8 << 20  # two hours of all shared cameras, at 30 bytes per count
 _VIEW_BYTES = 64 << 10  # the periods of a report of counts
 
 
@@ -83,7 +84,12 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         is_valid = root is not None and caller == access.node and isinstance(folder, str)
         return access.recipients(Path(folder)) if is_valid and "\0" not in folder else []
 
+    def copies(request: tuple[str, Any]) -> Any:
+        exchange = node().host.count_exchange()
+        return None if exchange is None else exchange.answer(*request)
+
     return {
+        "history.copies": Verb(copies, for_nodes=True, max_bytes=_COPIES_BYTES, with_caller=True),
         "history.recipients": Verb(recipients, for_nodes=True, with_caller=True),
         "history.counts": Verb(counts, for_nodes=True, with_caller=True),
         "history.view": Verb(view, for_nodes=True, max_bytes=_VIEW_BYTES, with_caller=True),

@@ -287,7 +287,7 @@ class HistoryPage:
         query = converted(body, CountQuery)
         now_s = time.time()
         periods = report_periods(query, now_s)
-        request = CountRequest(periods.requested(), query.camera, query.name)
+        request = CountRequest(periods.requested(), query.camera, query.name, picks_copies=True)
         answers, absent = self._ask_all("counts", request, NodeCounts)
 
         report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.config import Config, NotificationConfig, load_config, state_directory
+from edgesdk.config.time_zones import use_time_zone
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
@@ -85,6 +86,10 @@ class ConfigSource:
         """Returns the folder of the file; None for an object."""
         return self._source.parent if isinstance(self._source, Path) else None
 
+    def site_id(self) -> str:
+        """Returns what identifies the site of the shared cameras; empty outside a cluster."""
+        return "" if self.entries is None else self.entries.site_id
+
     def read(self) -> Config:
         """Returns the configuration as it is now. Raises EdgeError."""
         self._read_content = self.content()
@@ -101,6 +106,7 @@ class ConfigSource:
             # Raises for an unusable URL or CA file, while a reload can still be refused.
             MqttBroker(assistant.mqtt, assistant.mqtt_ca, user_of="MQTT broker", option="mqtt_ca")
 
+        use_time_zone(config.node.time_zone)  # now, so that new workers inherit it
         self._own = config
         self._chosen = chosen_cameras(config, self._chosen, self.probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
@@ -116,8 +122,11 @@ class ConfigSource:
             yield
         except EdgeError as error:
             entries = self.entries
-            is_editor = self._own.effective_authority is not None
-            if not entries or not entries.applied or is_editor or isinstance(error, Cancelled):
+            if (
+                not entries
+                or not entries.follows_entries(self._own)
+                or isinstance(error, Cancelled)
+            ):
                 raise
             entries.defer()
             raise StartAgain(str(error)) from error
@@ -132,6 +141,8 @@ class ConfigSource:
                 yield
             except BaseException:
                 self._source = previous_source
+                if (node := self._node()) is not None:
+                    use_time_zone(node.config.node.time_zone)
                 raise
 
     def is_outdated(self, node: Node) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from edgesdk.integrations.notifications.notifier import Notifier
     from edgesdk.integrations.servers import IntegrationServers
     from edgesdk.runtime import Node
+    from edgesdk.runtime.accounting.problem_log import ProblemLog
     from edgesdk.runtime.agent import Agent
     from edgesdk.support.snapshot import HistogramView, PoolView
 
@@ -60,9 +62,9 @@ class PoolService(NodeService):
 class HomeAssistantService(NodeService):
     """Publishes the node of *agent* to Home Assistant, once a broker is configured."""
 
-    def __init__(self, agent: Agent, member: Member | None) -> None:
+    def __init__(self, agent: Agent, site_id: Callable[[], str]) -> None:
         self._agent = agent
-        self._cluster = "" if member is None else member.credentials.fingerprint
+        self._site_id = site_id
         self._link = self._create_link()  # now, so that it sees the first results
 
     def start(self) -> None:
@@ -91,14 +93,15 @@ class HomeAssistantService(NodeService):
             return None
         from edgesdk.integrations.home_assistant.link import HomeAssistantLink
 
-        return HomeAssistantLink(node, self._cluster)
+        return HomeAssistantLink(node, self._site_id)
 
 
 class NotificationService(NodeService):
     """Sends the notifications of *agent*, once it has a rule. A trial run sends none."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, notified: ProblemLog) -> None:
         self._agent = agent
+        self._notified = notified
         self._notifier = self._create_notifier()  # now, so that it sees the first results
 
     def start(self) -> None:
@@ -116,12 +119,15 @@ class NotificationService(NodeService):
     def warnings(self) -> list[str]:
         return [] if self._notifier is None else self._notifier.warnings()
 
+    def unsent_rules(self) -> frozenset[str]:
+        return frozenset() if self._notifier is None else self._notifier.unsent_rules()
+
     def _create_notifier(self) -> Notifier | None:
         if not self._agent.node.config.notifications or not self._agent.standing:
             return None
         from edgesdk.integrations.notifications.notifier import Notifier
 
-        return Notifier(self._agent.node)
+        return Notifier(self._agent.node, self._notified)
 
 
 def check_notifications(config: Config) -> None:

@@ -27,14 +27,22 @@ from edgesdk.node.memory_releaser import MemoryReleaser
 from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
+from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
-from edgesdk.support.snapshot import MembershipView, OwnerPeriod, PoolView, SharedCameraView
+from edgesdk.support.snapshot import (
+    ListedNodeView,
+    MembershipView,
+    OwnerPeriod,
+    PoolView,
+    SharedCameraView,
+)
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.history.counts.exchange import CountExchange
     from edgesdk.node.sharing.service import CameraSharing
     from edgesdk.runtime import Node
     from edgesdk.sinks import Sink
@@ -69,6 +77,7 @@ class NodeServices(NodeHost):
         self.buffer: ResultBuffer | None = None
         self._member: Member | None = None
         self._sharing: CameraSharing | None = None
+        self._count_exchange: CountExchange | None = None
         self._without_cluster = ""  # why a node with [cluster] is no member
         self._started: list[NodeService] = []
         self._lock = threading.RLock()  # for starting, reloading and closing the services
@@ -94,8 +103,9 @@ class NodeServices(NodeHost):
         node = self.agent.node
         member = self._member
         self._pool = PoolService(node, member)
-        self._home_assistant = HomeAssistantService(agent, member)
-        self._notifications = NotificationService(agent)
+        self._home_assistant = HomeAssistantService(agent, self.source.site_id)
+        self._problems = ProblemLog(state_directory(node.config.node))
+        self._notifications = NotificationService(agent, self._problems)
         self._config_warnings = ConfigWarnings(node, self.source)
         overview = ClusterOverview(node, member, self._pool.latency)
         editor = WatchEditor(agent, self.source, member)
@@ -115,9 +125,7 @@ class NodeServices(NodeHost):
                 DeploymentService(agent, member.credentials, member.peers, self.source.probe),
             ]
         if member is not None and node.config.history is not None:
-            from edgesdk.node.silence_recorder import SilenceRecorder
-
-            services.append(SilenceRecorder(node))
+            services += self._create_count_services(member)
         services += [
             self._home_assistant,  # after the deployments, or it would remove their entities
             self._notifications,
@@ -133,7 +141,18 @@ class NodeServices(NodeHost):
             services += self._create_sharing(member)  # last, so that it hands over first
         return services
 
+    def _create_count_services(self, member: Member) -> list[NodeService]:
+        from edgesdk.history.counts.exchange import CountExchange
+        from edgesdk.history.node_history import LiveHistory
+        from edgesdk.node.silence_recorder import SilenceRecorder
+
+        node = self.agent.node
+        assert isinstance(node.inference.history, LiveHistory)
+        self._count_exchange = CountExchange(node, member, node.inference.history)
+        return [SilenceRecorder(node), self._count_exchange]
+
     def _create_sharing(self, member: Member) -> list[NodeService]:
+        from edgesdk.node.fitness_probe import FitnessProbe
         from edgesdk.node.sharing.service import CameraSharing
         from edgesdk.node.site.edits import SharedEdits
         from edgesdk.node.site.entry_store import EntryStore
@@ -143,7 +162,9 @@ class NodeServices(NodeHost):
         if source.entries is None:  # the member has just replaced a damaged bundle
             source.entries = EntryStore(state_directory(node.config.node), member.credentials)
         edits = SharedEdits(self.agent, member, source.entries, partial(source.reloading, None))
-        self._sharing = CameraSharing(node, member, edits)
+        entries = source.entries
+        probe = FitnessProbe(node, lambda: entries.faults, self._notifications.unsent_rules)
+        self._sharing = CameraSharing(node, member, edits, probe.measure, self._problems)
         return [edits, self._sharing]
 
     def start(self, progress: Progress, cancel: threading.Event | None) -> None:
@@ -202,8 +223,14 @@ class NodeServices(NodeHost):
     def shared_cameras(self) -> Mapping[str, SharedCameraView]:
         return {} if self._sharing is None else self._sharing.reports.cameras
 
+    def listed_nodes(self) -> Mapping[str, ListedNodeView]:
+        return {} if self._sharing is None else self._sharing.reports.nodes
+
     def owner_periods(self) -> Sequence[OwnerPeriod]:
         return () if self._sharing is None else self._sharing.reports.owner_log.periods()
+
+    def count_exchange(self) -> CountExchange | None:
+        return self._count_exchange
 
     def sharing_warnings(self) -> tuple[str, ...]:
         return () if self._sharing is None else self._sharing.warnings

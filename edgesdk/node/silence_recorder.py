@@ -60,7 +60,11 @@ class SilenceRecorder(NodeService):
                 silent[camera] = list(counters)
         history = self._node.config.history
         if silent and history is not None:
-            retention_us = int(history.results or DEFAULT_RESULTS_NS) // MICROSECOND
+            cameras = self._node.spec.cameras.values()
+            periods = [
+                camera.results or history.results or DEFAULT_RESULTS_NS for camera in cameras
+            ]
+            retention_us = max(periods) // MICROSECOND
             self._store.add(silent, (previous_us, now_us), max(0, now_us - retention_us))
 
     def _connected_cameras(self) -> dict[str, int]:

@@ -78,6 +78,9 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         health=node.health(),
         membership=node.host.membership(),
         warnings=node.host.warnings(),
+        node_problems=tuple(
+            problem for listed in node.host.listed_nodes().values() for problem in listed.problems
+        ),
         fallbacks=node.fallback_warnings(),
     )
 

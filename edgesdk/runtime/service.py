@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
+    from edgesdk.history.counts.exchange import CountExchange
     from edgesdk.sinks import Sink
-    from edgesdk.support.snapshot import MembershipView, OwnerPeriod, PoolView, SharedCameraView
+    from edgesdk.support.snapshot import (
+        ListedNodeView,
+        MembershipView,
+        OwnerPeriod,
+        PoolView,
+        SharedCameraView,
+    )
     from edgesdk.support.verbs import Verb
 
 
@@ -78,9 +85,17 @@ class NodeHost:
         """Returns who runs each camera that has ``nodes``."""
         return {}
 
+    def listed_nodes(self) -> Mapping[str, ListedNodeView]:
+        """Returns whether each node of those cameras could run them."""
+        return {}
+
     def owner_periods(self) -> Sequence[OwnerPeriod]:
         """Returns who has run those cameras when."""
         return ()
+
+    def count_exchange(self) -> CountExchange | None:
+        """Returns what copies their counts, if the node has a history and is in a cluster."""
+        return None
 
     def sharing_warnings(self) -> tuple[str, ...]:
         """Returns a warning for each shared camera that nobody runs, or whose entry is unusable."""

@@ -89,6 +89,21 @@ class SharedCameraView(msgspec.Struct, frozen=True):
     is_reporter: bool = False
 
 
+class ListedNodeView(msgspec.Struct, frozen=True):
+    """Describes a node that the shared *cameras* list.
+
+    Attributes:
+        problems: What it has lastingly been unable to do for them, each with its remedy.
+        is_fit: It can run them all now. A node that is restarting is not, but has no problem.
+        is_reporter: Whether this node is the one that notifies of its problems.
+    """
+
+    cameras: tuple[str, ...]
+    problems: tuple[str, ...] = ()
+    is_fit: bool = True
+    is_reporter: bool = False
+
+
 class OwnerPeriod(msgspec.Struct, frozen=True, array_like=True):
     """Holds a period, in UTC milliseconds, in which *node* ran a shared *camera*.
 
@@ -319,6 +334,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         publish_error: Why publishing to Home Assistant fails; empty if it works or is off.
         warnings: A warning, with its remedy, for each unused camera, notification rule that cannot
             fire, and rule whose last image was dropped.
+        node_problems: What the nodes of shared cameras cannot do for them, each with its remedy.
     """
 
     name: str
@@ -342,6 +358,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     fallbacks: tuple[str, ...] = ()
     publish_error: str = ""
     warnings: tuple[str, ...] = ()
+    node_problems: tuple[str, ...] = ()
 
     def frames_of(self, camera: str) -> dict[str, CameraFrames]:
         """Returns the counts and outputs of each application that has run on *camera*."""

@@ -23,7 +23,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -203,6 +203,7 @@ class JoinServer:
     port: 0 selects a free port.
     seeds: the addresses of nodes, as ``HOST:PORT``.
     joined: called with the name of each admitted node.
+    reserved: returns the free names that a node must not get.
     """
 
     def __init__(
@@ -215,6 +216,7 @@ class JoinServer:
         port: int = 0,
         seeds: Callable[[], list[str]],
         joined: Callable[[str], object] = lambda name: None,
+        reserved: Callable[[], Container[str]] = tuple,
     ) -> None:
         self._authority = authority
         self._credentials = credentials
@@ -223,6 +225,7 @@ class JoinServer:
         self._port = port
         self._seeds = seeds
         self._joined = joined
+        self._reserved = reserved
         self._invitations = Invitations()
         self._lock = threading.Lock()
         self._listener: socket.socket | None = None
@@ -317,7 +320,9 @@ class JoinServer:
                 )
         try:
             key = serialization.load_der_public_key(application.public_key)
-            name, certificate = self._authority.enroll(application.name, key)
+            name, certificate = self._authority.enroll(
+                application.name, key, reserved=self._reserved()
+            )
         except (ValueError, UnsupportedAlgorithm, EdgeError) as error:
             return _Admission(str(error))
         log.info("%s joined from %s", name, host)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -189,12 +189,17 @@ class Authority:
                 return self._issue(name, entry, days, target, _whole_seconds(now))
 
     def enroll(
-        self, name: str, public_key: PublicKeyTypes, *, now: datetime | None = None
+        self,
+        name: str,
+        public_key: PublicKeyTypes,
+        *,
+        now: datetime | None = None,
+        reserved: Container[str] = (),
     ) -> tuple[str, bytes]:
         """Issues a certificate for a key generated elsewhere. Returns the name and the PEM.
 
-        A number is appended if the name is taken (``node-2``). Raises UsageError if the key is not
-        P-256.
+        A number is appended if the name is taken or *reserved* (``node-2``). Raises UsageError if
+        the key is not P-256.
         """
         if not isinstance(public_key, ec.EllipticCurvePublicKey) or public_key.key_size != 256:
             raise UsageError("expected a P-256 public key")
@@ -202,7 +207,9 @@ class Authority:
         with self._registry_transaction():
             names = (name, *(f"{name}-{suffix}" for suffix in range(2, 10_000)))
             free_name = next(
-                candidate for candidate in names if self._current_entry(candidate) is None
+                candidate
+                for candidate in names
+                if self._current_entry(candidate) is None and candidate not in reserved
             )
             with self._new_member(free_name, "node") as entry:
                 certificate = self._certify(
@@ -245,6 +252,12 @@ class Authority:
             entry.removed = _whole_seconds(now)
             self._revoke(entry.certificates, entry.removed)
             return entry
+
+    def removed_names(self) -> set[str]:
+        """Returns the names of removed members that no later one has."""
+        with locked(self.folder):
+            self._read()
+        return {name for name in self.registry.members if self._current_entry(name) is None}
 
     @contextlib.contextmanager
     def _new_member(self, name: str, role: Role) -> Iterator[MemberEntry]:

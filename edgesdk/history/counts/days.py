@@ -13,13 +13,25 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.history.counts.logs import SlotCounts, counter_key, joined_spans
+from edgesdk.history.counts.copies import SourcedLog, by_counter, read_copies
+from edgesdk.history.counts.logs import (
+    HOUR_US,
+    CounterLog,
+    SlotCounts,
+    counter_key,
+    in_slots,
+    joined_spans,
+    output_of,
+    within,
+)
+from edgesdk.history.counts.repeats import combined
 from edgesdk.history.events.cache import ResultFiles, result_files
 from edgesdk.history.events.result_columns import ask_reader
 from edgesdk.history.store.hour_files import COUNTS_FILE, COUNTS_TAG, is_counts_file
-from edgesdk.history.store.hour_folders import hours_of
+from edgesdk.history.store.hour_folders import day_start_ns, hours_of
+from edgesdk.history.store.ownership import read_mark
 from edgesdk.support.files import write_atomically
-from edgesdk.support.time_units import DAY, HOUR
+from edgesdk.support.time_units import DAY, HOUR, MICROSECOND
 
 _TAG = COUNTS_TAG + b"1\n"
 _MAX_BYTES = 64 << 20
@@ -28,6 +40,8 @@ _DAYS_PER_CHILD = 8000
 
 HourReader = Callable[[ResultFiles], tuple[Mapping[str, SlotCounts], str]]
 """Returns the counts of an application's hour by output, and why it cannot be read."""
+LogReader = Callable[[ResultFiles], Mapping[str, CounterLog]]
+"""Returns the logs of an application's hour by output."""
 
 
 class DayCounts(msgspec.Struct, frozen=True):
@@ -54,22 +68,66 @@ class DayCounts(msgspec.Struct, frozen=True):
 _DECODER = msgspec.json.Decoder(DayCounts)
 
 
-def count_day(folder: str, read_hour: HourReader) -> DayCounts:
-    """Adds up the hours in a day's *folder*. Raises what *read_hour* raises."""
+def count_day(folder: str, read_hour: HourReader, read_logs: LogReader) -> DayCounts:
+    """Adds up the hours in a day's *folder*, with the copies of other nodes' counts.
+
+    Raises HistoryError, and what the two readers raise.
+    """
     # The state is taken first, so that a change during the reading makes the result outdated.
     day = DayCounts(_modification_times(folder), {}, {}, [])
-    for offset_ns, hour_folder in sorted(hours_of(0, folder)):
+    hours: list[tuple[int, str, str, SlotCounts]] = []  # with their start, application and key
+    shared_hours: dict[int, list[SourcedLog]] = {}
+    for hour_ns, hour_folder in sorted(hours_of(day_start_ns(folder), folder)):
+        hour_us = hour_ns // MICROSECOND
+        copies = read_copies(hour_folder)
         for files in result_files(hour_folder):
             if files.lines:
                 day.sizes[os.path.relpath(files.path(".jsonl"), folder)] = files.lines
             counters, error = read_hour(files)
             if error:
                 day.errors.append(error)
-            app_counters = day.counters.setdefault(files.app, {})
-            for hour_key, counts in counters.items():
-                key = counter_key(app_counters, hour_key, counts.kind)
-                app_counters[key] = _with_hour(app_counters.get(key), counts, offset_ns // HOUR)
+            if not copies:
+                hours += [(hour_us, files.app, key, counts) for key, counts in counters.items()]
+        if copies:
+            shared_hours[hour_us] = [*own_logs(hour_folder, _source(folder), read_logs), *copies]
+
+    hours += _shared_counts(shared_hours)
+    for hour_us, app, hour_key, counts in sorted(hours, key=lambda hour: hour[:3]):
+        app_counters = day.counters.setdefault(app, {})
+        key = counter_key(app_counters, hour_key, counts.kind)
+        hour_of_day = hour_us * MICROSECOND % DAY // HOUR
+        app_counters[key] = _with_hour(app_counters.get(key), counts, hour_of_day)
     return day
+
+
+def own_logs(hour_folder: str, source: str, read_logs: LogReader) -> list[SourcedLog]:
+    """Returns the logs of the results in an hour's folder, which the node *source* has written."""
+    logs = []
+    for files in result_files(hour_folder):
+        for key, log in read_logs(files).items():
+            logs.append(SourcedLog(source, files.app, output_of(key), log))
+    return logs
+
+
+def _source(day_folder: str) -> str:
+    with suppress(OSError):
+        if mark := read_mark(Path(day_folder).parent):
+            return mark.owner
+    return ""
+
+
+def _shared_counts(
+    hours: Mapping[int, Sequence[SourcedLog]],
+) -> list[tuple[int, str, str, SlotCounts]]:
+    """Returns the counts of those *hours*, with each object once, however many nodes saw it."""
+    counts = []
+    for (app, output, _), logs in by_counter(hours.values()).items():
+        log = combined(logs)
+        for hour_us in hours:
+            part = within(log, (hour_us, hour_us + HOUR_US))
+            if part.analysed or part.counted:
+                counts.append((hour_us, app, output, in_slots(part)))
+    return counts
 
 
 def _with_hour(day: SlotCounts | None, hour: SlotCounts, hour_of_day: int) -> SlotCounts:

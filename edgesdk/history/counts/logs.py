@@ -160,6 +160,17 @@ def joined_spans(
     return [*early[:-1], (early[-1][0], max(early[-1][1], late[0][1])), *late[1:]]
 
 
+def united_spans(spans: Iterable[TimeSpan]) -> list[TimeSpan]:
+    """Returns *spans* in order, with those that overlap as one."""
+    united: list[TimeSpan] = []
+    for start_us, end_us in sorted(spans):
+        if united and start_us <= united[-1][1]:
+            united[-1] = united[-1][0], max(end_us, united[-1][1])
+        else:
+            united.append((start_us, end_us))
+    return united
+
+
 def in_slots(log: CounterLog) -> SlotCounts:
     """Returns the counts of the *log* of one hour."""
     counts: dict[str, list[int]] = {}
@@ -184,6 +195,18 @@ def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
             _outside(log.unreliable, start_us, end_us),
         )
     return log
+
+
+def within(log: CounterLog, period: TimeSpan) -> CounterLog:
+    """Returns the part of *log* from the start of *period* up to its end."""
+    start_us, end_us = period
+
+    def inside(spans: Iterable[TimeSpan]) -> list[TimeSpan]:
+        parts = ((max(first, start_us), min(last, end_us - 1)) for first, last in spans)
+        return [(first, last) for first, last in parts if first <= last]
+
+    counted = [item for item in log.counted if start_us <= item[0] < end_us]
+    return CounterLog(log.kind, counted, inside(log.analysed), inside(log.unreliable))
 
 
 def _outside(spans: Iterable[TimeSpan], start_us: int, end_us: int) -> list[TimeSpan]:

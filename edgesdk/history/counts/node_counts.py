@@ -21,6 +21,7 @@ from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
     SLOT_US,
+    CounterLog,
     SlotCounts,
     TimeSpan,
     in_slots,
@@ -45,6 +46,7 @@ SECOND_US = 1_000_000
 _DAY_US = DAY // MICROSECOND
 _SLOTS_PER_DAY = _DAY_US // SLOT_US
 _DAYS_IN_MEMORY = 2000
+_CATCH_UP_S = 1.0
 
 _Text = Annotated[str, Meta(max_length=1000)]
 _UnixTime = Annotated[int, Meta(ge=0, lt=1 << 33)]
@@ -52,17 +54,23 @@ _Number = Annotated[int, Meta(ge=0, lt=1 << 53)]
 
 
 class CountRequest(msgspec.Struct, frozen=True):
-    """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all."""
+    """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all.
+
+    A node that *picks_copies* uses one of the answers that have copies. Release 0.5 adds them up.
+    """
 
     periods: Annotated[list[tuple[_UnixTime, _UnixTime]], Meta(max_length=MAX_PERIODS)]
     camera: _Text = ""
     name: _Text = ""
+    picks_copies: bool = False
 
 
 class NodeCounter(msgspec.Struct, frozen=True, kw_only=True):
     """Holds one line's or zone's figures, with one item for each period of the request.
 
     *counts* has ``in`` and ``out`` by class. A period is *pending* while its results are unread.
+    If it *has_copies*, it includes the counts of the camera's other nodes, except those of release
+    0.5, and except some while it *is_catching_up*.
     """
 
     camera: _Text
@@ -75,6 +83,8 @@ class NodeCounter(msgspec.Struct, frozen=True, kw_only=True):
     analysed_us: list[_Number]
     unreliable_us: list[_Number]
     pending: list[bool]
+    has_copies: bool = False
+    is_catching_up: bool = False
 
 
 class NodeCounts(msgspec.Struct, frozen=True):
@@ -128,11 +138,13 @@ class CountReader:
         periods_us = np.array(request.periods, np.int64).reshape(-1, 2) * SECOND_US
         whole_period = int(periods_us.min(initial=1 << 62)), int(periods_us.max(initial=0))
         planned = planned_counters(self._plan())
-        cameras = dict.fromkeys([*self._archive.cameras(), *planned])
-        if request.camera:
-            cameras = {camera: None for camera in cameras if camera == request.camera}
-        titles = self._access.titles(cameras, caller)
-        shared = self._access.shared_cameras()
+        titles = self._access.titles(dict.fromkeys([*self._archive.cameras(), *planned]), caller)
+        sharing = {folder: self._access.sharing(folder) for folder in titles}
+        for folder, shared in sharing.items():
+            is_left_to_peer = not request.picks_copies and not shared.is_first_copy
+            if is_left_to_peer or request.camera not in ("", folder, shared.camera):
+                del titles[folder]
+        catching_up = self._access.catching_up(_CATCH_UP_S)
 
         folders = {camera: self._day_folders(camera, periods_us) for camera in titles}
         cached = read_days([folder for days in folders.values() for folder in days.values()])
@@ -153,14 +165,28 @@ class CountReader:
             except EdgeError as error:
                 notes.append(str(error))
 
-            for (app, name, _), series in _series_of(days, planned.get(camera, {})).items():
+            shared = sharing[camera]
+            counter = partial(
+                NodeCounter,
+                camera=shared.camera,
+                title=title,
+                is_shared=shared.is_shared,
+                has_copies=shared.has_copies,
+                is_catching_up=shared.camera in catching_up,
+            )
+            for (app, name, _), series in _series_of(days, planned.get(shared.camera, {})).items():
                 series.silent = silences.get((app, name), [])
                 if request.name in ("", name):
-                    counter = partial(NodeCounter, camera=camera, title=title, app=app, name=name)
-                    counters.append(
-                        _summed(counter, series, days, periods_us, is_shared=camera in shared)
-                    )
+                    named = partial(counter, app=app, name=name)
+                    counters.append(_summed(named, series, days, periods_us))
         return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
+
+    def all_days(self, camera: str, seconds: float) -> dict[int, DayCounts | None]:
+        """Returns the days in a *camera*'s folder by their start; None for those that could not be
+        read in about *seconds*. Raises HistoryError."""
+        folders = self._day_folders(camera, np.array([(0, 1 << 62)]))
+        cached = read_days(list(folders.values()))
+        return dict(self._days(camera, folders, cached, time.monotonic() + seconds))
 
     def _day_folders(self, camera: str, periods_us: Column) -> dict[int, str]:
         """Returns the folder of each day that the periods need, by its start, newest first."""
@@ -199,7 +225,7 @@ class CountReader:
     def _day(
         self, camera: str, day_ns: int, folder: str, excluded: list[TimeSpan], deadline_s: float
     ) -> DayCounts:
-        """Adds up a day without the *excluded* spans, which another node has counted too."""
+        """Adds up a day without the *excluded* spans, which a node of release 0.5 has too."""
         key = f"{folder} {excluded}"
         day = self._unsaved.get(key)
         if day is not None and day.is_current(folder):
@@ -211,12 +237,13 @@ class CountReader:
             header = self._index.header(files, ([hour] for _, hour in hours_of(0, folder)))
             if not excluded:
                 return header.counts, header.error
-            logs = self._index.counter_logs(files)
-            return {
-                output: in_slots(without(log, excluded)) for output, log in logs.items()
-            }, header.error
+            return {key: in_slots(log) for key, log in read_logs(files).items()}, header.error
 
-        day = count_day(folder, read_hour)
+        def read_logs(files: ResultFiles) -> Mapping[str, CounterLog]:
+            logs = self._index.counter_logs(files)
+            return {key: without(log, excluded) for key, log in logs.items()}
+
+        day = count_day(folder, read_hour, read_logs)
         may_save = not excluded and day_ns + DAY < time.time_ns() and self._access.owns(camera)
         if not (may_save and save_day(folder, day)):
             self._remember(key, day)
@@ -275,8 +302,6 @@ def _summed(
     series: _Series,
     days: Mapping[int, DayCounts | None],
     periods_us: Column,
-    *,
-    is_shared: bool,
 ) -> NodeCounter:
     day_starts_us = np.array(sorted(days), np.int64)
     slot_starts_us = (day_starts_us[:, None] + np.arange(_SLOTS_PER_DAY) * SLOT_US).ravel()
@@ -296,7 +321,6 @@ def _summed(
     analysed += [(min(start, now_us), min(end, now_us)) for start, end in series.silent]
     unread = [(day_us, day_us + _DAY_US) for day_us in sorted(days) if days[day_us] is None]
     return counter(
-        is_shared=is_shared,
         kind=series.kind,
         counts=counts,
         analysed_us=overlaps(analysed, periods_us).tolist(),

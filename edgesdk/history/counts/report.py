@@ -100,7 +100,12 @@ def merge_counts(
                 parts.setdefault(key, []).append(part)
 
     counters = []
-    for (camera, node, app, name, kind), node_parts in sorted(parts.items()):
+    is_complete = all(answer.complete for answer in answers.values())
+    for (camera, node, app, name, kind), all_parts in sorted(parts.items()):
+        node_parts = _with_one_copy(all_parts)
+        copies = [part for part in all_parts if part.has_copies]
+        is_complete &= not copies or not all(part.is_catching_up for part in copies)
+
         absent_spans = []
         for period in owners:
             if period.camera == camera and period.node in absent and not node:
@@ -112,7 +117,7 @@ def merge_counts(
             CounterReport(
                 node=node,
                 camera=camera,
-                title=node_parts[0].title or camera,
+                title=max(part.title for part in all_parts) or camera,
                 app=app,
                 name=name,
                 kind=kind,
@@ -134,10 +139,21 @@ def merge_counts(
         step=periods.step,
         periods=[(with_offset(start), with_offset(end)) for start, end in periods.steps],
         counters=counters,
-        complete=all(answer.complete for answer in answers.values()),
+        complete=is_complete,
         absent=dict(absent),
         notes=notes,
     )
+
+
+def _with_one_copy(parts: Sequence[NodeCounter]) -> list[NodeCounter]:
+    """Returns the *parts* to add up. Of those that include each other, that is the fullest."""
+
+    def fullness(part: NodeCounter) -> tuple[bool, int, int]:
+        counted = sum(sum(map(sum, table)) for table in part.counts.values())
+        return not any(part.pending), counted, sum(part.analysed_us)
+
+    copies = sorted((part for part in parts if part.has_copies), key=fullness)
+    return [*copies[-1:], *(part for part in parts if not part.has_copies)]
 
 
 def _has_length(part: NodeCounter, length: int) -> bool:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 
 from edgesdk.errors import EdgeError, HistoryError
-from edgesdk.history.counts.logs import SlotCounts
+from edgesdk.history.counts.logs import CounterLog, SlotCounts
 from edgesdk.history.events.cache import (
     CachedEvents,
     ResultFiles,
@@ -138,6 +138,9 @@ def _refresh(data: bytes) -> None:
             header = updated(files, read_cache(files)).header
         return header.counts, header.error
 
+    def read_logs(files: ResultFiles) -> Mapping[str, CounterLog]:
+        return updated(files, read_cache(files)).logs
+
     request = msgspec.json.decode(data, type=_Refresh)
     for folder in request.folders:
         if os.getppid() != request.parent:
@@ -148,4 +151,4 @@ def _refresh(data: bytes) -> None:
         if os.getppid() != request.parent:
             return
         with suppress(EdgeError, OSError):  # a request for these counts reports it
-            save_day(folder, count_day(folder, read_hour))
+            save_day(folder, count_day(folder, read_hour, read_logs))

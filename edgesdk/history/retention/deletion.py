@@ -17,11 +17,19 @@ from numpy.typing import NDArray
 from edgesdk.capture.recording.files import video_ms
 from edgesdk.capture.recording.recorder import FILE_SECONDS
 from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.counts.copies import (
+    SHARING_FILE,
+    copies_without,
+    encode_copies,
+    note_forgotten,
+    read_copies,
+)
 from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.sql.packing import forget_packed, packed_frames
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
 from edgesdk.history.store.hour_files import (
+    COPIES_FILE,
     HourFiles,
     clean_up_hour,
     delete_files,
@@ -33,7 +41,7 @@ from edgesdk.history.store.ownership import FolderMark, read_mark
 from edgesdk.history.store.values import STORED_WITHIN_NS, FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
-from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.support.time_units import HOUR, MICROSECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -45,8 +53,8 @@ class Erasure(msgspec.Struct, kw_only=True):
 
     *video_bytes* and *frames* refer to video, which is deleted in whole files: *frames_beyond* of
     the frames are outside the span, which they extend to *first_ns* and *last_ns*. *values* counts
-    model outputs and gate decisions. *kept* lists the files in the span's folders that edgesdk did
-    not write.
+    model outputs and gate decisions, and *copied_counts* the objects that other nodes have counted.
+    *kept* lists the files in the span's folders that edgesdk did not write.
     """
 
     frames: int = 0
@@ -58,16 +66,20 @@ class Erasure(msgspec.Struct, kw_only=True):
     first_ns: int = 0
     last_ns: int = 0
     kept: list[str] = []
+    copied_counts: int = 0
 
     def __bool__(self) -> bool:
-        return any((self.frames, self.video_bytes, self.values, self.results, self.annotations))
+        amounts = self.frames, self.video_bytes, self.values, self.results, self.annotations
+        return any((*amounts, self.copied_counts))
 
 
 def folders_of(archive: Archive, camera: str) -> dict[str, FolderMark | None]:
     """Returns the folders with recordings of *camera*, by name, and their marks: several nodes may
     have a camera of that name."""
     marks: dict[str, FolderMark | None] = {}
-    for name in archive.cameras():
+    # A standby that has no data yet must still refuse the copies of a forgotten span.
+    shared = [file.parent.name for file in archive.root.glob(f"*/{SHARING_FILE}")]
+    for name in sorted({*archive.cameras(), *shared}):
         mark = None
         with suppress(HistoryError, OSError):
             mark = read_mark(archive.root / name)
@@ -93,7 +105,16 @@ def forget_span(
     now_ns = time.time_ns()
     if preview and start_ns < now_ns:
         time.sleep(max(0, min(end_ns, now_ns) + STORED_WITHIN_NS - now_ns) / SECOND)
-    return _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
+
+    def note_span() -> None:
+        for name in folders:
+            note_forgotten(archive.root / name, [(start_ns // MICROSECOND, end_ns // MICROSECOND)])
+
+    with suppress(OSError):  # a full disk has room afterwards
+        note_span()
+    erasure = _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
+    note_span()
+    return erasure
 
 
 def log_erasure(camera: str, erasure: Erasure) -> None:
@@ -156,8 +177,19 @@ class _Eraser:
                 self._erasure.annotations += self._erase_lines(file, _annotated_ns, whole_hour)
             elif file.suffix == ".jsonl":
                 self._erasure.results += self._erase_lines(file, _captured_ns, whole_hour)
+            elif file.name == COPIES_FILE:
+                self._erase_copies(file)
             else:
                 self._delete([file])
+
+    def _erase_copies(self, file: Path) -> None:
+        before = read_copies(file.parent)
+        span = self._start_ns // MICROSECOND, self._end_ns // MICROSECOND
+        after = copies_without(before, [span])
+        self._erasure.copied_counts += sum(len(copy.log.counted) for copy in before)
+        self._erasure.copied_counts -= sum(len(copy.log.counted) for copy in after)
+        if after != before or not after:
+            self._rewrite(file, encode_copies(after))
 
     def _erase_video(
         self, hour: Hour, files: HourFiles, rows: NDArray[np.void], whole_hour: bool

@@ -15,6 +15,7 @@ import msgspec
 
 from edgesdk.capture.recording.files import video_ms
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.copies import SHARING_FILE
 from edgesdk.history.retention.clock import ClockRecord, RetentionClock
 from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.retention.policy import Expiry, RetentionPlan, plan_retention
@@ -47,6 +48,9 @@ class Housekeeper:
     *state* is the node's state directory. *disk_space* returns the free and the total bytes of the
     disk that a folder is on. What cannot be read or deleted is logged once, and left as it is.
     The constructor raises HistoryError where its file in *state* has a newer format.
+
+    Attributes:
+        has_room: False if the last sweep could not free the space that ``free`` requires.
     """
 
     def __init__(
@@ -55,6 +59,7 @@ class Housekeeper:
         state: Path,
         disk_space: Callable[[Path], tuple[int, int]] = _disk_space,
     ) -> None:
+        self.has_room = True
         self._folders = folders
         self._disk_space = disk_space
         self._archive = Archive(folders.root)
@@ -118,8 +123,7 @@ class Housekeeper:
             for expiry in plan.expired:
                 with self._log_errors():
                     self._expire(expiry, previous_unchanged_ns)
-            if self.is_full():
-                self._make_room(plan, self._is_full, _CLOSED_S)
+            self.has_room = not self.is_full() or self._make_room(plan, self._is_full, _CLOSED_S)
             self._remove_unused()
         return hours
 
@@ -191,7 +195,8 @@ class Housekeeper:
 
     def _make_room(
         self, plan: RetentionPlan, is_full: Callable[[Path], bool], closed_s: float
-    ) -> None:
+    ) -> bool:
+        """Returns whether it has freed enough."""
         rule = f"free = {self._folders.settings.free}"
         for hour in plan.finished:
             with self._log_errors():
@@ -205,10 +210,12 @@ class Housekeeper:
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
 
-        if any(is_full(self._folders.root / name) for name in self._marks):
+        is_still_full = any(is_full(self._folders.root / name) for name in self._marks)
+        if is_still_full:
             self._warn_once(
                 f"free disk space is below {rule}, and this node has no older video to delete"
             )
+        return not is_still_full
 
     def _closed_videos(
         self, hours: Sequence[Hour], closed_s: float
@@ -243,7 +250,8 @@ class Housekeeper:
             if is_configured or self._folders.claimed_folder(mark.camera) or folder.is_symlink():
                 continue
             with suppress(OSError):
-                if [entry.name for entry in folder.iterdir()] == [MARK_FILE]:
+                if {entry.name for entry in folder.iterdir()} - {SHARING_FILE} == {MARK_FILE}:
+                    (folder / SHARING_FILE).unlink(missing_ok=True)
                     (folder / MARK_FILE).unlink()
                     del self._marks[name]
                     folder.rmdir()

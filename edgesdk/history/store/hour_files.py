@@ -32,6 +32,10 @@ COUNTS_FILE = "counts.cache"
 COUNTS_TAG = b"edgesdk counts "
 """The name and the first bytes of a day's file of :mod:`~edgesdk.history.counts.days`."""
 
+COPIES_FILE = "copies.counts"
+COPIES_TAG = b"edgesdk copies "
+"""The name and the first bytes of an hour's file of :mod:`~edgesdk.history.counts.copies`."""
+
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
 _CHECKED_ROWS = 16  # of an index
@@ -43,7 +47,8 @@ class HourFiles(NamedTuple):
     """Lists the entries of an hour's folder by kind; *videos* in the order of their names.
 
     *frames* (the index) and *values* (with SQLite's side files) belong to the video. *results* has
-    the JSON lines, the Parquet files, their event caches and the annotations.
+    the JSON lines, the Parquet files, their event caches, the annotations, and the copies of other
+    nodes' counts.
     """
 
     videos: list[Path]
@@ -135,6 +140,9 @@ def is_results_file(file: Path) -> bool:
         if file.suffix == EVENTS_SUFFIX:
             with file.open("rb") as stream:
                 return stream.read(len(EVENTS_TAG)) == EVENTS_TAG
+        if file.name == COPIES_FILE:
+            with file.open("rb") as stream:  # a power cut may have emptied it
+                return COPIES_TAG.startswith(stream.read(len(COPIES_TAG)))
         if file.suffix == ".packing":  # of a process that was killed
             with file.open("rb") as stream:
                 return stream.read(len(_PARQUET)) == _PARQUET

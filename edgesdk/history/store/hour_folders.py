@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import date
 from pathlib import Path
 
@@ -32,11 +33,13 @@ def names_in(folder: Path | str) -> list[str]:
 def days_of(camera_folder: str) -> Iterator[tuple[int, str]]:
     """Yields start (nanoseconds since 1970) and path of each day of a camera, in any order."""
     for day in filter(_DAY.fullmatch, names_in(camera_folder)):
-        try:
-            number = (date.fromisoformat(day) - date(1970, 1, 1)).days
-        except ValueError:
-            continue  # not written by edgesdk
-        yield number * DAY, f"{camera_folder}/{day}"
+        with suppress(ValueError):  # not written by edgesdk
+            yield day_start_ns(day), f"{camera_folder}/{day}"
+
+
+def day_start_ns(day_folder: str) -> int:
+    """Returns the start of a day in nanoseconds since 1970. Raises ValueError."""
+    return (date.fromisoformat(os.path.basename(day_folder)) - date(1970, 1, 1)).days * DAY
 
 
 def hours_of(day_ns: int, day_folder: str) -> Iterator[tuple[int, str]]:

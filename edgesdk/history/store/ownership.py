@@ -16,6 +16,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from edgesdk.config.schema import DEFAULT_RESULTS_NS as DEFAULT_RESULTS_NS
 from edgesdk.errors import HistoryError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION as HISTORY_VERSION
 from edgesdk.support.durations import DiskSpace, format_period
@@ -25,7 +26,6 @@ from edgesdk.support.stores import DamagedDocument, read_document
 log = logging.getLogger(__name__)
 
 MARK_FILE = ".owner.json"
-DEFAULT_RESULTS_NS = 365 * 86_400 * 1_000_000_000
 _ID_FILE = "history-owner"
 _FOREVER_NS = 1 << 62
 _MARK_BYTES = 4096
@@ -57,16 +57,19 @@ class FolderMark(msgspec.Struct, frozen=True, kw_only=True):
 class RetentionSettings(NamedTuple):
     """Holds the currently configured retention settings. *keep_ns* has every configured camera,
     with None if it is not recorded. *results_ns* is None if no period is configured.
+    *camera_results_ns* has the cameras with a period of their own.
     """
 
     keep_ns: Mapping[str, int | None]
     results_ns: int | None
     free: DiskSpace
+    camera_results_ns: Mapping[str, int] = {}
 
     def applied_to(self, mark: FolderMark) -> FolderMark:
         """Returns *mark* with these periods. A setting that is absent shortens nothing."""
         keep_ns = self.keep_ns.get(mark.camera) or mark.keep_ns
-        results_ns = self.results_ns or max(mark.results_ns, DEFAULT_RESULTS_NS)
+        results_ns = self.camera_results_ns.get(mark.camera) or self.results_ns
+        results_ns = results_ns or max(mark.results_ns, DEFAULT_RESULTS_NS)
         return msgspec.structs.replace(
             mark,
             keep_ns=min(keep_ns, _FOREVER_NS) if keep_ns else None,

@@ -70,6 +70,7 @@ class BrokerSession:
     entities: dict[str, _Component] = field(default_factory=dict)
     availability: dict[str, str] = field(default_factory=dict)
     outputs: Collection[str] = ()  # of an earlier process
+    retained_outputs: Collection[str] = ()  # what a shared camera's device has left for the next
     images: set[str] = field(default_factory=set)  # topics
     announced: dict[str, Any] | None = None
     announced_s: float = 0.0
@@ -79,6 +80,8 @@ class BrokerSession:
 
 class DevicePublisher:
     """Publishes the device with the id *device*, shown as *name*. Not thread-safe."""
+
+    retains_state = True
 
     def __init__(self, device: str, name: str, resets: TotalResets) -> None:
         self.device = device
@@ -139,11 +142,10 @@ class DevicePublisher:
         self._announce(client, self._adapted(by_key))
 
         urgent = {key: value for key, value in state.items() if key not in _RATES}
-        if urgent != session.state or time.monotonic() - session.state_s >= HEARTBEAT_S:
+        if urgent != session.state or self._is_state_due(time.monotonic()):
             session.state = urgent
             session.state_s = time.monotonic()
-            payload = json.dumps({**state, **sender()})
-            client.publish(state_topic(self.device), payload, qos=1, retain=True)
+            self._publish_state(client, {**state, **sender()})
 
         is_available = {
             s: bool(numbers.get(s)) and not stream_problem(now, details.failures, s)
@@ -186,6 +188,18 @@ class DevicePublisher:
         with suppress(RuntimeError):  # not connected
             topic = availability_topic(self.device)
             client.publish(topic, "offline", qos=1, retain=True).wait_for_publish(0.5)
+
+    def _is_state_due(self, now_s: float) -> bool:
+        session = self.session
+        # A state that is not retained is lost if it precedes Home Assistant's subscription.
+        subscribed_s = session.announced_s + _SUBSCRIBE_S
+        may_be_lost = not self.retains_state and session.state_s < subscribed_s <= now_s
+        return may_be_lost or now_s - session.state_s >= HEARTBEAT_S
+
+    def _publish_state(self, client: Client, state: Mapping[str, Any]) -> None:
+        client.publish(
+            state_topic(self.device), json.dumps(state), qos=1, retain=self.retains_state
+        )
 
     def _adapted(self, by_key: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
         """Returns the discovery components as this kind of device has them."""

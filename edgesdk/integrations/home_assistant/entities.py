@@ -6,7 +6,7 @@ import json
 import math
 import re
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +33,7 @@ class NodeDetails:
         counting_since: The Unix time at which each stored total began, by its name in *numbers*.
         today: The values of those *numbers* that count since midnight.
         without_owner: Why nobody runs a shared camera, by its name.
+        of_nodes: The problems of the nodes that a shared camera lists, by its name.
     """
 
     numbers: Mapping[str, tuple[StreamName, Quantity]] = field(default_factory=dict)
@@ -46,10 +47,13 @@ class NodeDetails:
     counting_since: Mapping[str, float] = field(default_factory=dict)
     today: Mapping[str, int] = field(default_factory=dict)
     without_owner: Mapping[str, str] = field(default_factory=dict)
+    of_nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def of_camera(self, camera: str) -> NodeDetails:
         """Returns what concerns the device of a shared *camera*."""
-        return replace(self._where(lambda name: name == camera), load=None, without_owner={})
+        details = self._where(lambda name: name == camera)
+        of_nodes = {camera: self.of_nodes.get(camera, ())}
+        return replace(details, load=None, without_owner={}, of_nodes=of_nodes)
 
     def without(self, cameras: Collection[str]) -> NodeDetails:
         """Returns what concerns the node's device, if *cameras* have devices of their own."""
@@ -292,6 +296,10 @@ def _alarms(
     of_pool = [now.pool.blind] if now.pool is not None and now.pool.blind else []
     of_cameras = [f"{title_of(now, name)}: {reason}" for name, reason in cameras.items() if reason]
     of_shared = [f"{title_of(now, name)}: {why}" for name, why in details.without_owner.items()]
+    for name, node_problems in details.of_nodes.items():
+        of_shared += [problem for problem in node_problems if problem not in of_shared]
+        if name in cameras:
+            cameras[name] = cameras[name] or "; ".join(node_problems)
     all_streams_fail = bool(problems) and all(problems.values())
     return {
         "blind": "; ".join(of_pool + of_cameras if all_streams_fail else of_pool),

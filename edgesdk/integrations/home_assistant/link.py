@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -34,13 +35,13 @@ if TYPE_CHECKING:
 class HomeAssistantLink:
     """Publishes *node* to the broker that its configuration names, if any. Not thread-safe.
 
-    Create it before the node starts, so that it sees the first results. *cluster* is the
-    fingerprint of its cluster, if any.
+    Create it before the node starts, so that it sees the first results. *site_id* returns what the
+    ids of shared cameras' devices are derived from.
     """
 
-    def __init__(self, node: Node, cluster: str = "") -> None:
+    def __init__(self, node: Node, site_id: Callable[[], str] = str) -> None:
         self._node = node
-        self._cluster = cluster
+        self._site_id = site_id
         self._state = state_directory(node.config.node)
         self._activity = ActivityTracker(node.publishes_images, feed_of=self._shared_feed)
         self._resets = TotalResets()  # outlives a publisher, as the counters do
@@ -95,7 +96,7 @@ class HomeAssistantLink:
         node = self._node
         views = node.host.shared_cameras()
         return SharedCameraRoles(
-            self._cluster,
+            self._site_id(),
             shared=node.pipeline_manager.shared.keys(),
             reported=[camera for camera, view in views.items() if view.is_reporter],
             is_editor=node.config.effective_authority is not None,
@@ -114,6 +115,11 @@ class HomeAssistantLink:
         shared = node.host.shared_cameras()
         has_history = spec.config.history is not None
         totals = self._totals(plan)
+
+        of_nodes: dict[str, list[str]] = {}
+        for listed in node.host.listed_nodes().values():
+            for camera in listed.cameras:
+                of_nodes.setdefault(camera, []).extend(listed.problems)
         return NodeDetails(
             numbers={**planned_numbers(plan), **totals.numbers},
             custom=custom_outputs(plan),
@@ -126,6 +132,7 @@ class HomeAssistantLink:
             counting_since=totals.counting_since,
             today=totals.today,
             without_owner={name: view.problem for name, view in shared.items() if view.problem},
+            of_nodes=of_nodes,
         )
 
     def _totals(self, plan: ExecutionPlan) -> NodeDetails:

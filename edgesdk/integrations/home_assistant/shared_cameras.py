@@ -1,14 +1,15 @@
 """Publishes each shared camera as a device of its own, from the node that runs it.
 
 No last will covers such a device, because the next owner carries on. If no node is left, its
-sensors expire instead.
+sensors expire instead. Its state is not retained, because Home Assistant would take a retained one
+for new at each of its own restarts.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -56,6 +57,28 @@ class SharedCameraRoles(NamedTuple):
 
 
 class _CameraDevice(DevicePublisher):
+    retains_state = False
+
+    def take(self, message: MQTTMessage) -> None:
+        is_state = message.topic == state_topic(self.device)
+        if not is_state and message.topic != _outputs_topic(self.device):
+            super().take(message)
+        elif message.retain:
+            self.session.has_stale_state |= is_state  # release 0.5 has retained it
+            with suppress(ValueError, AttributeError):
+                self.session.outputs = json.loads(message.payload).get("outputs", ())
+
+    def _publish_state(self, client: Client, state: Mapping[str, Any]) -> None:
+        session = self.session
+        if session.has_stale_state:
+            session.has_stale_state = False
+            client.publish(state_topic(self.device), "", qos=1, retain=True)
+        if list(state["outputs"]) != session.retained_outputs:
+            session.retained_outputs = list(state["outputs"])
+            payload = json.dumps({"outputs": session.retained_outputs})
+            client.publish(_outputs_topic(self.device), payload, qos=1, retain=True)
+        super()._publish_state(client, state)
+
     def _adapted(self, by_key: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
         for component in by_key.values():
             # Home Assistant puts the device's name first.
@@ -87,10 +110,7 @@ class SharedCameraDevices:
     def take(self, message: MQTTMessage) -> None:
         """Notes what the broker holds for one of the devices."""
         for device in self._devices.values():
-            if message.topic == state_topic(device.device):
-                with suppress(ValueError, AttributeError):
-                    device.session.outputs = json.loads(message.payload).get("outputs", ())
-            elif f"/{device.device}/" in message.topic:
+            if f"/{device.device}/" in message.topic:
                 device.take(message)
 
     def publish(
@@ -148,6 +168,11 @@ def _has_values(
     return waited_s >= (RETAINED_S if is_known else HEARTBEAT_S)
 
 
+def _outputs_topic(device: str) -> str:
+    """Returns the topic that keeps the names of the device's outputs for its next publisher."""
+    return f"edgesdk/{device}/outputs"
+
+
 def _for_each_filter(call: Callable[[str], object], device: _CameraDevice) -> None:
     for topic_filter in device.topic_filters:
         call(topic_filter)
@@ -155,5 +180,5 @@ def _for_each_filter(call: Callable[[str], object], device: _CameraDevice) -> No
 
 def _delete_device(client: Client, device: str, camera: str) -> None:
     topics = state_topic(device), availability_topic(device), image_topic(device, camera)
-    for topic in (discovery_topic(device), *topics):
+    for topic in (discovery_topic(device), _outputs_topic(device), *topics):
         client.publish(topic, "", qos=1, retain=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -26,9 +26,10 @@ from edgesdk.integrations.notifications.rules import (
 )
 from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
 from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
+from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
 from edgesdk.sinks.outbox import Outbox
-from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.time_units import SECOND
 
@@ -53,20 +54,22 @@ class _Destination(NamedTuple):
 
 
 class Notifier:
-    """Sends the notifications of *node*, with one sink per rule.
+    """Sends the notifications of *node*, with one sink per rule. *notified* has its problems.
 
     Create it before the node starts, so that it sees the first results. The dispatcher only copies
     an image; this class's thread encodes it, and each sink's thread sends. Not thread-safe.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, notified: ProblemLog) -> None:
         self._node = node
+        self._notified = notified
+        self._unusable_rules: frozenset[str] = frozenset()
         self._destinations: Mapping[str, _Destination] = {}  # by rule
         self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
         self._delays: defaultdict[StreamName, EventDelay] = defaultdict(EventDelay)
         self._cooldowns = Cooldowns()
         self._failures = FailureTracker()
-        self._problems = ProblemWatch()
+        self._problems = ProblemWatch(notified)
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
         self._unencoded = deque(maxlen=_MAX_UNENCODED)
         self._loop = BackgroundLoop(
@@ -97,6 +100,7 @@ class Notifier:
             sink_set.add(sink)
             destinations[name] = _Destination(rules[name].url, writer, sink)
         self._destinations = destinations
+        self._unusable_rules = frozenset(rules.keys() - destinations.keys())
         self._node.result_store.service_sinks = [one.sink for one in destinations.values()]
 
         self._loop.wake()
@@ -110,6 +114,11 @@ class Notifier:
         """Returns a warning for each rule whose last image was dropped. Any thread."""
         warnings = [destination.writer.warning for destination in self._destinations.values()]
         return [warning for warning in warnings if warning]
+
+    def unsent_rules(self) -> frozenset[str]:
+        """Returns the rules whose messages reach nobody from this node. Any thread."""
+        destinations = self._destinations.items()
+        return self._unusable_rules | {name for name, one in destinations if one.writer.is_down}
 
     def _on_result(self, result: FrameResult) -> None:
         try:
@@ -158,6 +167,8 @@ class Notifier:
         )
 
     def _title(self, camera: str) -> str:
+        if camera.startswith(NODE_PREFIX):
+            return f"Node {camera.removeprefix(NODE_PREFIX)}"
         config = self._node.spec.cameras.get(camera)
         return (config is not None and config.title.strip()) or camera or self._node.name
 
@@ -188,18 +199,45 @@ class Notifier:
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
-        for change in self._problems.update(rules, self._reasons(), time.monotonic_ns(), now):
+        reasons = self._reasons() | self._node_reasons()
+        for change in self._problems.update(rules, reasons, loop_time_ns(), now, self._cameras_of):
+            is_node = change.subject.startswith(NODE_PREFIX)
             message = f"Problem at {now:%H:%M}: {change.reason}"
             notification = Notification(
                 rule=change.rule,
                 node=self._node.name,
                 time=now,
                 event="problem" if change.reason else "resolved",
-                camera=change.camera or None,
-                title=self._title(change.camera),
+                camera=None if is_node else change.subject or None,
+                title=self._title(change.subject),
                 message=message if change.reason else f"Working again at {now:%H:%M}",
             )
             self._send(notification)
+        self._notified.save()
+
+    def _cameras_of(self, subject: str) -> Sequence[str]:
+        if not subject.startswith(NODE_PREFIX):
+            return [subject]
+        view = self._node.host.listed_nodes().get(subject.removeprefix(NODE_PREFIX))
+        return () if view is None else view.cameras
+
+    def _node_reasons(self) -> dict[str, str]:
+        """Returns the problems of the listed nodes that this node reports on."""
+        host = self._node.host
+        reasons = {}
+        nodes = host.listed_nodes()
+        for name, view in nodes.items():
+            if view.is_reporter and (view.problems or view.is_fit):
+                reasons[NODE_PREFIX + name] = ". ".join(view.problems)
+
+        # A node's problem also ends when no camera lists it any more.
+        cameras = host.shared_cameras()
+        if cameras and cameras[min(cameras)].is_reporter:
+            for entry in self._notified.entries():
+                name = entry.subject.removeprefix(NODE_PREFIX)
+                if name != entry.subject and name not in nodes:
+                    reasons[entry.subject] = ""
+        return reasons
 
     def _reasons(self) -> dict[str, str]:
         """Returns the problem of each camera that this node reports on, and that of its pool."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.support.durations import parse_hours
 from edgesdk.support.time_units import SECOND
 
@@ -18,6 +19,7 @@ Rules = Mapping[str, "NotificationConfig"]
 
 _TRACKED_NS = SECOND  # a detector's brief mistakes are shorter
 _PROBLEM_NS = 30 * SECOND  # a camera's reconnection is shorter
+_DETECTION_NS = 12 * SECOND  # a failing analysis takes nearly this long to show
 _FORGET_NS = 60 * SECOND  # longer than a tracker keeps a hidden track
 _JITTER_NS = SECOND // 20  # of capture times, so that five frames at 5 FPS make a second
 
@@ -126,42 +128,61 @@ def _take_due(track: _Track, rules: Rules) -> list[tuple[str, ObjectEvent]]:
 
 
 class ProblemChange(NamedTuple):
-    """Reports that *camera* has a problem for this *reason*, or none any more if that is empty."""
+    """Reports that *subject* has a problem for this *reason*, or none any more if that is empty."""
 
     rule: str
-    camera: str
+    subject: str
     reason: str
 
 
 class ProblemWatch:
-    """Reports each problem once it has lasted, and again when it has ended. Not thread-safe."""
+    """Reports each problem once it has lasted, and again when it has ended. Not thread-safe.
 
-    def __init__(self) -> None:
+    *notified* also has the problems that a peer or an earlier process has reported.
+    """
+
+    def __init__(self, notified: ProblemLog | None = None) -> None:
+        self._notified = notified or ProblemLog()
+        self._watched_ns: dict[str, int] = {}
         self._since_ns: dict[str, int] = {}
-        self._reported: set[tuple[str, str]] = set()
+        self._own_reports: set[tuple[str, str]] = set()
         self._cooldowns = Cooldowns()
 
     def update(
-        self, rules: Rules, problems: Mapping[str, str], now_ns: int, time: datetime
+        self,
+        rules: Rules,
+        problems: Mapping[str, str],
+        now_ns: int,
+        time: datetime,
+        cameras_of: Callable[[str], Sequence[str]] = lambda camera: [camera],
     ) -> list[ProblemChange]:
-        """*problems* has the reason by camera, which is empty for one that works."""
-        self._since_ns = {c: self._since_ns.get(c, now_ns) for c in problems if problems[c]}
-        self._reported = {(r, c) for r, c in self._reported if r in rules and c in problems}
+        """*problems* has the reason by subject, which is empty for one that works. A rule applies
+        to a subject if it covers one of its cameras."""
+        self._watched_ns = {subject: self._watched_ns.get(subject, now_ns) for subject in problems}
+        self._since_ns = {s: self._since_ns.get(s, now_ns) for s in problems if problems[s]}
+        self._own_reports = {report for report in self._own_reports if report[1] in problems}
 
         changes = []
         for name, rule in rules.items():
             if not rule.problems or not is_within_hours(rule, time):
                 continue
-            after_ns = _PROBLEM_NS if rule.after is None else rule.after
-            for camera in filter(rule.covers, problems):
-                reason = problems[camera]
-                is_reported = (name, camera) in self._reported
-                if is_reported and not reason:
-                    self._reported.remove((name, camera))
-                    changes.append(ProblemChange(name, camera, ""))
-                has_lasted = bool(reason) and now_ns - self._since_ns[camera] >= after_ns
-                is_due = has_lasted and not is_reported
-                if is_due and self._cooldowns.admit(name, rule, camera, now_ns):
-                    self._reported.add((name, camera))
-                    changes.append(ProblemChange(name, camera, reason))
+            for subject, reason in problems.items():
+                if self._notified.is_open(name, subject):
+                    is_due = not reason and self._has_surely_ended(name, subject, now_ns)
+                else:
+                    is_covered = bool(reason) and any(map(rule.covers, cameras_of(subject)))
+                    is_due = is_covered and self._has_lasted(name, rule, subject, now_ns)
+                if is_due:
+                    self._notified.note_notification(name, subject)
+                    self._own_reports.add((name, subject))
+                    changes.append(ProblemChange(name, subject, reason))
         return changes
+
+    def _has_surely_ended(self, name: str, subject: str, now_ns: int) -> bool:
+        is_own = (name, subject) in self._own_reports
+        return is_own or now_ns - self._watched_ns[subject] >= _DETECTION_NS
+
+    def _has_lasted(self, name: str, rule: NotificationConfig, subject: str, now_ns: int) -> bool:
+        after_ns = _PROBLEM_NS if rule.after is None else rule.after
+        has_lasted = now_ns - self._since_ns[subject] >= after_ns
+        return has_lasted and self._cooldowns.admit(name, rule, subject, now_ns)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
+from edgesdk.node.sharing.fitness import CameraFaults, Fitness, fitter_node
 from edgesdk.node.sharing.ownership import (
     CameraRole,
     PeerClaim,
@@ -34,6 +35,7 @@ _REST_NS = 300 * SECOND  # after a move or a failed one, a camera is not spread 
 # For this long, a node accepts cameras only from the peer (the "giver") whose offer it took last.
 # That is longer than an offer stands, so several busy nodes do not all count on one idle node.
 _ONE_GIVER_NS = 5 * SECOND
+_OFFER_AGAIN_NS = 5 * SECOND
 _MAX_CLAIMS = 4096
 
 
@@ -69,6 +71,7 @@ class Coordinator:
         self.duplicates: list[tuple[str, str, int]] = []
         self.is_leaving = False
         self._peers: dict[str, _Peer] = {}
+        self._faults: dict[str, CameraFaults] = {}
         self._ratios = CostRatios()
         self._rests_until_ns: dict[str, int] = {}
         self._stepped_ns = now_ns
@@ -90,6 +93,7 @@ class Coordinator:
                 roles[camera] = self.roles.get(camera) or CameraRole(state, now_ns)
         self.cameras = cameras
         self.roles = roles
+        self._faults = {camera: self._faults.get(camera) or CameraFaults() for camera in roles}
 
     def receive(self, node: str, announcement: Announcement, now_ns: int) -> bool:
         """Takes a message from the authenticated *node*. Returns whether it changed a claim."""
@@ -109,7 +113,13 @@ class Coordinator:
                 has_changed = True
             since_ns = now_ns - claim.age_ms * MILLISECOND
             peer.claims[claim.camera] = PeerClaim(
-                claim.state, since_ns, now_ns, claim.successor, announcement.is_leaving
+                claim.state,
+                since_ns,
+                now_ns,
+                claim.successor,
+                announcement.is_leaving,
+                claim.faults,
+                claim.past_faults,
             )
             if claim.cost and self.lists(claim.camera, node):
                 self._ratios.note(claim.camera, node, claim.cost, now_ns)
@@ -118,6 +128,15 @@ class Coordinator:
     def forget(self, node: str) -> None:
         """Drops the claims of *node*, which has left or was revoked."""
         self._peers.pop(node, None)
+
+    def forget_past_faults(self) -> None:
+        """Lets this node be tried again, because it may have been repaired."""
+        for faults in self._faults.values():
+            faults.past = 0
+
+    def last_announcement(self, node: str) -> Announcement | None:
+        peer = self._peers.get(node)
+        return None if peer is None else peer.latest
 
     def lists(self, camera: str, node: str) -> bool:
         """Returns whether this node's entry of *camera* lists *node*."""
@@ -140,8 +159,21 @@ class Coordinator:
                 claims[node] = claim
         return claims
 
-    def step(self, streaming: Container[str], now_ns: int) -> None:
-        """Advances all roles. *streaming* holds the open cameras whose frames arrive."""
+    def all_claims_on(self, camera: str, now_ns: int) -> dict[str, PeerClaim]:
+        """Returns those of :meth:`claims_on`, and this node's own."""
+        claims = self.claims_on(camera, now_ns)
+        if role := self.roles.get(camera):
+            faults = self._faults[camera]
+            claims[self.node] = PeerClaim(
+                role.state, role.since_ns, now_ns, faults=faults.present, past_faults=faults.past
+            )
+        return claims
+
+    def step(
+        self, streaming: Container[str], now_ns: int, fitness: Mapping[str, Fitness] | None = None
+    ) -> None:
+        """Advances all roles. *streaming* holds the open cameras whose frames arrive, and *fitness*
+        this node's faults by camera."""
         self._allow_for_delay(now_ns)
         if now_ns >= self._giver_until_ns:
             self._giver = ""
@@ -164,6 +196,7 @@ class Coordinator:
             if role.state is ClaimState.RUNNING and not self.roles[camera].state.is_open:
                 for winner, claim in owners_among(claims).items():
                     self.duplicates.append((camera, winner, max(role.since_ns, claim.since_ns)))
+            self._judge(camera, (fitness or {}).get(camera, Fitness()), claims, now_ns)
         if self.is_leaving:
             self._offer_all(now_ns)
 
@@ -183,10 +216,18 @@ class Coordinator:
         for camera, cost in measured.costs.items():
             if self.runs(camera) and now_ns >= self._rests_until_ns.get(camera, 0):
                 takers = self._takers(camera, ClaimState.STANDBY, now_ns)
-                movable[camera] = MovableCamera(cost, takers)
+                fit_takers = [node for node, claim in takers.items() if not claim.faults]
+                movable[camera] = MovableCamera(cost, fit_takers)
         moves = choose_moves(measured.load, movable, self._peer_loads(measured.cores))
         for camera, successor in moves.items():
             self._offer(camera, successor, now_ns)
+
+    def load_to_announce(self, measured: MeasuredCosts, now_ns: int) -> float | None:
+        """Returns None while this node should get no camera for balance, from any release."""
+        all_faults = self._faults.values()
+        has_failed = any(faults.is_on_probation(now_ns) for faults in all_faults)
+        is_unfit = bool(all_faults) and all(faults.present for faults in all_faults)
+        return None if has_failed or is_unfit else measured.load
 
     def due_handovers(self, now_ns: int) -> dict[str, str]:
         """Returns the successor of each camera for which it is ready."""
@@ -232,7 +273,12 @@ class Coordinator:
         for camera, role in self.roles.items():
             age_ms = (now_ns - role.since_ns) // MILLISECOND
             cost = measured.costs.get(camera, 0.0) if self.runs(camera) else 0.0
-            claims.append(Claim(camera, role.state, age_ms, role.successor, cost))
+            faults = self._faults[camera]
+            claims.append(
+                Claim(
+                    camera, role.state, age_ms, role.successor, cost, 0, faults.present, faults.past
+                )
+            )
         return claims
 
     def view(self, camera: str, now_ns: int) -> SharedCameraView:
@@ -267,6 +313,19 @@ class Coordinator:
                 problems[camera] = _nobody_runs(sorted(by_node), by_node)
         return problems
 
+    def _judge(
+        self, camera: str, fitness: Fitness, claims: Mapping[str, PeerClaim], now_ns: int
+    ) -> None:
+        """Notes this node's faults, and offers *camera* to a peer that has lesser ones."""
+        role = self.roles[camera]
+        faults = self._faults[camera]
+        faults.update(fitness, role, claims, now_ns)
+
+        may_offer = not role.successor and now_ns - role.offered_ns > _OFFER_AGAIN_NS
+        must_offer = may_offer and faults.present and self.runs(camera)
+        if must_offer and (successor := fitter_node(camera, faults, claims, now_ns)):
+            self._offer(camera, successor, now_ns)
+
     def _allow_for_delay(self, now_ns: int) -> None:
         """Keeps this node from blaming its peers for its own stall."""
         late_ns = now_ns - self._stepped_ns - STEP_NS
@@ -291,10 +350,10 @@ class Coordinator:
                 self._giver = node
                 self._giver_until_ns = now_ns + _ONE_GIVER_NS
 
-    def _takers(self, camera: str, state: ClaimState, now_ns: int) -> list[str]:
-        """Returns the peers that are in *state* for *camera* and could take it over."""
+    def _takers(self, camera: str, state: ClaimState, now_ns: int) -> dict[str, PeerClaim]:
+        """Returns the claims of the peers that are in *state* for *camera*, and could take it."""
         claims = self.claims_on(camera, now_ns).items()
-        return [node for node, claim in claims if claim.state is state and not claim.is_leaving]
+        return {n: claim for n, claim in claims if claim.state is state and not claim.is_leaving}
 
     def _peer_loads(self, cores: int) -> dict[str, PeerLoad]:
         loads = {}
@@ -314,8 +373,14 @@ class Coordinator:
                 takers = self._takers(camera, ClaimState.STANDBY, now_ns)
                 takers = takers or self._takers(camera, ClaimState.BACKOFF, now_ns)
                 if takers:
-                    ranks = {node: rank(camera, node) for node in takers}
-                    self._offer(camera, max(ranks, key=ranks.__getitem__), now_ns)
+                    self._offer(camera, _fittest(camera, takers), now_ns)
+
+
+def _fittest(camera: str, claims: Mapping[str, PeerClaim]) -> str:
+    def merit(node: str) -> tuple[int, bytes]:
+        return -(claims[node].faults | claims[node].past_faults), rank(camera, node)
+
+    return max(claims, key=merit)
 
 
 def _nobody_runs(nodes: Collection[str], states: Mapping[str, ClaimState]) -> str:

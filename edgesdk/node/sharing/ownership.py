@@ -53,6 +53,8 @@ class PeerClaim(NamedTuple):
     heard_ns: int
     successor: str = ""
     is_leaving: bool = False
+    faults: int = 0
+    past_faults: int = 0
 
 
 class Situation(NamedTuple):

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.node_problems import Absence, NodeProblems
 from edgesdk.node.sharing.owner_log import OwnerLog
-from edgesdk.support.snapshot import SharedCameraView
-from edgesdk.support.time_units import SECOND
+from edgesdk.support.snapshot import ListedNodeView, SharedCameraView
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
 
 log = logging.getLogger(__name__)
 
-# A node connects before it loads its models, and claims its cameras after that.
-_STARTING_NS = 60 * SECOND
 _REVOKED = SharedCameraView(problem="this node was removed from the cluster, and does not run it")
 
 
@@ -31,9 +30,10 @@ class SharingReports:
     def __init__(self, member: Member, state: Path) -> None:
         self.owner_log = OwnerLog(state)
         self.cameras: Mapping[str, SharedCameraView] = {}
+        self.nodes: Mapping[str, ListedNodeView] = {}
         self.warnings: tuple[str, ...] = ()
         self._member = member
-        self._unclaimed_since_ns: dict[tuple[str, str], int] = {}
+        self._problems = NodeProblems()
 
     def update(self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool) -> None:
         views = {}
@@ -44,7 +44,12 @@ class SharingReports:
         problems = {camera: view.problem for camera, view in views.items() if view.problem}
         problems |= coordinator.others_without_owner(now_ns)
         warnings = [f"camera {camera}: {problem}" for camera, problem in problems.items()]
-        warnings += self._unclaimed_warnings(coordinator, now_ns)
+        absence = partial(self._absence, coordinator)
+        self.nodes = (
+            {} if is_revoked else self._problems.update(coordinator, views, absence, now_ns)
+        )
+        for node in self.nodes.values():
+            warnings += node.problems
         for warning in warnings:
             if warning not in self.warnings:
                 log.warning("%s", warning)
@@ -71,24 +76,14 @@ class SharingReports:
             if owner:
                 log.info("camera %s runs on %s", camera, owner)
 
-    def _unclaimed_warnings(self, coordinator: Coordinator, now_ns: int) -> list[str]:
-        """Warns of listed nodes that are connected, but have claimed nothing for long."""
-        connected = {peer.node_id for peer in self._member.peers()}
-        since_ns = {}
-        cameras_by_node: dict[str, list[str]] = {}
-        for camera, nodes in coordinator.cameras.items():
-            silent_nodes = (
-                connected.intersection(nodes) - coordinator.claims_on(camera, now_ns).keys()
-            )
-            for node in sorted(silent_nodes):
-                since_ns[camera, node] = self._unclaimed_since_ns.get((camera, node), now_ns)
-                if now_ns - since_ns[camera, node] > _STARTING_NS:
-                    cameras_by_node.setdefault(node, []).append(camera)
-        self._unclaimed_since_ns = since_ns
-
-        return [
-            f"node {node} is listed for {', '.join(cameras)}, but does not take part: it cannot "
-            "take over, and doubles the results if it runs a camera without nodes. See its log, "
-            "and upgrade it if it runs edgesdk 0.4 or earlier"
-            for node, cameras in cameras_by_node.items()
-        ]
+    def _absence(self, coordinator: Coordinator, node: str) -> Absence:
+        """Explains why the listed *node* has no claim."""
+        member = self._member
+        if any(peer.node_id == node for peer in member.peers()):
+            announcement = coordinator.last_announcement(node)
+            if announcement is None:
+                return Absence.SILENT
+            return Absence.LOADING if announcement.is_loading else Absence.UNABLE
+        if member.is_removed(node):
+            return Absence.REMOVED
+        return Absence.UNKNOWN if member.last_address(node) is None else Absence.OFF

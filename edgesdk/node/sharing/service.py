@@ -6,7 +6,7 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -19,15 +19,19 @@ from edgesdk.node.sharing.claims import (
     Announcement,
     Claim,
     ClaimState,
+    ClockReading,
     pack_announcement,
     unpack_announcement,
 )
+from edgesdk.node.sharing.clocks import ClockComparison, read_clock, uptime_ms
 from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, LEASE_NS, STEP_NS, Coordinator
 from edgesdk.node.sharing.costs import CostMeter
+from edgesdk.node.sharing.fitness import Fitness
 from edgesdk.node.sharing.handover import HANDOVER, CameraHandover, export_camera, import_camera
 from edgesdk.node.sharing.neighbours import NeighbourDialer
 from edgesdk.node.sharing.reports import SharingReports
 from edgesdk.node.sharing.switcher import CameraSwitcher
+from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemEntry, ProblemLog
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time_ns
@@ -53,19 +57,30 @@ _STUCK_S = 5.0
 class CameraSharing(NodeService):
     """Shares the cameras of *node* with the peers of *member*. Thread-safe.
 
-    *edits* distributes their entries. Construct it before the node starts, or they open at once.
+    *edits* distributes their entries, *fitness* returns the node's faults by camera, and *problems*
+    is exchanged with the peers. Construct it before the node starts, or they open at once.
 
     Attributes:
         reports: Who runs each camera, and what needs an administrator.
     """
 
-    def __init__(self, node: Node, member: Member, edits: SharedEdits) -> None:
+    def __init__(
+        self,
+        node: Node,
+        member: Member,
+        edits: SharedEdits,
+        fitness: Callable[[], Mapping[str, Fitness]],
+        problems: ProblemLog,
+    ) -> None:
         self._node = node
         self._member = member
         self._edits = edits
+        self._fitness = fitness
+        self._problems = problems
         self._pipelines = node.pipeline_manager
         self._lock = threading.Lock()
         self._coordinator = Coordinator(member.credentials.node_id, loop_time_ns())
+        self._clocks = ClockComparison(member.credentials.node_id)
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
         self._dialer = NeighbourDialer(member, self._listed_nodes)
@@ -101,7 +116,9 @@ class CameraSharing(NodeService):
         self._loop.start()
 
     def reload(self) -> None:
-        """Does nothing: deployments change the cameras too, so it watches the pipelines."""
+        """Takes it as a repair. New cameras are noticed in the pipelines, as deployed ones are."""
+        with self._lock:
+            self._coordinator.forget_past_faults()
 
     def close(self) -> None:
         """Hands the running cameras over first, which takes a few seconds at most."""
@@ -156,7 +173,27 @@ class CameraSharing(NodeService):
                     self._pipelines.totals.merge(total, is_current=is_owner)
                     if is_owner and self._pipelines.totals.get(total.name) is not None:
                         self._owners_progress[total.name] = total.progress
+            if announcement.clock is not None and peer.node_id in self._listed_nodes():
+                self._clocks.note(peer.node_id, announcement.clock, uptime_ms())
+            for entry in announcement.problems:
+                if self._may_report(peer.node_id, entry):
+                    self._problems.merge(entry)
         self._edits.note_revision(peer.node_id, announcement.revision)
+
+    def _may_report(self, node: str, entry: ProblemEntry) -> bool:
+        if entry.subject.startswith(NODE_PREFIX):
+            return node in self._listed_nodes()
+        return self._coordinator.lists(entry.subject, node)
+
+    def _clock(self) -> ClockReading:
+        return read_clock(is_editor=self._node.config.effective_authority is not None)
+
+    def _own_fitness(self) -> dict[str, Fitness]:
+        clock_faults = int(self._clocks.faults(self._clock(), uptime_ms()))
+        return {
+            camera: fitness._replace(known=fitness.known | clock_faults)
+            for camera, fitness in self._fitness().items()
+        }
 
     def _step_now(self) -> None:
         with self._lock:
@@ -180,7 +217,7 @@ class CameraSharing(NodeService):
             coordinator.stand_by(now_ns)
         if cameras:
             self._meter.poll(frame_clock_ns)
-            coordinator.step(self._streaming_cameras(), now_ns)
+            coordinator.step(self._streaming_cameras(), now_ns, self._own_fitness())
             coordinator.spread(self._meter.measured, now_ns)
 
         self.reports.update(coordinator, now_ns, is_revoked=is_revoked)  # before cameras close
@@ -232,12 +269,15 @@ class CameraSharing(NodeService):
             return
 
         announcement = Announcement(
-            load=measured.load,
+            load=self._coordinator.load_to_announce(measured, now_ns),
             cores=measured.cores,
             revision=self._edits.revision,
             is_leaving=self._coordinator.is_leaving,
             claims=[self._with_incarnation(claim) for claim in claims],
             totals=self._totals_to_announce() if is_due else [],
+            problems=self._problems_to_announce() if is_due else [],
+            clock=self._clock(),
+            is_loading=self._edits.is_applying,
         )
         for message in pack_announcement(announcement, self._sequences):
             for peer in self._member.peers():
@@ -257,6 +297,10 @@ class CameraSharing(NodeService):
             if self._coordinator.runs(camera) or (camera in self._coordinator.roles and is_ahead):
                 totals.append(total)
         return totals
+
+    def _problems_to_announce(self) -> list[ProblemEntry]:
+        own_name = self._coordinator.node
+        return [entry for entry in self._problems.entries() if self._may_report(own_name, entry)]
 
     def _hand_over(self, camera: str, successor: str) -> None:
         has_succeeded = False

@@ -9,10 +9,17 @@ from msgspec.structs import replace
 
 from edgesdk.cluster.pki.credentials import Credentials, key_pem
 from edgesdk.config import ApplicationConfig, Config, HomeAssistantConfig, NotificationConfig
+from edgesdk.config.time_zones import machine_time_zone, rule_of
 from edgesdk.deployment.packing import ParamsChoice, pack_application
 from edgesdk.deployment.records import encode_params
 from edgesdk.errors import ProgramError
-from edgesdk.node.site.entries import CameraEntry, IndexedCamera, digest_of, encode_entry
+from edgesdk.node.site.entries import (
+    CameraEntry,
+    IndexedCamera,
+    SiteSettings,
+    digest_of,
+    encode_entry,
+)
 from edgesdk.support.listen import is_loopback_url
 
 MAX_PROGRAM_BYTES = 4 << 20
@@ -32,7 +39,7 @@ def build_entries(
     apps = {}
     programs = {}
     for app in dict.fromkeys(app for app, _ in shared_pairs):
-        apps[app], programs[app] = _portable_application(app, config.apps[app])
+        apps[app], programs[app] = portable_application(app, config.apps[app])
 
     cameras = {}
     blobs: dict[str, bytes] = {}
@@ -45,6 +52,11 @@ def build_entries(
             is_published=config.effective_home_assistant is not None,
             notifications=_rules_for(name, config),
             salt=hmac.digest(key_pem(administrator.key), name.encode(), "sha256"),
+            stores_results=config.history is not None,
+            results=None if config.history is None else config.history.results,
+            general_rules=tuple(
+                n for n, rule in config.notifications.items() if rule.cameras is None
+            ),
         )
         encoded = encode_entry(entry)
         zip_files = {digest_of(programs[app]): programs[app] for app in app_names if programs[app]}
@@ -53,7 +65,12 @@ def build_entries(
     return cameras, blobs
 
 
-def _portable_application(name: str, app: ApplicationConfig) -> tuple[ApplicationConfig, bytes]:
+def site_settings(config: Config, site_id: str) -> SiteSettings:
+    zone = config.node.time_zone or machine_time_zone()
+    return SiteSettings(site_id, zone, rule_of(zone))
+
+
+def portable_application(name: str, app: ApplicationConfig) -> tuple[ApplicationConfig, bytes]:
     """Returns *app* for another node, and its program's zip file, which is empty for a module."""
     portable = replace(app, cameras=None, where=None)
     if not app.app.rpartition(":")[0].endswith(".py"):

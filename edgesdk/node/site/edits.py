@@ -13,9 +13,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
-from edgesdk.errors import EdgeError, MalformedMessage, UsageError
-from edgesdk.node.site.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
-from edgesdk.node.site.entry_store import EntryStore
+from edgesdk.errors import Cancelled, EdgeError, MalformedMessage, UsageError
+from edgesdk.node.site.entries import (
+    CameraIndex,
+    SharedRevision,
+    SignedIndex,
+    digest_of,
+    with_applications_held_back,
+)
+from edgesdk.node.site.entry_store import EntryStore, revisions_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
@@ -30,6 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _RETRY_S = 20.0
+_NOT_APPLIED = "the latest edit of the shared cameras is not applied here"
 _INDEX = NodeRequest[None, SignedIndex]("cameras.index", SignedIndex, timeout_s=5.0)
 _BLOB = NodeRequest[str, bytes]("cameras.entry", bytes, timeout_s=15.0)
 
@@ -38,13 +45,15 @@ class SharedEdits(NodeService):
     """Distributes the entries of shared cameras. Thread-safe.
 
     If *agent* holds the authority, this signs its shared cameras. Otherwise it follows the
-    revisions that the peers of *member* announce.
+    revisions that the peers of *member* announce. So does an editor that has not seen a revision,
+    until ``edgesdk cluster take-over`` has copied that into its file.
 
     *reloading* returns a context that excludes other reloads.
 
     Attributes:
         revision: The latest revision that this node can pass on; 0 for none.
         on_revision: Is called when that has changed.
+        is_applying: It is reloading the node with a new revision.
     """
 
     def __init__(
@@ -62,7 +71,7 @@ class SharedEdits(NodeService):
         self.on_revision: Callable[[], object] = lambda: None
         self._peer_revisions: dict[str, int] = {}
         self._problem = ""
-        self._may_overrule = True
+        self.is_applying = False
         self._loop = BackgroundLoop(
             "shared camera edits", self._step, lambda: _RETRY_S if self._problem else None
         )
@@ -76,7 +85,6 @@ class SharedEdits(NodeService):
 
     def reload(self) -> None:
         if not self._loop.is_current:
-            self._may_overrule = True
             self._loop.wake()
 
     def close(self) -> None:
@@ -95,8 +103,20 @@ class SharedEdits(NodeService):
         """Takes the *revision* that *node* has announced. Never blocks."""
         is_new = self._peer_revisions.get(node) != revision
         self._peer_revisions[node] = revision
-        if is_new and revision > self.revision:
+        if is_new and self._is_wanted(revision):
             self._loop.wake()
+
+    @property
+    def _authority(self) -> str | None:
+        return self._agent.own_config.effective_authority
+
+    def _is_wanted(self, revision: int) -> bool:
+        """Returns whether to fetch a peer's *revision*. An editor's own may be the later one, and
+        yet lack its edits."""
+        if self._authority is None:
+            return revision > self.revision
+        is_outdated = self._store.has_unseen_revision and revision <= self.revision
+        return not is_outdated and not self._store.has_seen(revision)
 
     def _latest(self) -> SharedRevision:
         if self._store.latest is None:
@@ -119,57 +139,75 @@ class SharedEdits(NodeService):
 
     def _update(self) -> str:
         """Does what is due, and returns why that has failed."""
-        authority = self._agent.own_config.effective_authority
+        problems = []
         try:
-            if authority is not None:
-                self._sign(Path(authority))
-            else:
-                self._fetch()
-                self._apply()
+            self._fetch()
         except EdgeError as error:
-            reason = "; ".join(str(error).splitlines())
-            if authority is not None:
-                return f"edits of shared cameras do not reach the other nodes: {reason}"
-            return f"the latest edit of the shared cameras is not applied here: {reason}"
-        return ""
+            problems.append(f"{_NOT_APPLIED}: {error}")
 
-    def _sign(self, authority: Path) -> None:
-        """Makes a new revision if the shared cameras differ from the last one."""
+        authority = self._authority
+        if authority is not None:
+            try:
+                problems.append(self._sign(Path(authority)))
+            except EdgeError as error:
+                problems.append(f"edits of shared cameras do not reach the other nodes: {error}")
+
+        if authority is None or self._store.has_unseen_revision:
+            try:
+                self._apply_pending()
+                problems += self._release_held_back()
+            except EdgeError as error:
+                problems.append(f"{_NOT_APPLIED}: {error}")
+        return "; ".join(line for problem in problems for line in problem.splitlines())
+
+    def _sign(self, authority: Path) -> str:
+        """Makes a new revision if the shared cameras differ from the last one, unless that would
+        undo edits which this node has not seen. Returns the warning for those."""
         config = self._agent.own_config
-        latest = self._store.latest
-        if latest is None and not any(camera.nodes for camera in config.cameras.values()):
-            return
-        from edgesdk.node.site.editor import build_entries
+        store = self._store
+        if store.latest is None and not any(camera.nodes for camera in config.cameras.values()):
+            return ""
+        if store.applied is not None and store.follows_entries(config):
+            return _unseen_warning(store.applied.signed.index())
+        from edgesdk.node.site.editor import build_entries, site_settings
 
         administrator = Credentials.load(authority / "operator.bundle")
         cameras, blobs = build_entries(config, self._agent.node.spec.pairs, administrator)
-        # After a restore from a backup, peers have a later revision, which this node overrules. It
-        # does so once per reload, so that two editors do not overrule each other forever.
-        peers_revision = max(self._peer_revisions.copy().values(), default=0)
-        overrules = self._may_overrule and peers_revision > self.revision
-        if latest is not None and latest.signed.index().cameras == cameras and not overrules:
-            return
+        site = site_settings(config, store.site_id)
+        if store.pending is not None and store.has_unseen_revision:
+            unseen = store.pending.signed.index()
+            signed_cameras = {} if store.applied is None else store.applied.signed.index().cameras
+            for name, camera in unseen.cameras.items():
+                if camera not in (cameras.get(name), signed_cameras.get(name)):
+                    return _unseen_warning(unseen)
+            store.note_seen(revisions_of(unseen))
 
-        revision = max(self.revision + 1, time.time_ns() // MILLISECOND)
-        if overrules:
-            self._may_overrule = False
-            revision = max(revision, peers_revision + 1)
+        latest = None if store.latest is None else store.latest.signed.index()
+        if latest is not None and store.pending is None:
+            is_current = (latest.editor, latest.cameras, latest.site) == (store.node, cameras, site)
+            if is_current and latest.revision == store.seen[-1]:
+                return ""
+
         index = CameraIndex(
             cluster=administrator.fingerprint,
-            editor=self._member.credentials.node_id,
-            revision=revision,
+            editor=store.node,
+            revision=max(store.seen[-1] + 1, time.time_ns() // MILLISECOND),
             cameras=cameras,
+            ancestors=store.seen,
+            site=site,
         )
         signed = SignedIndex.signed_by(administrator, msgspec.json.encode(index))
-        self._store.applied = SharedRevision(signed, blobs)
-        self._store.pending = None
-        self._announce(revision)
-        self._store.save()
+        store.note_seen([index.revision])
+        store.applied = SharedRevision(signed, blobs)
+        store.pending = None
+        self._announce(index.revision)
+        store.save()
+        return ""
 
     def _fetch(self) -> None:
-        """Fetches the latest revision that a peer has, if that is later than this node's."""
+        """Fetches the latest revision that a peer has and this node wants."""
         revisions = self._peer_revisions.copy()
-        holders = [node for node, revision in revisions.items() if revision > self.revision]
+        holders = [node for node, revision in revisions.items() if self._is_wanted(revision)]
         holders.sort(key=revisions.__getitem__, reverse=True)
         errors = []
         for node in holders:
@@ -187,8 +225,13 @@ class SharedEdits(NodeService):
         signed = self._member.peer_requests.ask(node, _INDEX, None)
         signed.check_signature(credentials, datetime.now(timezone.utc))
         index = signed.index()
-        if index.cluster != credentials.fingerprint or index.revision <= self.revision:
+        if index.cluster != credentials.fingerprint or not self._is_wanted(index.revision):
             raise MalformedMessage(f"{node} has sent an outdated camera index")
+        if self._authority is None and not index.follows(self.revision):
+            raise UsageError(
+                f"{index.editor} has made it without the edits that this node has; see the "
+                "warning there"
+            )
 
         blobs = {}
         for digest in index.digests_for(credentials.node_id):
@@ -207,23 +250,63 @@ class SharedEdits(NodeService):
                     return blob
         raise UsageError("no reachable node has all of its entries")
 
-    def _apply(self) -> None:
-        """Reloads the node with the pending revision. After an error, it has the previous one."""
+    def _apply_pending(self) -> None:
+        """Reloads the node with the pending revision, if need be without its new applications.
+
+        After an error, the node has the previous revision.
+        """
         store = self._store
-        if store.pending is None:
+        pending = store.pending
+        if pending is None:
             return
+        self.is_applying = not self._problem
+        try:
+            self._reload_with(pending)
+        except EdgeError as error:
+            reduced = with_applications_held_back(pending, store.applied, store.node)
+            if isinstance(error, Cancelled) or not reduced.held_back:
+                raise
+            self._reload_with(reduced)
+        finally:
+            self.is_applying = False
+            store.save()
+
+    def _release_held_back(self) -> list[str]:
+        """Tries the applications of each camera by themselves. Returns why they cannot run."""
+        store = self._store
+        problems = []
+        for camera in [] if store.applied is None else list(store.applied.held_back):
+            assert store.applied is not None
+            held_back = dict(store.applied.held_back)
+            del held_back[camera]
+            try:
+                self._reload_with(msgspec.structs.replace(store.applied, held_back=held_back))
+            except EdgeError as error:
+                problems.append(f"the latest edit of camera {camera} is not applied here: {error}")
+            else:
+                store.save()
+        return problems
+
+    def _reload_with(self, revision: SharedRevision) -> None:
+        store = self._store
         with self._reloading():
             previous = store.applied
-            store.applied = store.pending
+            store.applied = revision
             try:
                 self._agent.reload(keep_quarantine=True)
-                store.pending = None
             except BaseException:
                 store.applied = previous
                 raise
-            finally:
-                store.save()
+            store.pending = None
 
     def _announce(self, revision: int) -> None:
         self.revision = revision
         self.on_revision()
+
+
+def _unseen_warning(index: CameraIndex) -> str:
+    return (
+        f"this node's file may lack the latest settings of the shared cameras "
+        f"({', '.join(index.cameras) or 'none'}), so it runs those and passes no edits on. To copy "
+        "them into the file, run: edgesdk cluster take-over --config FILE"
+    )

@@ -7,7 +7,7 @@ read. It names each camera's entry and programs by SHA-256, and only listed node
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
@@ -17,6 +17,7 @@ from edgesdk.cluster.pki.signatures import SignedPayload
 from edgesdk.config import (
     ApplicationConfig,
     CameraConfig,
+    Duration,
     HomeAssistantConfig,
     Name,
     NotificationConfig,
@@ -25,6 +26,8 @@ from edgesdk.config import (
 from edgesdk.config.reading import without_defaults
 from edgesdk.deployment.records import Digest
 from edgesdk.errors import MalformedMessage
+
+_Zone = Annotated[str, Meta(max_length=100)]
 
 
 class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +39,8 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
         is_published: The editor publishes to Home Assistant.
         notifications: The rules that cover it, without ``cameras``.
         salt: Keeps those who see the entry's digest from guessing a password.
+        stores_results: The editor has ``[history]``, with *results* as their retention period.
+        general_rules: Those of its rules that cover all cameras.
     """
 
     camera: CameraConfig
@@ -44,6 +49,9 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
     is_published: bool = False
     notifications: dict[Name, NotificationConfig] = {}
     salt: bytes = b""
+    stores_results: bool = False
+    results: Duration | None = None
+    general_rules: tuple[Name, ...] = ()
 
 
 class IndexedCamera(msgspec.Struct, frozen=True):
@@ -54,14 +62,38 @@ class IndexedCamera(msgspec.Struct, frozen=True):
     programs: tuple[Digest, ...] = ()
 
 
+class SiteSettings(msgspec.Struct, frozen=True):
+    """Holds what applies to all shared cameras.
+
+    Attributes:
+        id: The fingerprint of the site's first cluster. Home Assistant's entities keep their ids
+            if a takeover creates another one.
+        time_zone: Its name if it has one. *time_zone_rule* serves a node that lacks that name.
+    """
+
+    id: Digest
+    time_zone: _Zone
+    time_zone_rule: _Zone
+
+
 class CameraIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists all shared *cameras* of a *cluster*. The later *revision* wins."""
+    """Lists all shared *cameras* of a *cluster*. A later *revision* wins, if it follows the other.
+
+    *ancestors* are the revisions that the editor had seen, in ascending order. They are complete
+    from the first one on, which is 0 for a new editor.
+    """
 
     schema: Literal[1] = 1
     cluster: str
     editor: Name
     revision: Annotated[int, Meta(ge=1, lt=1 << 53)]
     cameras: dict[Name, IndexedCamera] = {}
+    ancestors: list[int] = []
+    site: SiteSettings | None = None
+
+    def follows(self, revision: int) -> bool:
+        """Returns whether the editor had seen *revision*. One of release 0.5 does not tell."""
+        return not self.ancestors or is_among(revision, self.ancestors)
 
     def digests_for(self, node: str) -> set[str]:
         """Returns the entries and programs that *node* needs, which are all that it may have."""
@@ -86,10 +118,48 @@ class SignedIndex(SignedPayload, frozen=True):
 
 
 class SharedRevision(msgspec.Struct, frozen=True):
-    """Holds an index, and one node's entries and programs (*blobs*) by their SHA-256."""
+    """Holds an index, and one node's entries and programs (*blobs*) by their SHA-256.
+
+    *held_back* names the cameras whose applications the node cannot run. Each has the earlier
+    entry whose applications it runs instead, or None.
+    """
 
     signed: SignedIndex
     blobs: dict[Digest, bytes] = {}
+    held_back: dict[Name, IndexedCamera | None] = {}
+
+
+def is_among(revision: int, ancestors: Sequence[int]) -> bool:
+    """Returns whether *revision* is one of the *ancestors*, or older than their list."""
+    return revision in ancestors or (bool(ancestors) and revision <= ancestors[0])
+
+
+def with_applications_held_back(
+    new: SharedRevision, old: SharedRevision | None, node: str
+) -> SharedRevision:
+    """Returns *new* for *node*, with each change of a camera's applications since *old* held back.
+
+    Raises MalformedMessage.
+    """
+    running: dict[str, IndexedCamera | None] = {}
+    old_blobs = {} if old is None else old.blobs
+    if old is not None:
+        running = {**old.signed.index().cameras, **old.held_back}
+
+    blobs = dict(new.blobs)
+    held_back: dict[str, IndexedCamera | None] = {}
+    for name, indexed in new.signed.index().cameras.items():
+        previous = running.get(name)
+        if node not in indexed.nodes:
+            continue
+        if previous is None or node not in previous.nodes:
+            held_back[name] = None
+        elif (
+            decode_entry(old_blobs, previous.entry).apps != decode_entry(blobs, indexed.entry).apps
+        ):
+            held_back[name] = previous
+            blobs |= {digest: old_blobs[digest] for digest in (previous.entry, *previous.programs)}
+    return SharedRevision(new.signed, blobs, held_back)
 
 
 def digest_of(blob: bytes) -> str:

@@ -19,7 +19,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError, JoinError
-from edgesdk.node.site.setup import share_cameras
+from edgesdk.node.site.setup import share_cameras, unlist_nodes
 from edgesdk.support.child import python_command
 
 log = logging.getLogger(__name__)
@@ -67,10 +67,20 @@ def serve_invitation(file: str, host: str, *cameras: str) -> None:
     def admit(node: str) -> None:
         try:
             if cameras:
+                unlist_nodes(Path(file), authority.removed_names())
                 share_cameras(Path(file), cameras, credentials.node_id, node)
         except EdgeError as error:
             log.error("add %s to the nodes of %s by hand: %s", node, ", ".join(cameras), error)
         has_joined.set()
+
+    def reserved_names() -> set[str]:
+        """Returns the names that would give the new node a camera which is not meant for it."""
+        names: set[str] = set()
+        for name, camera in load_config(file, warns=False).cameras.items():
+            if name not in cameras:
+                names.update(camera.nodes)
+        # A node that has missed the latest edit still gives entries to a removed name.
+        return names if cameras else names | authority.removed_names()
 
     try:
         config = load_config(file, warns=False)
@@ -79,14 +89,16 @@ def serve_invitation(file: str, host: str, *cameras: str) -> None:
         credentials = Credentials.load(config.cluster.bundle)
         bind, port = parse_address(config.cluster.listen)
         address = host or address_for_others(bind)
+        authority = Authority(config.effective_authority)
         server = JoinServer(
-            Authority(config.effective_authority),
+            authority,
             credentials,
             host=lambda: address,
             bind=bind,
             port=port % 65535 + 1,
             seeds=lambda: [f"{address}:{port}"],
             joined=admit,
+            reserved=reserved_names,
         )
         print(f"{_TOKEN_PREFIX}{server.invite()}", flush=True)
     except (EdgeError, OSError) as error:

@@ -7,8 +7,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgesdk.config import ApplicationConfig, Config, NotificationConfig
+from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig, NotificationConfig
+from edgesdk.config.schema import DEFAULT_RESULTS_NS, Duration
+from edgesdk.config.time_zones import rule_of
 from edgesdk.errors import ConfigError, EdgeError
+from edgesdk.node.sharing.fitness import Fault
 from edgesdk.node.site.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
 from edgesdk.support.listen import is_loopback_url
 
@@ -16,14 +19,21 @@ _BUILT_IN = "edgesdk.programs:"
 
 
 class MergedConfig(NamedTuple):
-    """Holds the *config* to run, and a warning for each setting that is ignored or unusable."""
+    """Holds the *config* to run, a warning for each setting that is ignored or unusable, and the
+    flags of ``Fault`` for what the node cannot do of each camera's entry."""
 
     config: Config
     warnings: list[str]
+    faults: dict[str, int]
 
 
 def merge_entries(
-    own: Config, node: str, revision: SharedRevision, install: Callable[[str], str]
+    own: Config,
+    node: str,
+    revision: SharedRevision,
+    install: Callable[[str], str],
+    *,
+    warns_of_edits: bool = True,
 ) -> MergedConfig:
     """Returns *own* with the cameras of *revision* that list *node*, and with their applications.
 
@@ -31,35 +41,63 @@ def merge_entries(
     address available, and returns its local address.
     """
     index = revision.signed.index()
-    merger = _Merger(own, index, install)
-    for name, indexed in index.cameras.items():
+    merger = _Merger(own, index, install, warns_of_edits)
+    # An application that several cameras use gets the settings of the last one.
+    for name in sorted(index.cameras, key=lambda name: name not in revision.held_back):
+        indexed = index.cameras[name]
         try:
             if node in indexed.nodes:
-                merger.add_camera(name, decode_entry(revision.blobs, indexed.entry))
+                _add_entry(merger, name, revision)
             elif name in own.cameras and own.cameras[name].nodes:
                 merger.cameras[name] = replace(own.cameras[name], nodes=indexed.nodes)
-        except EdgeError as error:  # noqa: PERF203
+        except EdgeError as error:
             merger.warnings.append(f"camera {name} of {index.editor} is not used here: {error}")
 
     config = replace(
         own,
+        node=merger.node_config() if index.digests_for(node) else own.node,
         cameras=merger.cameras,
         apps=merger.apps,
         home_assistant=merger.broker,
         notifications=merger.rules,
     )
-    return MergedConfig(config, list(dict.fromkeys(merger.warnings)))
+    return MergedConfig(config, list(dict.fromkeys(merger.warnings)), merger.faults)
+
+
+def with_private_cameras_pinned(config: Config, editor: str) -> Config:
+    """Returns *config* with one node for each shared camera whose frames must stay on their node:
+    the *editor* if that is listed, or else the first."""
+    cameras = dict(config.cameras)
+    for name, camera in cameras.items():
+        if camera.frames == "node" and camera.nodes:
+            node = editor if editor in camera.nodes else camera.nodes[0]
+            cameras[name] = replace(camera, nodes=(node,))
+    return replace(config, cameras=cameras)
+
+
+def _add_entry(merger: _Merger, name: str, revision: SharedRevision) -> None:
+    entry = decode_entry(revision.blobs, merger.index.cameras[name].entry)
+    if name not in revision.held_back:
+        merger.add_camera(name, entry)
+    elif previous := revision.held_back[name]:
+        previous_apps = decode_entry(revision.blobs, previous.entry).apps
+        merger.add_camera(name, replace(entry, apps=previous_apps))
+        merger.faults[name] |= Fault.OUTDATED
 
 
 class _Merger:
-    def __init__(self, own: Config, index: CameraIndex, install: Callable[[str], str]) -> None:
+    def __init__(
+        self, own: Config, index: CameraIndex, install: Callable[[str], str], warns_of_edits: bool
+    ) -> None:
         self.cameras = dict(own.cameras)
         self.apps = dict(own.apps)
         self.broker = own.home_assistant
         self.rules = dict(own.notifications)
         self.warnings: list[str] = []
+        self.faults: dict[str, int] = {}
+        self._warns_of_edits = warns_of_edits
         self._own = own
-        self._index = index
+        self.index = index
         self._install = install
         self._merged_apps: set[str] = set()
 
@@ -72,7 +110,8 @@ class _Merger:
 
         if local is not None and local != entry.camera:
             self._warn_of_local_edit(f"cameras.{name}")
-        self.cameras[name] = entry.camera
+        self.cameras[name] = self._with_retention(entry)
+        self.faults[name] = Fault.HISTORY if entry.stores_results and not self._own.history else 0
         for app, config in apps.items():
             self._add_application(app, config, name)
         for rule_name, rule in entry.notifications.items():
@@ -81,10 +120,36 @@ class _Merger:
         if self._own.effective_home_assistant is None:
             self.broker = entry.home_assistant
             if entry.is_published and self.broker is None:
+                self.faults[name] |= Fault.HOME_ASSISTANT
                 self.warnings.append(
                     "shared cameras are missing from Home Assistant while they run here, because "
-                    f"only {self._index.editor} can use its settings; add [home_assistant] here"
+                    f"only {self.index.editor} can use its settings; add [home_assistant] here"
                 )
+
+    def node_config(self) -> NodeConfig:
+        """Returns ``[node]`` with the site's time zone."""
+        own = self._own.node
+        site = self.index.site
+        if site is None or not rule_of(site.time_zone_rule):
+            return own
+        if own.time_zone is not None and rule_of(own.time_zone) != site.time_zone_rule:
+            self._warn_of_local_edit("node", " time_zone")
+        has_name = rule_of(site.time_zone) == site.time_zone_rule
+        return replace(own, time_zone=site.time_zone if has_name else site.time_zone_rule)
+
+    def _with_retention(self, entry: CameraEntry) -> CameraConfig:
+        """Returns the camera with the site's retention of results, which the node's own cameras do
+        not get. The editor's default shortens nothing."""
+        history = self._own.history
+        if entry.camera.results or not entry.stores_results or history is None:
+            return entry.camera
+        if history.results is None or entry.results == history.results:
+            return replace(entry.camera, results=entry.results)
+        if entry.results is None:
+            return replace(entry.camera, results=Duration(max(history.results, DEFAULT_RESULTS_NS)))
+
+        self._warn_of_local_edit("history", " results")
+        return replace(entry.camera, results=entry.results)
 
     def _application(self, name: str, shared: ApplicationConfig) -> ApplicationConfig:
         """Returns *shared* as this node runs it. Raises EdgeError."""
@@ -125,26 +190,29 @@ class _Merger:
         if local is not None and local.covers(camera):
             return
         if is_loopback_url(rule.url):
+            self.faults[camera] |= Fault.NOTIFICATIONS
             self.warnings.append(
                 f"[notifications.{name}] sends nothing while a shared camera runs here, because "
-                f"its url is local to {self._index.editor}; use that machine's network address"
+                f"its url is local to {self.index.editor}; use that machine's network address"
             )
             return
 
         if local is not None:
-            name = f"{name}.{self._index.editor}"
+            name = f"{name}.{self.index.editor}"
         earlier_cameras = self.rules[name].cameras if name in self.rules else None
         self.rules[name] = replace(rule, cameras=(*(earlier_cameras or ()), camera))
 
     def _local_cameras(self, app: ApplicationConfig) -> tuple[str, ...]:
         """Returns the cameras of the node's own *app* that the editor does not share."""
         cameras = self._own.cameras if app.cameras is None else app.cameras
-        return tuple(camera for camera in cameras if camera not in self._index.cameras)
+        return tuple(camera for camera in cameras if camera not in self.index.cameras)
 
-    def _warn_of_local_edit(self, table: str) -> None:
+    def _warn_of_local_edit(self, table: str, key: str = "") -> None:
+        if not self._warns_of_edits:
+            return
         self.warnings.append(
-            f"[{table}] differs from its shared settings, which apply instead; edit it on "
-            f"{self._index.editor}"
+            f"[{table}]{key} differs from its shared settings, which apply instead; edit it on "
+            f"{self.index.editor}"
         )
 
 

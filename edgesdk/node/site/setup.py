@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,14 +13,17 @@ from typing import Any
 import tomlkit
 
 from edgesdk.capture import parse_source
+from edgesdk.cluster.administration import ask_own_node
 from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.node.site.entry_store import open_entry_store
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.files import write_atomically
 from edgesdk.support.listen import is_loopback_url
@@ -27,6 +31,7 @@ from edgesdk.support.listen import is_loopback_url
 _DEFAULT_LISTEN = ClusterConfig(bundle="").listen
 _PORT_STEP = 10  # the port after a node's own is for joining
 _PORT_CHOICES = 10
+_ASK_S = 5.0
 
 
 def create_cluster(file: Path) -> Config:
@@ -34,15 +39,11 @@ def create_cluster(file: Path) -> Config:
     agent reload. Returns its configuration. Raises EdgeError."""
     config = load_config(file)
     if config.cluster is not None:
-        if config.effective_authority is None:
-            raise UsageError(
-                f"the node of {file} does not hold its cluster's authority; run edgesdk invite on "
-                "the first node, or set authority under [cluster] to that folder"
-            )
+        authority_of(config, file)
         return config
 
-    _check_owner(file)
-    folder = _site_folder(config)
+    check_owner(file)
+    folder = site_folder(config)
     bundle = folder / "node.bundle"
     authority = folder / "authority"
     if bundle.exists() and not authority.exists():
@@ -57,14 +58,39 @@ def create_cluster(file: Path) -> Config:
     return load_config(file, warns=False)
 
 
+def authority_of(config: Config, file: Path) -> Path:
+    """Returns the folder of the authority that *config*, of *file*, names. Raises UsageError."""
+    if config.effective_authority is not None:
+        return Path(config.effective_authority)
+    if config.cluster is None:
+        raise UsageError(
+            f"{file} is in no cluster; create one with: edgesdk invite --config {file}"
+        )
+    raise UsageError(
+        f"the node of {file} does not hold its cluster's authority; run this on the first node. If "
+        f"that is gone for good, first run: edgesdk cluster take-over --config {file}"
+    )
+
+
+def is_connected(config: Config, node: str) -> bool:
+    """Returns whether the node of *config* is running, and has the peer *node*."""
+    assert config.cluster is not None
+    cluster = config.cluster
+    with suppress(EdgeError):
+        reply = ask_own_node(cluster.bundle, cluster.listen, CONNECTED_PEERS.verb, None, _ASK_S)
+        return any(name == node for name, _, _ in CONNECTED_PEERS.read_reply(reply))
+    return False
+
+
 def join_site(file: Path, token: JoinToken, new_text: str) -> None:
     """Joins the cluster of *token*, and adds it to *file*. If that does not exist, it is first
     written with *new_text*. Raises EdgeError, and has then written nothing."""
     is_new = not os.path.lexists(file)
     config = Config() if is_new else load_config(file)
     if config.cluster is not None:
-        raise UsageError(f"{file} is in a cluster already; start it with: edgesdk agent --config")
-    folder = _site_folder(config)
+        _join_again(file, config, token)
+        return
+    folder = site_folder(config)
     bundle = folder / "node.bundle"
     if bundle.exists():
         raise UsageError(_has_joined_before(folder))
@@ -77,7 +103,7 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
     except OSError as error:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
     try:
-        _check_owner(file)
+        check_owner(file)
         seeds = join_cluster(token, _member_name(config), bundle)
     except (EdgeError, KeyboardInterrupt):
         if is_new:
@@ -90,6 +116,28 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
         _add_cluster_table({"bundle": str(bundle), "seeds": seeds}, document)
 
     edit_config(file, add_tables)
+
+
+def _join_again(file: Path, config: Config, token: JoinToken) -> None:
+    """Moves a node whose editor is gone to the cluster of *token*, which a takeover has created."""
+    store = open_entry_store(config) if config.effective_authority is None else None
+    if (
+        store is None
+        or store.latest is None
+        or store.cluster.startswith(token.fingerprint.hex())
+        or is_connected(config, store.latest.signed.index().editor)
+    ):
+        raise UsageError(f"{file} is in a cluster already; start it with: edgesdk agent --config")
+
+    check_owner(file)
+    bundle = site_folder(config) / f"node-{token.fingerprint.hex()[:8]}.bundle"
+    seeds = join_cluster(token, store.node, bundle)
+
+    def change_cluster(document: Any) -> None:
+        document["cluster"]["bundle"] = str(bundle)
+        document["cluster"]["seeds"] = seeds
+
+    edit_config(file, change_cluster)
 
 
 def reload_agent(file: Path) -> bool:
@@ -132,6 +180,24 @@ def share_cameras(file: Path, cameras: Sequence[str], inviter: str, node: str) -
     reload_agent(file)
 
 
+def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
+    """Takes *nodes* out of the cameras of *file*, except a camera's last one. Returns the cameras
+    that this has changed. Raises EdgeError."""
+    remaining = {}
+    for name, camera in load_config(file, warns=False).cameras.items():
+        others = [node for node in camera.nodes if node not in nodes]
+        if 0 < len(others) < len(camera.nodes):
+            remaining[name] = others
+
+    def replace_lists(document: Any) -> None:
+        for name, others in remaining.items():
+            document["cameras"][name]["nodes"] = others
+
+    if remaining:
+        edit_config(file, replace_lists)
+    return list(remaining)
+
+
 def _add_cluster_table(keys: dict[str, Any], document: tomlkit.TOMLDocument) -> None:
     listen = _free_address()
     document["cluster"] = keys if listen == _DEFAULT_LISTEN else keys | {"listen": listen}
@@ -151,7 +217,7 @@ def _free_address() -> str:
     return _DEFAULT_LISTEN
 
 
-def _check_owner(file: Path) -> None:
+def check_owner(file: Path) -> None:
     check_editable(file)
     if file.stat().st_uid != os.geteuid():
         raise UsageError(
@@ -160,7 +226,7 @@ def _check_owner(file: Path) -> None:
         )
 
 
-def _site_folder(config: Config) -> Path:
+def site_folder(config: Config) -> Path:
     return state_directory(config.node).absolute() / SITE_FOLDER
 
 

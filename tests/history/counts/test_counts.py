@@ -266,7 +266,7 @@ def test_a_long_report_reads_its_days_in_a_subprocess(tmp_path, monkeypatch):
     store_morning(tmp_path)
     for day in (tmp_path / "door").iterdir():
         counted = day_caches.count_day(
-            str(day), lambda f: (cache.updated(f, None).header.counts, "")
+            str(day), lambda f: (cache.updated(f, None).header.counts, ""), lambda f: {}
         )
         assert day_caches.save_day(str(day), counted)
 

@@ -6,9 +6,11 @@ import random
 
 from edgesdk.node.sharing.claims import Announcement, ClaimState
 from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, STEP_NS, Coordinator, MeasuredCosts
+from edgesdk.node.sharing.fitness import Fault, Fitness
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 MEASURE_NS = 8 * SECOND
+DETECTION_NS = 8 * SECOND
 
 
 class SimulatedNode:
@@ -17,6 +19,7 @@ class SimulatedNode:
         self.coordinator = Coordinator(name, now_ns)
         self.coordinator.configure(cameras, (), now_ns)
         self.streams_from_ns = {}
+        self.failing_from_ns = {}
         self.frozen_until_ns = 0
         self.announced = {}
         self.announced_ns = -ANNOUNCE_NS
@@ -30,6 +33,7 @@ class SimulatedSite:
     Attributes:
         cut_off: The nodes on the other side of a partition.
         unreachable: The pairs of a node and a camera that it cannot open.
+        failing: Those whose frames fail. *known_faults* has each node's other faults.
         costs, slowness: The cost of each camera, and the factor by which a node multiplies it.
     """
 
@@ -41,6 +45,8 @@ class SimulatedSite:
         self.nodes = {}
         self.cut_off = set()
         self.unreachable = set()
+        self.failing = set()
+        self.known_faults = {}
         self.costs = {}
         self.slowness = {}
         self.handovers = 0
@@ -108,6 +114,23 @@ class SimulatedSite:
         slowness = self.slowness.get(node.name, 1)
         return {camera: self.costs.get(camera, 0) * slowness for camera in node.streams_from_ns}
 
+    def _fitness(self, node):
+        streaming = self._streaming(node)
+        fitness = {}
+        for camera in node.coordinator.roles:
+            is_analysed = camera in streaming and node.coordinator.runs(camera)
+            is_failing = is_analysed and (node.name, camera) in self.failing
+            since_ns = node.failing_from_ns.pop(camera, self.now_ns)
+            if is_failing:
+                node.failing_from_ns[camera] = since_ns
+            is_noticed = is_failing and self.now_ns - since_ns >= DETECTION_NS
+            fitness[camera] = Fitness(
+                int(self.known_faults.get(node.name, 0)),
+                int(Fault.ANALYSIS) if is_noticed else 0,
+                is_working=is_analysed and not is_failing,
+            )
+        return fitness
+
     def _deliver(self):
         while self._in_transit and self._in_transit[0][0] <= self.now_ns:
             _, _, sender, receiver, announcement = heapq.heappop(self._in_transit)
@@ -119,7 +142,7 @@ class SimulatedSite:
         costs = self._costs(node)
         is_measured = all(self.now_ns - ns >= MEASURE_NS for ns in node.streams_from_ns.values())
         measured = MeasuredCosts(sum(costs.values()), costs) if is_measured else MeasuredCosts()
-        coordinator.step(self._streaming(node), self.now_ns)
+        coordinator.step(self._streaming(node), self.now_ns, self._fitness(node))
         coordinator.spread(measured, self.now_ns)
         for camera, successor in coordinator.due_handovers(self.now_ns).items():
             self._hand_over(node, camera, self.nodes.get(successor))
@@ -161,7 +184,7 @@ class SimulatedSite:
         for receiver in sorted(node.neighbours):
             announcement = Announcement(
                 sequence,
-                measured.load,
+                node.coordinator.load_to_announce(measured, self.now_ns),
                 is_leaving=node.coordinator.is_leaving,
                 claims=claims_for[receiver],
             )

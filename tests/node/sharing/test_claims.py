@@ -34,7 +34,19 @@ def test_many_claims_are_split_into_messages_that_the_balancer_ignores():
 
 
 def test_fields_of_a_later_release_are_ignored():
-    later = [1, None, 2, 0, False, [["door", 3, 5, "", 0.0, 1, "new"]], [], "new"]
+    later = [
+        1,
+        None,
+        2,
+        0,
+        False,
+        [["door", 3, 5, "", 0.0, 1, 0, 0, "new"]],
+        [],
+        [],
+        None,
+        False,
+        "new",
+    ]
     announcement = unpack_announcement(b"\x08\x13" + msgspec.msgpack.encode(later))
     assert announcement.claims == [Claim("door", ClaimState.RUNNING, 5, incarnation=1)]
 

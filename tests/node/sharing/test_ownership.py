@@ -6,6 +6,7 @@ import pytest
 
 from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
 from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.fitness import Fault
 from edgesdk.node.sharing.ownership import rank
 from edgesdk.support.time_units import SECOND
 from tests.node.sharing.simulation import SimulatedSite, open_on, state_of
@@ -181,3 +182,35 @@ def test_random_failures_end_with_one_owner_that_stays(seed, node_count, camera_
         assert not able or open_on(site, camera) == owners[camera]
     site.run(10)
     assert {camera: site.owners(camera) for camera in cameras} == owners
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
+def test_random_faults_end_with_the_fittest_owner_and_it_stays(seed):
+    chance = random.Random(seed)
+    names = [f"node{number}" for number in range(2 + seed % 4)]
+    cameras = {f"camera{number}": tuple(names) for number in range(3)}
+    site = SimulatedSite(cameras, seed, max_delay_s=chance.choice([0.01, 0.3, 1.5]))
+    site.costs = dict.fromkeys(cameras, 0.2)
+    site.start(*names)
+    for _ in range(8):
+        disturb(site, names, chance)
+        site.failing |= {(node, chance.choice([*cameras])) for node in chance.sample(names, 1)}
+        site.known_faults[chance.choice(names)] = chance.choice([0, Fault.CLOCK, Fault.RECORDING])
+        site.run(chance.choice([1, 6, 30]))
+
+    site.cut_off = set()
+    site.run(180)
+    for camera in cameras:
+        faults = {
+            node: site.known_faults.get(node, 0) | Fault.ANALYSIS * ((node, camera) in site.failing)
+            for node in site.nodes
+        }
+        owner_faults = [faults[owner] for owner in site.owners(camera)]
+        assert owner_faults == sorted(faults.values())[:1], (camera, faults)
+
+    site.costs = {}  # spreading may still be moving cameras between fit nodes
+    site.run(20)
+    handovers = site.handovers
+    site.run(120)
+    assert site.handovers == handovers

@@ -214,7 +214,7 @@ async function refresh() {
     report = response;
     showFilters(response);
     showCounters();
-    const absent = Object.entries(response.absent).map(([node, reason]) => `The counts of node ${node} are missing: ${reason}`);
+    const absent = Object.entries(response.absent).map(([node, reason]) => `Counts that only node ${node} has are missing: ${reason}`);
     const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
     showNotes([...pending, ...absent, ...response.notes]);
     if (response.periods.length > LONG_REPORT_PERIODS) pauseMs = LONG_REFRESH_MS;

@@ -1,0 +1,73 @@
+"""Finds this machine's time zone, and makes the process use another one.
+
+A zone is a name such as ``Europe/Berlin``, or a POSIX rule such as ``CET-1CEST,M3.5.0,M10.5.0/3``,
+which also works on a machine without the time zone database.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+import zoneinfo
+from contextlib import suppress
+from pathlib import Path
+
+TIME_ZONE_FORM = 'a time zone that this machine has, such as "Europe/Berlin"'
+
+_NAME = re.compile(r"[\w+-]+(/[\w+-]+)*", re.ASCII)
+_RULE = re.compile(r"(<[\w+-]{3,}>|[A-Za-z]{3,})[+-]?\d[\w<>+:,./-]*", re.ASCII)
+_UTC = "UTC0"  # what the C library makes of a zone that it does not know
+_MAX_FILE_BYTES = 1 << 20
+
+_replaced: list[str | None] = []  # holds the process's own TZ while it uses another
+
+
+def rule_of(zone: str) -> str:
+    """Returns the POSIX rule of *zone*; empty if this machine does not know it."""
+    if _NAME.fullmatch(zone):
+        for folder in zoneinfo.TZPATH:
+            if rule := _rule_in(Path(folder, zone)):
+                return rule
+    return zone if _RULE.fullmatch(zone) else ""
+
+
+def _rule_in(file: Path) -> str:
+    """Returns the last line of a TZif file, which is its rule (RFC 8536, section 3.3)."""
+    with suppress(OSError), file.open("rb") as stream:
+        last_line = stream.read(_MAX_FILE_BYTES).removesuffix(b"\n").rpartition(b"\n")[2]
+        rule = last_line.decode("ascii", "replace")
+        return rule if _RULE.fullmatch(rule) else ""
+    return ""
+
+
+def machine_time_zone() -> str:
+    """Returns the zone of ``TZ`` or ``/etc/localtime``, by its name if it has one."""
+    own = _own_variable()
+    setting = "/etc/localtime" if own is None else own.removeprefix(":")
+    if not setting.startswith("/"):
+        return setting if rule_of(setting) else _UTC
+
+    rule = _rule_in(Path(setting)) or _UTC
+    name = os.path.realpath(setting).rpartition("zoneinfo/")[2]
+    return name if rule_of(name) == rule else rule
+
+
+def use_time_zone(zone: str | None) -> None:
+    """Makes *zone* the local time of this process and its later children; None restores its own."""
+    own = _own_variable()
+    differs = zone is not None and rule_of(zone) != rule_of(machine_time_zone())
+    wanted = zone if differs else own
+    _replaced[:] = [own] if differs else []
+    if wanted == os.environ.get("TZ"):
+        return
+
+    if wanted is None:
+        del os.environ["TZ"]
+    else:
+        os.environ["TZ"] = wanted
+    time.tzset()
+
+
+def _own_variable() -> str | None:
+    return _replaced[0] if _replaced else os.environ.get("TZ")
