@@ -76,6 +76,7 @@ nav:
           - operation/load-balancing.md
           - operation/cluster-failures.md
           - operation/shared-cameras.md
+          - operation/replace-a-machine.md
           - operation/deployment.md
       - Accelerators:
           - operation/accelerators.md

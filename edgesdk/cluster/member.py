@@ -739,6 +739,7 @@ class Member:
         self.model_sync.poll(records, local_keys, now_ns)
         self.model_placer.poll(now_ns)
         self._remote_models.poll(now_ns)
+        self._fetch_awaited_models()
 
         self._prepare(watched_peers)
         sockets = [connection.sock for connection in self.transport.connections()]
@@ -749,6 +750,13 @@ class Member:
         for peer in map(self._peers.get, self.bans.lift_expired(now_ns)):
             if peer is not None:
                 self._introduce(peer)
+
+    def _fetch_awaited_models(self) -> None:
+        """A node that shares cameras must be able to run them when its peers are gone."""
+        node = self.node
+        if node is not None and node.pipeline_manager.shared and self._peers:
+            for card in node.model_manager.awaited_cards():
+                self.model_sync.fetch_soon(card.digest)
 
     def _connect_peer(self, action: ConnectPeer) -> None:
         address = unpack_address(action.address)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import codecs
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
@@ -51,6 +53,48 @@ def edit_config(
         text = text.replace("\n", "\r\n")
     prefix = codecs.BOM_UTF8 if original.startswith(codecs.BOM_UTF8) else b""
     replace_config(file, prefix + text.encode())
+
+
+def set_values(file: Path, values: Mapping[tuple[str, ...], Any]) -> None:
+    """Sets the keys or whole tables at the paths of *values*, and removes those that are None.
+
+    Raises ConfigError, and *file* is then unchanged.
+    """
+    expected: dict[str, Any] = {}
+
+    def change(is_inline: bool, document: tomlkit.TOMLDocument) -> None:
+        expected.clear()
+        expected.update(document.unwrap())
+        for path, value in values.items():
+            _set_value(expected, path, value, dict)
+            if is_inline and isinstance(value, dict):
+                table = tomlkit.inline_table()
+                table.update(value)
+                _set_value(document, path, table, _section)
+            else:
+                _set_value(document, path, value, _section)
+
+    def check(text: str) -> None:
+        if parse_config(text, warns=False) != parse_config(tomlkit.dumps(expected), warns=False):
+            raise ConfigError(f"{file} cannot be edited: write its tables with [headers]")
+
+    try:
+        edit_config(file, partial(change, False), check)
+    except ConfigError:  # tomlkit misplaces a table with a header among dotted keys
+        edit_config(file, partial(change, True), check)
+
+
+def _section() -> Any:
+    return tomlkit.table(is_super_table=True)
+
+
+def _set_value(parent: Any, path: Sequence[str], value: Any, new_table: Callable[[], Any]) -> None:
+    for name in path[:-1]:
+        parent = parent.setdefault(name, new_table())
+    if value is None:
+        parent.pop(path[-1], None)
+    else:
+        parent[path[-1]] = value
 
 
 def replace_config(file: Path, content: bytes) -> None:

@@ -89,6 +89,11 @@ class FitnessProbe:
                 faults |= Fault.HOME_ASSISTANT
             known[camera] = faults
 
+        awaited = {card.digest for card in node.model_manager.awaited_cards()}
+        for operator in node.plan.operators if awaited and node.plan else ():
+            if operator.card_digest in awaited and operator.camera in known:
+                known[operator.camera] |= Fault.MODEL_FILES
+
         health = node.health() if known else {}
         for app, camera in spec.pairs:
             if camera in known and app in health and health[app].state == "quarantined":

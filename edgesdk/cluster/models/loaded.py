@@ -85,12 +85,11 @@ class LoadedModels:
             answers = {peer: streams for peer, streams in answers.items() if streams}
             answered_nodes |= {peer.node_id for peer in answers}
 
-            card = self._register_best(requirement, answers, must_run_here) if answers else None
+            card = None
+            if answers:
+                card = self._register_best(requirement, answers, must_run_here, cancel)
             if card is not None:
-                if self._node.model_manager.has_runtime(card):
-                    with suppress(ModelError):  # it is then downloaded, or runs on peers only
-                        self._sync.fetch(card.digest, list(answers), cancel=cancel)
-                log.warning("%r uses %s, which a peer has loaded", requirement, card.name)
+                log.info("%r uses %s, which a peer has loaded", requirement, card.name)
                 return card.name
             if is_last_round:
                 return ""
@@ -101,6 +100,7 @@ class LoadedModels:
         requirement: str,
         answers: dict[Addressee, list[tuple[str, bytes]]],
         must_run_here: bool,
+        cancel: threading.Event,
     ) -> ModelCard | None:
         registry = self._node.registry
         has_runtime = self._node.model_manager.has_runtime
@@ -122,6 +122,10 @@ class LoadedModels:
                 best = next(filter(has_runtime, ranked), None)
                 if best is None and ranked and not must_run_here:
                     best = ranked[0]
+                # The files come first, or others would find the card and report them as missing.
+                if best is not None and has_runtime(best):
+                    with suppress(ModelError):  # it is then downloaded, or runs on peers at first
+                        return self._sync.fetch(best.digest, list(answers), cancel=cancel)
                 if best is None or best.name in cards_by_name:
                     return best
 

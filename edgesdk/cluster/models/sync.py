@@ -233,6 +233,18 @@ class ModelSync:
         except EdgeError as error:
             log.warning("%s needs a model that this node cannot obtain: %s", holder.node_id, error)
 
+    def fetch_soon(self, digest: str) -> None:
+        """Fetches a model from any peer, at most once a minute. Never blocks."""
+
+        def work() -> None:
+            try:
+                self.fetch(digest, self._peers())
+            except EdgeError as error:
+                log.debug("%s", error)
+
+        if self._is_due(digest):
+            threading.Thread(target=work, name="model-fetch", daemon=True).start()
+
     def report_stall(self, now_ns: int) -> None:
         """Notes that this process was late for a timer: transfers wait a little."""
         self._stalled_ns = now_ns

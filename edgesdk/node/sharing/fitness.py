@@ -36,8 +36,9 @@ class Fault(IntFlag):
     OUTDATED = 8
     CLOCK = 16
     HISTORY = 32
-    RECORDING = 64
-    ANALYSIS = 128
+    MODEL_FILES = 64
+    RECORDING = 128
+    ANALYSIS = 256
 
 
 class Fitness(NamedTuple):

@@ -22,18 +22,18 @@ class Absence(Enum):
     OFF = "is off or cannot be reached, so it cannot take over {}; start it, or replace it"
     UNKNOWN = "has never connected, so it cannot take over {}; check its name in nodes"
     REMOVED = "was removed from the cluster, so it cannot take over {}; take it out of nodes"
-    LOADING = "is still loading what it needs for {}; see its log"
+    LOADING = "is still starting, or loading what it needs for {}; see its log"
     UNABLE = "is listed for {}, but does not take part, so it cannot take over; see its log"
-    SILENT = (
-        "is listed for {}, but does not take part: it cannot take over, and doubles the results if "
-        "it runs a camera without nodes. See its log, and upgrade it if it runs edgesdk 0.4 or "
-        "earlier"
+    TOO_OLD = (
+        "is listed for {}, but runs edgesdk 0.4 or earlier: it cannot take over, and doubles the "
+        "results if it runs a camera without nodes; upgrade it"
     )
 
 
 _FAULTS = {
     Fault.ANALYSIS: "cannot analyse {}; see its log",
     Fault.RECORDING: "cannot record {}; it needs a [history] table, and a disk with free space",
+    Fault.MODEL_FILES: "needs a peer for {}, since it lacks a model's files; copy them there",
     Fault.HISTORY: "cannot store the counts of {}; it needs a [history] table, and a writable disk",
     Fault.CLOCK: "would date {} wrongly, since its clock differs; run timedatectl set-ntp true",
     Fault.OUTDATED: "has not applied the latest edit of the applications of {}; see its log",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -35,7 +35,10 @@ class SharingReports:
         self._member = member
         self._problems = NodeProblems()
 
-    def update(self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool) -> None:
+    def update(
+        self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool, too_old: Container[str]
+    ) -> None:
+        """*too_old* has the peers whose release does not share cameras."""
         views = {}
         for camera in coordinator.cameras:
             views[camera] = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
@@ -44,7 +47,7 @@ class SharingReports:
         problems = {camera: view.problem for camera, view in views.items() if view.problem}
         problems |= coordinator.others_without_owner(now_ns)
         warnings = [f"camera {camera}: {problem}" for camera, problem in problems.items()]
-        absence = partial(self._absence, coordinator)
+        absence = partial(self._absence, coordinator, too_old)
         self.nodes = (
             {} if is_revoked else self._problems.update(coordinator, views, absence, now_ns)
         )
@@ -76,14 +79,16 @@ class SharingReports:
             if owner:
                 log.info("camera %s runs on %s", camera, owner)
 
-    def _absence(self, coordinator: Coordinator, node: str) -> Absence:
+    def _absence(self, coordinator: Coordinator, too_old: Container[str], node: str) -> Absence:
         """Explains why the listed *node* has no claim."""
         member = self._member
         if any(peer.node_id == node for peer in member.peers()):
+            if node in too_old:
+                return Absence.TOO_OLD
             announcement = coordinator.last_announcement(node)
-            if announcement is None:
-                return Absence.SILENT
-            return Absence.LOADING if announcement.is_loading else Absence.UNABLE
+            return (
+                Absence.LOADING if not announcement or announcement.is_loading else Absence.UNABLE
+            )
         if member.is_removed(node):
             return Absence.REMOVED
         return Absence.UNKNOWN if member.last_address(node) is None else Absence.OFF

@@ -90,6 +90,7 @@ class CameraSharing(NodeService):
         self._owners_progress: dict[TotalName, tuple[int, int]] = {}
         self._announced: dict[str, tuple[ClaimState, str]] = {}
         self._announced_ns = 0
+        self._must_answer = False
         self._sequences = itertools.count()
         self._has_left = threading.Event()
         # No back-off: the leases of the running cameras would expire.
@@ -161,7 +162,9 @@ class CameraSharing(NodeService):
         coordinator = self._coordinator
         with self._lock:
             now_ns = loop_time_ns()
-            if coordinator.receive(peer.node_id, announcement, now_ns):
+            # Even without cameras, so that a peer that lists this node knows that it has started.
+            self._must_answer |= coordinator.last_announcement(peer.node_id) is None
+            if coordinator.receive(peer.node_id, announcement, now_ns) or self._must_answer:
                 self._loop.wake()
             for claim in announcement.claims:
                 if coordinator.lists(claim.camera, peer.node_id):
@@ -220,7 +223,9 @@ class CameraSharing(NodeService):
             coordinator.step(self._streaming_cameras(), now_ns, self._own_fitness())
             coordinator.spread(self._meter.measured, now_ns)
 
-        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)  # before cameras close
+        # The reports come before cameras close.
+        too_old = self._dialer.too_old
+        self.reports.update(coordinator, now_ns, is_revoked=is_revoked, too_old=too_old)
         self._apply_roles(now_ns, frame_clock_ns + LEASE_NS)
         self._announce(now_ns)
         if coordinator.is_leaving and not self._has_offers():
@@ -255,6 +260,8 @@ class CameraSharing(NodeService):
     def _announce(self, now_ns: int) -> None:
         """Sends all claims to all peers if that is due, and otherwise those that have changed."""
         is_due = now_ns - self._announced_ns >= ANNOUNCE_NS - STEP_NS // 2
+        must_answer = self._must_answer
+        self._must_answer = False
         measured = self._meter.measured
         claims = self._coordinator.own_claims(measured, now_ns)
         announced_before = self._announced
@@ -265,7 +272,7 @@ class CameraSharing(NodeService):
             claims = [
                 c for c in claims if announced_before.get(c.camera) != self._announced[c.camera]
             ]
-        if not claims and not (is_due and self._edits.revision):
+        if not claims and not must_answer and not (is_due and self._edits.revision):
             return
 
         announcement = Announcement(

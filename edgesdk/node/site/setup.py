@@ -19,7 +19,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
-from edgesdk.config.editing import check_editable, edit_config
+from edgesdk.config.editing import check_editable, edit_config, set_values
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
 from edgesdk.errors import EdgeError, UsageError
@@ -132,12 +132,7 @@ def _join_again(file: Path, config: Config, token: JoinToken) -> None:
     check_owner(file)
     bundle = site_folder(config) / f"node-{token.fingerprint.hex()[:8]}.bundle"
     seeds = join_cluster(token, store.node, bundle)
-
-    def change_cluster(document: Any) -> None:
-        document["cluster"]["bundle"] = str(bundle)
-        document["cluster"]["seeds"] = seeds
-
-    edit_config(file, change_cluster)
+    set_values(file, {("cluster", "bundle"): str(bundle), ("cluster", "seeds"): seeds})
 
 
 def reload_agent(file: Path) -> bool:
@@ -188,13 +183,8 @@ def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
         others = [node for node in camera.nodes if node not in nodes]
         if 0 < len(others) < len(camera.nodes):
             remaining[name] = others
-
-    def replace_lists(document: Any) -> None:
-        for name, others in remaining.items():
-            document["cameras"][name]["nodes"] = others
-
     if remaining:
-        edit_config(file, replace_lists)
+        set_values(file, {("cameras", name, "nodes"): names for name, names in remaining.items()})
     return list(remaining)
 
 

@@ -5,19 +5,16 @@ Without the cluster's authority it creates a new cluster, since no other node ha
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import tomlkit
 from msgspec.structs import replace
 
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import ApplicationConfig, Config, load_config
-from edgesdk.config.editing import edit_config
+from edgesdk.config.editing import set_values
 from edgesdk.config.reading import without_defaults
 from edgesdk.config.time_zones import machine_time_zone, rule_of
 from edgesdk.errors import EdgeError, UsageError
@@ -27,6 +24,7 @@ from edgesdk.node.site.entry_store import EntryStore, open_entry_store
 from edgesdk.node.site.overlay import merge_entries
 from edgesdk.node.site.setup import check_owner, is_connected, site_folder
 from edgesdk.runtime.programs import unpack_program, version_of_address
+from edgesdk.support.durations import format_period
 from edgesdk.support.files import write_atomically
 
 
@@ -74,7 +72,7 @@ def take_over(file: Path, *, is_partial: bool = False) -> Takeover:
             merged = _only_on(merged, store.node)
         tables = _changed_tables(own, merged)
         file.chmod(0o600)  # it is about to hold passwords
-        edit_config(file, partial(_write_tables, tables, _site_keys(own, merged, cluster_keys)))
+        set_values(file, _site_keys(own, merged, cluster_keys) | tables)
         store.note_takeover(fingerprint)
     except OSError as error:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
@@ -198,8 +196,6 @@ def _back_up(file: Path) -> Path:
     backups = (file.with_name(f"{file.name}.{number}.bak") for number in range(1, 10_000))
     backup = next(path for path in backups if not path.exists())
     write_atomically(backup, file.read_bytes(), mode=0o600, durable=True)
-    with suppress(OSError):
-        shutil.copystat(file, backup)
     return backup
 
 
@@ -239,38 +235,27 @@ def _changed_tables(own: Config, merged: Config) -> dict[tuple[str, ...], Any]:
     for section in ("cameras", "apps", "notifications"):
         for name, table in getattr(merged, section).items():
             if table != getattr(own, section).get(name):
-                tables[section, name] = without_defaults(table)
+                tables[section, name] = without_defaults(table) | _periods_in_days(table)
     if merged.home_assistant not in (None, own.home_assistant):
         tables["home_assistant",] = without_defaults(merged.home_assistant)
     return tables
 
 
+def _periods_in_days(table: object) -> dict[str, str]:
+    periods = {key: getattr(table, key, None) for key in ("keep", "results")}
+    return {key: format_period(period) for key, period in periods.items() if period}
+
+
 def _site_keys(
     own: Config, merged: Config, cluster_keys: Mapping[str, Any]
-) -> dict[tuple[str, str], Any]:
+) -> dict[tuple[str, ...], Any]:
     """Returns the single keys to write, by table and name. None removes one."""
-    keys = {("cluster", name): value for name, value in cluster_keys.items()}
+    keys: dict[tuple[str, ...], Any] = {
+        ("cluster", name): value for name, value in cluster_keys.items()
+    }
     zone = merged.node.time_zone
     if zone and rule_of(zone) != rule_of(own.node.time_zone or machine_time_zone()):
         keys["node", "time_zone"] = zone
     if merged.history is not None and merged.history != own.history:
-        keys["history", "results"] = without_defaults(merged.history.results)
+        keys["history", "results"] = _periods_in_days(merged.history).get("results")
     return keys
-
-
-def _write_tables(
-    tables: Mapping[tuple[str, ...], Any],
-    keys: Mapping[tuple[str, str], Any],
-    document: tomlkit.TOMLDocument,
-) -> None:
-    for (table, name), value in keys.items():
-        if value is None:
-            document[table].pop(name, None)
-        else:
-            document.setdefault(table, {})[name] = value
-
-    for (*sections, name), table in tables.items():
-        parent: Any = document
-        for section in sections:
-            parent = parent.setdefault(section, tomlkit.table(is_super_table=True))
-        parent[name] = table

@@ -299,7 +299,9 @@ class ModelManager:
         for variant in filter(card.is_present, card.variants):
             card.check_file(variant)  # peers may fetch it from this node
         known = KnownModel.of(card)
-        model = RemoteModel(card, known.variant, known.fingerprint, known.codec, obstacle)
+        model = RemoteModel(
+            card, known.variant, known.fingerprint, known.codec, obstacle, self.has_runtime(card)
+        )
         with self._lock:
             self.remote = {**self.remote, card.digest: model}
         return model
@@ -312,6 +314,10 @@ class ModelManager:
         if card is None:
             return self._sessions.has_device()
         return not self._sessions.obstacle(card, assume_files=True)
+
+    def awaited_cards(self) -> list[ModelCard]:
+        """Returns the models that the node leaves to its peers only for lack of their files."""
+        return [model.card for model in self.remote.values() if model.lacks_only_files]
 
     def must_download(self, card: ModelCard) -> bool:
         """Returns whether the node lacks the files of its own model *card*, and needs them."""

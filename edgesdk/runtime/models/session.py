@@ -117,6 +117,7 @@ class RemoteModel(KnownModel):
     """Describes a model that only peers can run; *obstacle* is why this node cannot."""
 
     obstacle: str
+    lacks_only_files: bool = False
 
 
 @dataclass(frozen=True, eq=False)

@@ -16,6 +16,7 @@ from edgesdk.integrations.notifications.rules import (
 )
 from edgesdk.integrations.object_events import ObjectEvent
 from edgesdk.node.integration_services import check_notifications
+from edgesdk.runtime.accounting.problem_log import ProblemLog
 
 SECOND = 10**9
 NOON = datetime(2026, 1, 1, 12)
@@ -105,6 +106,29 @@ def test_a_lasting_problem_is_reported_once_and_so_is_its_end():
         changes = watch.update(rules, {"door": reason}, at_s * SECOND, NOON)
         reports += [(at_s, change.reason) for change in changes]
     assert reports == [(55, "stalled"), (100, "")]
+
+
+@pytest.mark.parametrize("successor", ["peer", "next process"])
+def test_the_end_of_a_problem_is_reported_by_whoever_sees_it(tmp_path, successor):
+    rules = {"a": rule_with('problems = true\nafter = "0s"')}
+    first_log = ProblemLog(tmp_path)
+    assert ProblemWatch(first_log).update(rules, {"door": "down"}, 0, NOON)
+    if successor == "peer":
+        second_log = ProblemLog()
+        second_log.merge(*first_log.entries())
+    else:
+        first_log.save()
+        second_log = ProblemLog(tmp_path)
+
+    watch = ProblemWatch(second_log)
+    reports = []
+    for at_s, reason in {0: "", 10: "failing", 50: "failing", 60: "", 70: ""}.items():
+        changes = watch.update(rules, {"door": reason}, at_s * SECOND, NOON)
+        reports += [(at_s, change.reason) for change in changes]
+    assert reports == [(60, "")]
+
+    first_log.merge(*second_log.entries())
+    assert not first_log.is_open("a", "door")
 
 
 @pytest.mark.parametrize(

@@ -253,6 +253,37 @@ def test_a_node_starts_without_an_entry_that_has_become_unusable_and_takes_the_c
     wait_for(lambda: nodes.view("b"), "the corrected entry")
 
 
+def test_an_application_that_cannot_run_blocks_no_other_edit(nodes):
+    def cameras(*names, title="Door", broken=None):
+        tables = ""
+        for name in names:
+            model = nodes.folder / "only-on-a.toml" if name == broken else None
+            tables += nodes.door(title, model=model).replace("door", name)
+        return tables
+
+    nodes.write("a", cameras("door", "till"), is_editor=True)
+    nodes.write("b")
+    nodes.start("a")
+    nodes.start("b")
+    wait_for(lambda: nodes.view("b", "till"), "the entries")
+    nodes.running["b"].close()
+
+    card = nodes.folder / "only-on-a.toml"
+    card.write_text(write_detector(nodes.folder).read_text())
+    nodes.write("a", cameras("door", "yard", title="New", broken="door"), is_editor=True)
+    nodes.running["a"].reload()
+    entries = nodes.running["a"].node.host.source.entries
+    wait_for(lambda: "yard" in entries.latest.signed.index().cameras, "the revision")
+    card.rename(nodes.folder / "away")
+    nodes.start("b")
+    wait_for(lambda: "edit of camera door is not applied" in nodes.warnings("b"), "the warning")
+    assert nodes.view("b", "till") is None
+    assert nodes.view("b", "yard").title == nodes.view("b").title == "New"
+
+    (nodes.folder / "away").rename(card)
+    wait_for(lambda: nodes.view("b").watch[1]["model"] == str(card), "the retry", skip_s=1)
+
+
 def test_a_camera_opens_once_a_deployment_gives_it_an_application(nodes):
     camera = nodes.door().partition("apps.")[0]
     nodes.write("a", camera)

@@ -3,6 +3,7 @@
 import pytest
 
 from edgesdk.config import load_config
+from edgesdk.config.editing import set_values
 from edgesdk.node.site.setup import cameras_to_share, share_cameras
 
 CLUSTER = 'cluster.bundle = "b"  # mine\n'
@@ -37,3 +38,30 @@ def test_the_node_is_added_and_everything_else_stays(tmp_path, form, prefix, lin
     assert all(character in edited for character in original)
     assert link.is_symlink()
     assert target.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '# mine\n[cameras.door]\nuri = "a.mp4"\n[web]\nlisten = "127.0.0.1:1"\n',
+        '# mine\ncameras.door.uri = "a.mp4"\nweb.listen = "127.0.0.1:1"\n',
+        '# mine\ncameras = { door = { uri = "a.mp4" } }\nweb = { listen = "127.0.0.1:1" }\n',
+    ],
+)
+def test_tables_are_set_in_a_file_of_any_style(tmp_path, text):
+    file = tmp_path / "node.toml"
+    file.write_text(text)
+    params = {"zones": {"a b": [[0, 0], [1, 0], [1, 1]]}}
+    values = {
+        ("cameras", "door"): {"uri": "synthetic:"},
+        ("cameras", "yard.2"): {"uri": "synthetic:", "title": "Yard"},
+        ("apps", "door"): {"app": "edgesdk.programs:watch", "params": params},
+        ("node", "time_zone"): "JST-9",
+        ("web", "listen"): None,
+    }
+    set_values(file, values)
+    config = load_config(file)
+    assert [camera.uri for camera in config.cameras.values()] == ["synthetic:"] * 2
+    assert (config.apps["door"].params, config.node.time_zone) == (params, "JST-9")
+    assert config.web.listen is None
+    assert file.read_text().startswith("# mine\n")

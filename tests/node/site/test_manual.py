@@ -1,4 +1,4 @@
-"""The page "Add a second machine", as printed, on two machines of an emulated LAN."""
+"""The pages "Add a second machine" and "Replace a machine", as printed, on an emulated LAN."""
 
 import json
 import os
@@ -22,6 +22,10 @@ from tests.waiting import PATIENCE, wait_for
 
 PAGE = Path(__file__).parents[3] / "docs/start/second-machine.md"
 INVITE, JOIN = re.findall(r"```sh\n(.*)\n```", PAGE.read_text(encoding="utf-8"))
+REPLACING = (PAGE.parents[1] / "operation/replace-a-machine.md").read_text(encoding="utf-8")
+REMOVE, INVITE_AGAIN, JOIN_AGAIN, TAKE_OVER = "\n".join(
+    re.findall(r"```sh\n(.*?)\n```", REPLACING, re.S)
+).splitlines()
 STATUS = (
     "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/cameras').read().decode())"
 )
@@ -61,17 +65,22 @@ class Machine:
         outputs = door.get("applications", {}).get("door", {}).get("outputs", {})
         return door.get("camera", {}) | outputs.get("objects", {})
 
+    def join(self, editor):
+        token = re.search(r"EDGE-\S+", editor.run(INVITE_AGAIN).stdout)[0]
+        self.start(JOIN_AGAIN.replace("TOKEN", token))
+        self.wait_until(state="standby", title="Gate")
+
     def wait_until(self, **expected):
         wait_for(lambda: expected.items() <= self.door().items(), f"{expected}", every=0.5)
 
 
 @pytest.mark.slow
 @needs_namespaces
-def test_two_commands_give_a_site_that_survives_a_frozen_machine(tmp_path):
-    with Lan(2) as lan, ExitStack() as stack:
+def test_two_commands_give_a_site_that_survives_the_loss_of_either_machine(tmp_path):
+    with Lan(4) as lan, ExitStack() as stack:
         camera = stack.enter_context(closing(lan.call(lambda: MockCamera(lan.address(254)))))
         camera.people = [PORCH]
-        first, second = (Machine(lan, host, tmp_path, stack) for host in (1, 2))
+        first, second, third, fourth = (Machine(lan, n, tmp_path, stack) for n in range(1, 5))
         first.run(f"edgesdk init --no-test --camera door={camera.url} --camera desk=synthetic:")
         file = first.folder / "node.toml"
         params = f'deadline = "60s"\nparams = {{ model = "{write_detector(tmp_path)}", '
@@ -109,6 +118,19 @@ def test_two_commands_give_a_site_that_survives_a_frozen_machine(tmp_path):
         second.agent.kill()
         first.wait_until(state="streaming", total=2)
 
+        first_name, second_name = load_config(file).cameras["door"].nodes
+        assert first.run(REMOVE.replace("garage", second_name)).returncode == 0
+        assert load_config(file).cameras["door"].nodes == (first_name,)
+        third.join(first)
+
+        first.agent.kill()
+        third.wait_until(state="streaming", total=2)
+        takeover = third.run(TAKE_OVER)
+        assert "[cameras.door], [apps.door]" in takeover.stdout, takeover.stderr
+        fourth.join(third)
+        third.agent.terminate()
+        fourth.wait_until(state="streaming", total=2)
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -119,6 +141,14 @@ def test_two_commands_give_a_site_that_survives_a_frozen_machine(tmp_path):
         (["invite", "--config", "absent.toml"], "No such file"),
         (["invite", "--config", "member.toml"], "does not hold its cluster's authority"),
         (["invite", "--config", "locked.toml"], "read-only"),
+        (["cluster", "take-over", "--config", "member.toml"], "received no shared cameras"),
+        (
+            ["cluster", "add", "x", "--config", "member.toml"],
+            "first run: edgesdk cluster take-over",
+        ),
+        (["cluster", "status", "--config", "locked.toml"], "is in no cluster"),
+        (["cluster", "remove", "x", "--dir", "d", "--config", "member.toml"], "exclude each other"),
+        (["cluster", "init"], "expected either DIRECTORY"),
         (["join", "--config", "new.toml"], "in no cluster yet"),
         (["join", "EDGE-1234", "--config", "new.toml"], "incomplete join token"),
         (["join", "TOKEN", "--config", "new.toml"], "refused"),

@@ -1,0 +1,120 @@
+"""An editor signs away no entry that it has not seen, and a survivor can become the editor."""
+
+# ruff: noqa: F811 - pytest finds the imported fixtures by their names
+
+import shutil
+
+import pytest
+
+from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.config import load_config
+from edgesdk.errors import UsageError
+from edgesdk.node.site import invitation
+from edgesdk.node.site.takeover import take_over
+from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+RULE = 'notifications.phone.url = "http://phone.invalid/{}"\nnotifications.phone.problems = true\n'
+
+
+def camera(site, name, **options):
+    return site.door(**options).replace("door", name)
+
+
+def start_pair(nodes, tables):
+    nodes.write("a", tables, is_editor=True)
+    nodes.write("b")
+    nodes.start("a")
+    nodes.start("b")
+    wait_for(lambda: list((nodes.folder / "b" / "site").glob("cameras-*")), "the entry")
+
+
+@pytest.mark.parametrize("has_state", [True, False])
+def test_a_restored_editor_keeps_the_edits_that_its_backup_lacks(nodes, has_state):
+    start_pair(nodes, nodes.door() + RULE.format("old"))
+    state = nodes.folder / "a" / "site"
+    shutil.copytree(state, nodes.folder / "backup")
+    edited = nodes.door("Gate") + camera(nodes, "till") + RULE.format("new")
+    nodes.write("a", edited, is_editor=True)
+    nodes.running["a"].reload()
+    wait_for(lambda: nodes.view("b", "till"), "the edit")
+
+    nodes.running["a"].close()
+    shutil.rmtree(state)
+    if has_state:
+        shutil.copytree(nodes.folder / "backup", state)
+    nodes.write("a", nodes.door() + camera(nodes, "yard") + RULE.format("old"), is_editor=True)
+    nodes.start("a")
+    wait_for(lambda: "(door, till)" in nodes.warnings("a"), "the warning")
+    assert nodes.view("a").title == nodes.view("b").title == "Gate"
+    assert nodes.view("b", "till")
+
+    take_over(nodes.folder / "a.toml")
+    nodes.running["a"].reload()
+    wait_for(
+        lambda: nodes.view("b", "yard") and "take-over" not in nodes.warnings("a"), "the merge"
+    )
+    config = load_config(nodes.folder / "a.toml")
+    assert (config.cameras["door"].title, len(config.cameras)) == ("Gate", 3)
+    assert config.notifications["phone"].url.endswith("new")
+    with pytest.raises(UsageError, match="has the latest settings"):
+        take_over(nodes.folder / "a.toml")
+
+
+def test_a_survivor_that_gets_the_authority_keeps_the_cameras_and_the_cluster(nodes):
+    start_pair(nodes, nodes.door())
+    with pytest.raises(UsageError, match="a, which edits the shared cameras, is still running"):
+        take_over(nodes.folder / "b.toml")
+    nodes.running["a"].close()
+    nodes.running["b"].close()
+
+    nodes.write("b", is_editor=True)
+    nodes.start("b")
+    wait_for(lambda: "(door)" in nodes.warnings("b"), "the warning")
+    assert nodes.view("b")
+    assert take_over(nodes.folder / "b.toml").left_behind is None
+    nodes.running["b"].reload()
+    wait_for(lambda: "take-over" not in nodes.warnings("b"), "the takeover")
+    assert nodes.view("b").nodes == ("a", "b")
+
+
+def test_a_takeover_without_the_authority_keeps_the_site_in_a_new_cluster(nodes):
+    others = camera(nodes, "till", nodes=("a", "c"))
+    start_pair(nodes, nodes.door() + others + RULE.format("x"))
+    site_id = nodes.running["b"].node.host.source.site_id()
+    nodes.running["a"].close()
+    nodes.running["b"].close()
+
+    file = nodes.folder / "b.toml"
+    text = file.read_text()
+    with pytest.raises(UsageError, match="no usable entry of till"):
+        take_over(file)
+    assert file.read_text() == text
+
+    takeover = take_over(file, is_partial=True)
+    assert (takeover.left_behind, takeover.backup.read_text()) == (["c"], text)
+    config = load_config(file)
+    editor_config = load_config(nodes.folder / "a.toml")
+    assert config.apps == {"door": editor_config.apps["door"]}
+    assert config.notifications == editor_config.notifications
+    assert Credentials.load(config.cluster.bundle).fingerprint != site_id
+    assert file.stat().st_mode & 0o777 == 0o600
+
+    nodes.start("b")
+    nodes.wait_for_owner("b", "b")
+    assert nodes.running["b"].node.host.source.site_id() == site_id
+
+
+@pytest.mark.parametrize(("cameras", "name"), [([], "b-2"), (["door"], "b")])
+def test_a_listed_name_is_reused_only_by_an_invitation_for_its_cameras(nodes, cameras, name):
+    nodes.write("a", nodes.door(), is_editor=True)
+    nodes.write("b")
+    nodes.authority.remove("b")
+    file = nodes.folder / "a.toml"
+    token = invitation.open_invitation(file, cameras, "127.0.0.1", nodes.folder / "log")
+    join_cluster(JoinToken.parse(token), "b", nodes.folder / "new.bundle")
+    assert Credentials.read(nodes.folder / "new.bundle").node_id == name
+    assert load_config(file).cameras["door"].nodes == ("a", "b")
