@@ -194,7 +194,9 @@ def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
     """Repeats the last whole day before the camera's first one."""
     template = hour_folder(camera, end_ns - DAY).parent
     counted = count_day(
-        str(template), lambda files: (updated(files, read_cache(files)).header.counts, "")
+        str(template),
+        lambda files: (updated(files, read_cache(files)).header.counts, ""),
+        lambda _: {},
     )
     line = counted.counters["people"]["line"]
     for days_ago in range(days + 1, YEAR_DAYS):
@@ -205,7 +207,7 @@ def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
         without_video = shutil.ignore_patterns("*.mp4", FRAMES_FILE, "counts.cache")
         shutil.copytree(template, folder, copy_function=os.link, ignore=without_video)
 
-        day = count_day(str(folder), lambda _: ({}, ""))
+        day = count_day(str(folder), lambda _: ({}, ""), lambda _: {})
         analysed = [(start_ns // 1000, (start_ns + DAY) // 1000)]
         day.counters["people"]["line"] = SlotCounts("line", line.counts, analysed, [])
         save_day(str(folder), day)
