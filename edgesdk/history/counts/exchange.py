@@ -319,11 +319,14 @@ class CountExchange(NodeService):
 
         self._store(msgspec.structs.replace(listing.copy, camera=camera))
         own_checksums, _ = self._checksums(camera, math.inf)
-        for day_us in _differing_days(listing.days, own_checksums, self._counts(camera).oldest_us):
+        days_us = _differing_days(listing.days, own_checksums, self._counts(camera).oldest_us)
+        for day_us in days_us:
             reply = None if self._fetcher.is_stopped else fetch(_Request(camera=camera, day=day_us))
             if reply is None:
                 return _RETRY_S
             self._store(msgspec.structs.replace(reply.copy, camera=camera))
+        if len(days_us) > 1:
+            self._checksums(camera, math.inf)  # caches those days before a report needs them
         return _COMPARE_S if listing.is_complete else _RETRY_S
 
 
