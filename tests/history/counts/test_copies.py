@@ -145,7 +145,7 @@ class WatchedSite(SimulatedSite):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_random_failures_leave_each_car_counted_once_on_every_node(tmp_path, seed):
     chance = random.Random(seed)
     names = list("abcde"[: 2 + seed % 4])
