@@ -44,3 +44,9 @@ def wait_for(
         time.sleep(max(every, min(0.2, 4 * (now - began))))
         began = time.monotonic()
     return found
+
+
+def worker_pid(supervisor, camera):
+    """Returns the pid of a capture worker. Frames may precede it, and a signal to the 0 that stands
+    for it until then would end the whole test run."""
+    return wait_for(lambda: supervisor.status(camera).pid, "the worker's pid")

@@ -20,7 +20,7 @@ from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.readers.synthetic import read_index
 from edgesdk.core.ring import Frame, RingMissing, RingReader, RingWriter
 from edgesdk.errors import UsageError
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, wait_for, worker_pid
 
 from .conftest import Cameras, Server
 
@@ -80,7 +80,7 @@ def test_a_fast_file_goes_on_behind_the_frame_at_which_its_worker_died(
 
     def visit(frame: Frame) -> tuple[int, int]:
         if frame.sequence == 15:
-            killed.append(cameras.supervisor.status(name).pid)
+            killed.append(worker_pid(cameras.supervisor, name))
             os.kill(killed[0], blow)
         return index_of(frame), frame.sequence
 
@@ -121,7 +121,7 @@ def test_a_worker_that_hangs_is_killed_and_replaced(
     cameras.read(name, count=3)
     monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
     frozen = time.monotonic()
-    os.kill(cameras.supervisor.status(name).pid, signal.SIGSTOP)
+    os.kill(worker_pid(cameras.supervisor, name), signal.SIGSTOP)
     status = cameras.wait_state(name, "reconnecting", since=frozen)
     monkeypatch.undo()  # the next worker may take longer to start
     assert "silent" in (status.reason or "")

@@ -20,7 +20,7 @@ from edgesdk.history.store.values import KeptValue, write_values
 from tests.history.conftest import NEVER
 from tests.history.stored import HOUR, NOW, SECOND
 from tests.history.test_faults import jpeg
-from tests.waiting import wait_for
+from tests.waiting import wait_for, worker_pid
 
 
 class MjpegCamera(http.server.BaseHTTPRequestHandler):
@@ -58,7 +58,7 @@ def test_the_index_follows_the_results_across_restarts_of_the_worker(tmp_path):
                     segment.unlink()
             if fault:
                 ending = signal.SIGTERM if fault == "terminate" else signal.SIGKILL
-                os.kill(supervisor.status("door").pid, ending)
+                os.kill(worker_pid(supervisor, "door"), ending)
     server.shutdown()
     indexes = [np.fromfile(file, FRAME_ROW) for file in tmp_path.glob("past/door/*/*/frames")]
     rows, live = np.concatenate(indexes), results()
