@@ -70,6 +70,7 @@ class ClipEncoder:
         self._space = default_colour_space(*self._size)
         self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
         self._output = output
+        self._has_failed = False
         self._stream = self._add_stream(step_us, is_preview=bool(preview))
 
         self._overlay_of = overlay
@@ -148,13 +149,18 @@ class ClipEncoder:
         return self._size[0] - self._inner[0], self._size[1] - self._inner[1]
 
     def close(self) -> None:
-        """Writes the frames that the encoder still holds."""
-        self._write(None)
+        """Writes the frames that the encoder still holds, unless a write has failed."""
+        if not self._has_failed:  # FFmpeg's muxer may crash if it is used after an error
+            self._write(None)
 
     def _write(self, frame: Any) -> None:
-        for packet in self._stream.encode(frame):
-            packet.duration = self._step
-            self._output.mux_one(packet)
+        try:
+            for packet in self._stream.encode(frame):
+                packet.duration = self._step
+                self._output.mux_one(packet)
+        except BaseException:
+            self._has_failed = True
+            raise
 
 
 def _as_yuv(

@@ -109,7 +109,7 @@ def test_the_command_writes_one_video_per_camera(make_clip, in_process, cards):
 def test_a_video_that_cannot_be_written_is_an_error(video, message, make_clip, in_process, cards):
     Path("app.py").write_text(APP.format(model=cards.cells))
     Path("full.mp4").symlink_to("/dev/full")
-    clip = make_clip(10)
+    clip = make_clip(20)  # more than the encoder holds back, so that a write fails before the end
     source = clip.read_bytes()
     code, _, errors = in_process("run", "app.py", "--camera", f"a={clip}", "--video", video)
     assert code != 0
