@@ -274,11 +274,16 @@ class Coordinator:
             age_ms = (now_ns - role.since_ns) // MILLISECOND
             cost = measured.costs.get(camera, 0.0) if self.runs(camera) else 0.0
             faults = self._faults[camera]
-            claims.append(
-                Claim(
-                    camera, role.state, age_ms, role.successor, cost, 0, faults.present, faults.past
-                )
+            claim = Claim(
+                camera,
+                role.state,
+                age_ms,
+                role.successor,
+                cost,
+                faults=faults.present,
+                past_faults=faults.past,
             )
+            claims.append(claim)
         return claims
 
     def view(self, camera: str, now_ns: int) -> SharedCameraView:

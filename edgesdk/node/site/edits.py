@@ -66,6 +66,8 @@ class SharedEdits(NodeService):
         self._agent = agent
         self._member = member
         self._store = store
+        cluster = agent.own_config.cluster
+        self._bundle = None if cluster is None else cluster.bundle
         self._reloading = reloading
         self.revision = 0 if store.latest is None else store.latest.signed.index().revision
         self.on_revision: Callable[[], object] = lambda: None
@@ -139,6 +141,10 @@ class SharedEdits(NodeService):
 
     def _update(self) -> str:
         """Does what is due, and returns why that has failed."""
+        cluster = self._agent.own_config.cluster
+        if cluster is not None and cluster.bundle != self._bundle:
+            return ""  # it may belong to another cluster, which takes a restart
+
         problems = []
         try:
             self._fetch()
