@@ -177,7 +177,7 @@ def test_closing_stops_a_camera_whose_removal_is_still_queued(
     ring = f"test-{os.getpid()}-queued"
     group.add("door", parse_source("synthetic:"), ring=ring)
     wait_for(lambda: group.status("door").frames, "a frame")
-    pid = group.status("door").pid
+    pid = worker_pid(group, "door")
 
     def remove_and_begin_closing() -> None:
         monkeypatch.undo()
@@ -290,10 +290,10 @@ def test_a_worker_is_small_and_stays_so(
     path = make_video(tmp_path / "hd.mp4", "libx264", width=1280, height=720, frames=30)
     name = cameras.add(f"{path}?loop=1&pace=fast")
     cameras.read(name, count=40)
-    small = private_kilobytes(cameras.supervisor.status(name).pid)
+    small = private_kilobytes(worker_pid(cameras.supervisor, name))
     assert small < 70 * 1024
     cameras.read(name, count=300)
-    assert private_kilobytes(cameras.supervisor.status(name).pid) < small + 4 * 1024
+    assert private_kilobytes(worker_pid(cameras.supervisor, name)) < small + 4 * 1024
 
 
 def private_kilobytes(pid: int) -> int:
@@ -331,7 +331,7 @@ def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
     name = cameras.add("synthetic:?fps=50")
     cameras.read(name, count=3)
     monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
-    pid = cameras.supervisor.status(name).pid
+    pid = worker_pid(cameras.supervisor, name)
     away = threading.Event()
 
     def be_away() -> None:

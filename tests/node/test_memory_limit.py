@@ -21,7 +21,7 @@ from edgesdk.support.child import Child
 from tests.history.scenes import record
 from tests.history.sql.test_packing import store
 from tests.history.video.test_export import START, export
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, wait_for, worker_pid
 
 MB = 1_000_000
 
@@ -111,5 +111,5 @@ def test_the_kernel_kills_a_capture_worker_before_the_node(cards):
     app = edge.app(name="cells")(lambda camera: camera.detect(cards.cells))
     with Node([app], {"door": "synthetic:?fps=5"}) as node:
         wait_for(lambda: node.snapshot().cameras["door"].frames)
-        pid = node.supervisor.status("door").pid
+        pid = worker_pid(node.supervisor, "door")
         assert int(Path(f"/proc/{pid}/oom_score_adj").read_text()) == 800

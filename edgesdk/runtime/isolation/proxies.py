@@ -223,8 +223,9 @@ class WorkerStep:
                 self._worker = worker
                 self._is_first = True
 
-            predecessor, self._predecessor = self._predecessor, None
+            predecessor = self._predecessor
             state = None if predecessor is None else predecessor._hand_over()
+            self._predecessor = None  # only now, or a reload could stop that worker meanwhile
             if isinstance(state, bytes):
                 try:
                     self._call(worker, "take_over", state)

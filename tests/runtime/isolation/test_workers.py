@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import textwrap
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,8 +21,9 @@ from edgesdk.graph import FrameInfo, FrameView, compile_applications, load_appli
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.pipeline.operator_state import export_states
-from tests.waiting import wait_for
+from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -287,6 +289,30 @@ def test_state_survives_an_edit_of_the_file_and_can_be_exported(bench: Bench) ->
     graphs, runner = [node.feeds["door"].pipeline.graph], node.inference.operator_runner
     bundle = export_states(graphs, [("moving", "door")], node.dispatcher, runner, 60)
     assert bundle.states[0].state["calls"] > 10
+
+
+def test_a_reload_waits_for_a_state_that_a_frame_is_fetching(bench: Bench, monkeypatch) -> None:
+    is_fetching = threading.Event()
+    has_reloaded = threading.Event()
+    hand_over = WorkerStep._hand_over
+    finish_succession = WorkerStep.finish_succession
+
+    def hand_over_slowly(step):
+        is_fetching.set()
+        has_reloaded.wait(1)  # only a reload that does not wait for the state ends this early
+        return hand_over(step)
+
+    def finish_after_the_frame(step):
+        assert is_fetching.wait(PATIENCE)
+        finish_succession(step)
+
+    bench.run(plain=COUNTER)
+    calls = output(bench.next("plain", count=3))["calls"]
+    monkeypatch.setattr(WorkerStep, "_hand_over", hand_over_slowly)
+    monkeypatch.setattr(WorkerStep, "finish_succession", finish_after_the_frame)
+    bench.run(plain=f"# edited{COUNTER}")
+    has_reloaded.set()
+    assert output(bench.next("plain"))["calls"] > calls
 
 
 def test_ids_are_those_of_the_imported_application(tmp_path: Path) -> None:
