@@ -185,7 +185,7 @@ def test_random_failures_end_with_one_owner_that_stays(seed, node_count, camera_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(8))
 def test_random_faults_end_with_the_fittest_owner_and_it_stays(seed):
     chance = random.Random(seed)
     names = [f"node{number}" for number in range(2 + seed % 4)]

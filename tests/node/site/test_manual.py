@@ -68,7 +68,8 @@ class Machine:
     def join(self, editor):
         token = re.search(r"EDGE-\S+", editor.run(INVITE_AGAIN).stdout)[0]
         self.start(JOIN_AGAIN.replace("TOKEN", token))
-        self.wait_until(state="standby", title="Gate")
+        wait_for(lambda: self.door().get("owner"), "its claim", every=0.5)  # it may get the camera
+        assert self.door()["title"] == "Gate"
 
     def wait_until(self, **expected):
         wait_for(lambda: expected.items() <= self.door().items(), f"{expected}", every=0.5)
@@ -95,9 +96,7 @@ def test_two_commands_give_a_site_that_survives_the_loss_of_either_machine(tmp_p
         token = re.search(r"EDGE-\S+", invitation)[0]
         assert JOIN.replace("TOKEN", token) in invitation
         second.start(JOIN.replace("TOKEN", token))
-        second.wait_until(
-            state="standby", owner=wait_for(lambda: first.door().get("owner"), every=0.5)
-        )
+        wait_for(lambda: second.door().get("owner"), "its claim", every=0.5)
         assert re.findall("#.*", file.read_text()) == comments
         assert file.stat().st_mode & 0o777 == 0o600
         assert len(load_config(file).cameras["door"].nodes) == 2
