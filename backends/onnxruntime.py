@@ -199,6 +199,8 @@ class OnnxRuntime(PackageBackend):
         options.intra_op_num_threads = threads
         options.inter_op_num_threads = 1
         options.log_severity_level = _LOG_FATAL_ONLY
+        # On the CPU, a pattern's block adds a quarter to a small model's memory, and no speed.
+        options.enable_mem_pattern = device != "CPU"
         # Spinning threads would take CPU time from decoding the next frame.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         options.add_session_config_entry(_RECORD_ASSIGNMENT_KEY, "1")

@@ -23,6 +23,8 @@ ACCELERATOR_FILES = (
     *("apex_*", "hailo*", "h1x-*", "rknpu"),
 )
 """The patterns under ``/dev`` of the files that accelerators' drivers create."""
+CPU_RUNTIMES = {"litert": "ai_edge_litert", "onnxruntime": "onnxruntime", "openvino": "openvino"}
+"""The backends that have only the CPU without such a driver, each with its runtime's module."""
 
 
 @dataclass

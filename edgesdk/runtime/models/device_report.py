@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from edgesdk.errors import EdgeError
 from edgesdk.inference import discover
 from edgesdk.inference.backend import PROCESSOR, device_errors
-from edgesdk.inference.discovery import accelerator_files, declared_devices
+from edgesdk.inference.discovery import CPU_RUNTIMES, accelerator_files, declared_devices
 from edgesdk.support.snapshot import PoolDevice
 
 if TYPE_CHECKING:
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 _MAX_REASON = 600  # characters; the report is sent to a peer every second
 _REFRESH_S = 60.0
 _RARE_FORMATS = {".ort", ".pb", ".xml"}
-# Without an accelerator's driver they have only the CPU, so importing them would waste memory.
-_CPU_RUNTIMES = ("litert", "onnxruntime", "openvino")
 _EVERY_MODEL = ""  # the key in PoolDevice.unused for a device that can run nothing
 
 
@@ -138,8 +136,8 @@ def _list_devices(backends: Collection[str]) -> dict[str, _PhysicalDevice]:
     for entry in discover():
         if backends and entry.name not in backends and not declared_devices(entry.name):
             continue
-        if entry.name in _CPU_RUNTIMES and not accelerator_files():
-            continue
+        if entry.name in CPU_RUNTIMES and not accelerator_files():
+            continue  # importing it would waste memory
         if entry.backend is None or not entry.probe().available:
             continue
         suffixes = set(getattr(entry.backend, "suffixes", ())) - _RARE_FORMATS

@@ -143,6 +143,8 @@ def prepare_models(
     for digest, card in cards.items():
         _raise_if_cancelled(cancel)
         progress(f"loading {card.name}", None)
+        if standing:  # a short run would rather start sooner
+            manager.compare_runtimes(card, cancel)
         loaded[digest] = manager.own(
             card,
             batches=BATCHES if standing else _batches_wanted(plan, digest),
@@ -294,6 +296,13 @@ class ModelManager:
         return self.load(
             card, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
         )
+
+    def compare_runtimes(self, card: ModelCard, cancel: threading.Event) -> None:
+        """Spares the first load of *card* the memory of the slower runtimes. Raises Cancelled."""
+        if card.digest not in self.models and self._device is None:
+            with self._one_at_a_time:
+                self._sessions.compare_in_child(card, cancel)
+            _raise_if_cancelled(cancel)
 
     def _leave_to_peers(self, card: ModelCard, obstacle: str) -> RemoteModel:
         for variant in filter(card.is_present, card.variants):

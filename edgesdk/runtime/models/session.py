@@ -47,6 +47,7 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.cpu_comparison import CpuComparison
 from edgesdk.runtime.models.device_report import DeviceReport
+from edgesdk.runtime.models.runtime_comparison import load_in_child, may_spare_an_import
 
 log = logging.getLogger(__name__)
 
@@ -295,7 +296,8 @@ class ModelLoader:
         """
         self._preferred = tuple(backends)
         self._store = store
-        self._speeds = BenchmarkCache(speeds or Path(os.devnull))
+        self._speeds_file = speeds or Path(os.devnull)
+        self._speeds = BenchmarkCache(self._speeds_file)
         self._loaded: dict[str, LoadedModel] = {}
         self._comparison = CpuComparison()
         self.devices = DeviceReport(self._preferred)
@@ -369,6 +371,24 @@ class ModelLoader:
         for name, refusal in failures.items():
             log.warning("%s does not run on %s: %s", card.name, name, refusal)
         return loaded
+
+    def compare_in_child(self, card: ModelCard, cancel: threading.Event) -> None:
+        """Finds the fastest runtime for *card* without importing any, unless that was tried."""
+        attempt_key = f"{card.digest} compared {self._conditions()}"
+        if self._preferred or self._speeds.get(attempt_key) or not may_spare_an_import(card):
+            return
+
+        new_loader = partial(
+            ModelLoader,
+            threads=self.initial_threads,
+            parallel=self._parallel,
+            store=self._store,
+            speeds=self._speeds_file,
+        )
+        load_in_child(new_loader, card, cancel)
+        self._speeds = BenchmarkCache(self._speeds_file)
+        if not cancel.is_set():
+            self._speeds.put(attempt_key, 1)
 
     def obstacle(self, card: ModelCard, *, assume_files: bool = False) -> str:
         """Returns why no backend can even try to load *card*; empty if one can. Thread-safe."""
@@ -477,8 +497,11 @@ class ModelLoader:
         return bool(self._speeds.get(self._loser_key(card, backend)))
 
     def _loser_key(self, card: ModelCard, backend: str) -> str:
-        threads = f"{self.initial_threads}/{self._parallel}"
-        return f"{card.digest} {backend} lost {threads} {installation_id()}"
+        return f"{card.digest} {backend} lost {self._conditions()}"
+
+    def _conditions(self) -> str:
+        """Returns what a comparison of runtimes depends on, besides the model."""
+        return f"{self.initial_threads}/{self._parallel} {installation_id()}"
 
     def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
         backend = option.backend

@@ -1,6 +1,7 @@
 """A node loads only the runtimes, sizes and devices that serve it, and that fit its memory."""
 
 import queue
+import subprocess
 import threading
 
 import pytest
@@ -12,6 +13,7 @@ from edgesdk.models import load_card, memory
 from edgesdk.runtime.models import session
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
+from edgesdk.support.child import python_command
 from tests.runtime.models.test_deferred_batches import Bench
 from tests.runtime.models.test_session import card_for
 from tests.runtime.models.test_smaller_inputs import write_detector
@@ -54,6 +56,26 @@ def test_a_runtime_that_lost_is_left_alone_until_it_is_needed(cards, tmp_path, m
 
     monkeypatch.setattr(BACKENDS[winner], "load", fail)
     assert backend_of(card, speeds) == loser
+
+
+FIRST_START = """\
+import pathlib, threading
+from edgesdk.models import load_card
+from edgesdk.runtime.models import runtime_comparison, session
+runtime_comparison.accelerator_files = list
+card = load_card(sys.argv[1])
+loader = session.ModelLoader(threads=1, speeds=pathlib.Path(sys.argv[2]))
+loader.compare_in_child(card, threading.Event())
+print(loader.load(card).spec.backend, *{"onnxruntime", "openvino"} & sys.modules.keys())
+"""
+
+
+@pytest.mark.cold_start
+def test_a_first_start_imports_only_the_fastest_runtime(cards, tmp_path):
+    card = card_for(cards, tmp_path, '["onnxruntime", "openvino"]')
+    command = python_command(FIRST_START, str(card.path), str(tmp_path / "speeds.json"))
+    winner, *imported = subprocess.check_output(command, text=True, timeout=PATIENCE).split()
+    assert imported == [winner]
 
 
 def test_an_unexpected_exception_costs_only_its_device(cards, tmp_path, monkeypatch):

@@ -1,0 +1,66 @@
+"""Times a model's runtimes in a child process, so that the node imports only the fastest.
+
+A runtime cannot be unloaded, and one that has lost would keep up to 100 MB until the next start.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import pickle
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any
+
+from edgesdk.inference import discover
+from edgesdk.inference.discovery import CPU_RUNTIMES, accelerator_files, all_declared_devices
+from edgesdk.models.card import ModelCard
+from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+
+log = logging.getLogger(__name__)
+
+_CANCEL_POLL_S = 0.1
+
+
+def may_spare_an_import(card: ModelCard) -> bool:
+    """Returns whether several runtimes compete for *card* on the CPU alone, and one of them is not
+    imported yet."""
+    backends: set[str] = set()
+    for variant in filter(card.is_present, card.variants):
+        backends.update(variant.backends)
+    if not backends <= CPU_RUNTIMES.keys() or accelerator_files() or all_declared_devices():
+        return False
+
+    backends &= {entry.name for entry in discover() if entry.backend is not None}
+    modules = {CPU_RUNTIMES[backend] for backend in backends}
+    imported = modules & sys.modules.keys()
+    others = [module for module in modules - imported if importlib.util.find_spec(module)]
+    return bool(others) and len(imported) + len(others) > 1
+
+
+def load_in_child(new_loader: Callable[[], Any], card: ModelCard, cancel: threading.Event) -> None:
+    """Has the ``ModelLoader`` of the picklable *new_loader* load *card*, and so cache its timings.
+
+    It raises nothing, since the node's own load reports a faulty model.
+    """
+    try:
+        with closing(Child(f"{__name__}:_load")) as child:
+            try:
+                child.send(pickle.dumps((new_loader, card)))
+                while not cancel.is_set():
+                    with suppress(ChildTimeout):
+                        child.receive(time.monotonic() + _CANCEL_POLL_S)
+                        return
+            finally:
+                child.kill()
+    except (ChildFailure, OSError) as error:
+        log.debug("the runtimes of %s were not compared in a child: %s", card.name, error)
+
+
+def _load(request: bytes) -> bytes:
+    new_loader, card = pickle.loads(request)  # noqa: S301 (from the parent)
+    new_loader().load(card)
+    return b""
