@@ -9,7 +9,6 @@ import typer
 
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
 from edgesdk.errors import UsageError
-from edgesdk.support import aliases
 from edgesdk.support.records import print_line
 
 __all__ = ["adapt"]
@@ -102,6 +101,3 @@ _OUTCOME_MESSAGES = {
     "refused": "the new scores are no better and were discarded",
     "undone": "the latest adaptation was reverted",
 }
-
-
-aliases.forward_moved_names(__name__)

@@ -20,7 +20,6 @@ from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.options import Json, ResultsFile, Verbose, duration_option
 from edgesdk.node.host.notify import ServiceManager
 from edgesdk.node.host.status import publish_status
-from edgesdk.support import aliases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -304,6 +303,3 @@ def _status(running: RunningNode) -> str:
     pipelines = node.pipeline_manager
     standby = f" ({len(pipelines.standby)} more on standby)" if pipelines.standby else ""
     return f"{pipelines.cameras} cameras{standby}, {len(node.model_manager.models)} models"
-
-
-aliases.forward_moved_names(__name__)

@@ -10,7 +10,6 @@ from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import BackendUnavailable, UsageError
 from edgesdk.fleet.profiling.bench import BenchDocument, benchmark
 from edgesdk.inference import LoadOptions
-from edgesdk.support import aliases
 from edgesdk.support.records import print_line
 
 
@@ -120,6 +119,3 @@ def _show(document: BenchDocument) -> None:
     if document.models:
         console.print(table)
     console.print(*notes, sep="\n")
-
-
-aliases.forward_moved_names(__name__)

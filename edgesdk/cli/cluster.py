@@ -25,7 +25,7 @@ from edgesdk.cluster.administration import (
     status_collector,
 )
 from edgesdk.errors import ClusterError, UsageError
-from edgesdk.support import aliases, deprecated
+from edgesdk.support import deprecated
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
@@ -433,6 +433,3 @@ def top(
     # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
     bundle = administrator_bundle(bundle, config) or default_folder() / "operator.bundle"
     replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)
-
-
-aliases.forward_moved_names(__name__)

@@ -11,7 +11,6 @@ import typer
 from edgesdk.errors import BackendUnavailable, CaptureError, ClusterError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
 from edgesdk.node.diagnostics.machine import backend_checks, conformance_checks, examine
-from edgesdk.support import aliases
 from edgesdk.support.records import Check, encode, print_line
 
 REPORT = "edgesdk-report.json"
@@ -185,6 +184,3 @@ def show_camera(document: CameraDoctorDocument) -> None:
         console.print("Default URLs by manufacturer (none of them delivered a frame):")
         for make, address in document.addresses.items():
             console.print(Text(f"  {make}: {address}"))
-
-
-aliases.forward_moved_names(__name__)

@@ -47,7 +47,6 @@ from edgesdk.fleet.providers.sources import (
 )
 from edgesdk.models import ModelRegistry
 from edgesdk.planner import Plan, solve
-from edgesdk.support import aliases
 from edgesdk.support.records import print_line
 
 __all__ = ["managed_streams"]
@@ -250,6 +249,3 @@ def _summary(document: ManageDocument) -> str:
 
 def _print_event(message: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
-
-
-aliases.forward_moved_names(__name__)

@@ -31,7 +31,7 @@ from edgesdk.planner.paper_tables import paper_document
 from edgesdk.planner.plan_file import PlanInput
 from edgesdk.planner.prices import prices_document
 from edgesdk.planner.what_if import answer_what_if
-from edgesdk.support import aliases, deprecated
+from edgesdk.support import deprecated
 from edgesdk.support.records import print_line
 
 __all__ = ["problem_and_input"]
@@ -261,6 +261,3 @@ def _show_prices(*, refresh: bool, as_json: bool) -> None:
             cells = "".join(f"{'-' if usd is None else format(usd, '.4g'):>14}" for usd in dollars)
             print(f"{name:16}{kind.cpu:6g}{kind.memory:8.1f}{cells}")
     print(f'to use a price in a plan file: price = "ec2:{regions[0]}/{name}"')
-
-
-aliases.forward_moved_names(__name__)

@@ -24,7 +24,6 @@ from edgesdk.cli.options import (
 )
 from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
 from edgesdk.node.host.settings import at_rate, named_cameras, parse_params, run_settings
-from edgesdk.support import aliases
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node
@@ -204,6 +203,3 @@ def check_written(summary: RunSummary | DemoSummary) -> None:
 def _check_positive(option: str, value: float | None) -> None:
     if value is not None and not value > 0:
         raise UsageError(f"{option} is {value:g}; expected a number above 0")
-
-
-aliases.forward_moved_names(__name__)

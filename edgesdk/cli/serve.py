@@ -36,7 +36,6 @@ from edgesdk.integrations.pool.setup import (
     switch_verdict,
 )
 from edgesdk.node.host.service import REMOVE_SERVICE, check_installable, install_service
-from edgesdk.support import aliases
 from edgesdk.support.time_units import MILLISECOND
 
 __all__ = ["invite", "join", "page_address", "serve"]
@@ -412,6 +411,3 @@ def invite_command(
         return
     issued = Authority(authority).add(client, role="client", out=Path(f"{client}.bundle"))
     print(*issued_lines(issued), sep="\n")
-
-
-aliases.forward_moved_names(__name__)

@@ -33,12 +33,10 @@ def test_each_former_path_has_the_names_of_its_new_modules():
 @pytest.mark.parametrize(
     ("statement", "warning"),
     [
-        ("import edgesdk.runtime.ledger", "edgesdk.runtime.accounting.ledger"),
-        ("from edgesdk.runtime import ledger", "edgesdk.runtime.accounting.ledger"),
+        ("import edgesdk.records", "edgesdk.support.records"),
         ("from edgesdk import durations", "edgesdk.support.durations"),
-        ("from edgesdk.provision.budget import Account", "edgesdk.fleet.control.budget"),
-        ("from edgesdk.cluster.pki import Credentials", "edgesdk.cluster.pki.credentials"),
-        ("from edgesdk.cli.title import *", "edgesdk.node.host.title"),
+        ("from edgesdk.assembly.node import start_node", "edgesdk.node.running"),
+        ("from edgesdk.redaction import *", "edgesdk.support.redaction"),
     ],
 )
 def test_a_private_path_warns_at_the_line_that_imports_it(tmp_path, statement, warning):
@@ -64,13 +62,10 @@ def test_a_former_path_runs_as_a_program(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_former_path_is_the_same_module_and_hides_no_new_package():
-    from edgesdk.fleet.portal import jobs
-
-    former = importlib.import_module("edgesdk.portal.jobs")
-    assert former is importlib.import_module("edgesdk.fleet.portal.jobs.supervisor")
-    assert former.__name__ == "edgesdk.fleet.portal.jobs.supervisor"
-    assert sys.modules["edgesdk.fleet.portal"].jobs is jobs
+def test_a_former_path_is_the_same_module():
+    former = importlib.import_module("edgesdk.host.unit")
+    assert former is importlib.import_module("edgesdk.node.host.unit")
+    assert former.__name__ == "edgesdk.node.host.unit"
 
 
 def test_a_pickle_with_a_former_path_loads():
