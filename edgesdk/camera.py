@@ -29,6 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.errors import UsageError
+from edgesdk.support.child import receive_into
 from edgesdk.values import JpegImage, plain
 
 __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
@@ -150,17 +151,14 @@ class Video:
 
     def _receive_frame(self) -> NDArray[np.uint8] | None:
         """Receives a frame's header and pixels; None if the node has closed the connection."""
-        length = self._receive(LENGTH.size)
-        if length is None:
+        try:
+            (length,) = LENGTH.unpack(self._receive(LENGTH.size))
+            self._header = msgspec.msgpack.decode(self._receive(length), type=FrameHeader)
+            shape = self._header.height, self._header.width, 3
+            pixels = self._receive(int(np.prod(shape)))
+        except EOFError:
             return None
-        header = self._receive(*LENGTH.unpack(length))
-        if header is None:
-            return None
-
-        self._header = msgspec.msgpack.decode(header, type=FrameHeader)
-        shape = self._header.height, self._header.width, 3
-        pixels = self._receive(int(np.prod(shape)))
-        return None if pixels is None else np.frombuffer(pixels, np.uint8).reshape(shape)
+        return np.frombuffer(pixels, np.uint8).reshape(shape)
 
     def _send_answer(self, *, ended: bool) -> None:
         assert self._connection is not None
@@ -169,15 +167,10 @@ class Video:
         with contextlib.suppress(OSError):  # the node has exited, so there are no more frames
             self._connection.sendall(LENGTH.pack(len(data)) + data)
 
-    def _receive(self, size: int) -> bytearray | None:
+    def _receive(self, size: int) -> bytearray:
         assert self._connection is not None
         data = bytearray(size)
-        view = memoryview(data)
-        while view:
-            count = self._connection.recv_into(view)
-            if not count:
-                return None
-            view = view[count:]
+        receive_into(self._connection, memoryview(data))
         return data
 
 

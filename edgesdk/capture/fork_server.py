@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from edgesdk.support.child import python_command, set_oom_score
+from edgesdk.support.child import python_command, set_oom_score, signal_on_parent_exit
 
 __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 
@@ -34,7 +34,6 @@ __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 _NAME_BYTES = 64
 # In /proc/self/stat, arg_end is field 49 of proc(5), and the fields after the command begin with 3.
 _ARGUMENTS_END_INDEX = 49 - 3
-_PR_SET_PDEATHSIG = 1
 _WORKER_OOM_SCORE = 800  # it is restarted at once, but a query should go first
 _STANDARD_STREAMS = 3
 _REQUEST_DESCRIPTORS = _STANDARD_STREAMS + 1
@@ -188,7 +187,7 @@ def serve() -> None:
     # httpx would otherwise import click, rich and pygments for its command line.
     sys.modules["click"] = None  # type: ignore[assignment]
     importlib.import_module("edgesdk.capture.worker")
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    signal_on_parent_exit(signal.SIGTERM)
     serve_forks(_import_reader)
     set_oom_score(_WORKER_OOM_SCORE)
 

@@ -9,7 +9,6 @@ The worker sends :class:`CameraStatus` as JSON lines.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
 import resource
@@ -33,6 +32,7 @@ from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError, without_traceback
+from edgesdk.support.child import signal_on_parent_exit
 from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
@@ -41,7 +41,6 @@ _READ_BYTES = 65536
 _STDIN = 0
 _STDOUT = 1
 _STDERR = 2
-_PR_SET_PDEATHSIG = 1
 # A decoder's memory excluding frames, and the bytes per pixel for the reference frames of H.264 and
 # H.265 (16 frames of 1.5 bytes per pixel, doubled).
 MEMORY_BASE = 1 << 29
@@ -99,7 +98,7 @@ def _stop_with_parent(parent_pid: int, control: WorkerControl) -> None:
     # Closing standard input also stops the worker, unless a child of the agent holds it open.
     signal.signal(signal.SIGTERM, lambda *_: control.stop())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    signal_on_parent_exit(signal.SIGTERM)
     if os.getppid() != parent_pid:  # it has exited already
         raise SystemExit(0)
 

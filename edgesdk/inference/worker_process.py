@@ -28,7 +28,7 @@ import numpy as np
 from edgesdk.errors import Cancelled, DeviceLost, EdgeError, InferFailed, WorkerCrashed
 from edgesdk.inference.backend import Progress
 from edgesdk.inference.discovery import DEVICES, all_declared_devices
-from edgesdk.support.child import python_command
+from edgesdk.support.child import python_command, receive_into
 
 Explain = Callable[[EdgeError, str], EdgeError]
 """Returns the error to raise for a failed call, given the child's output during that call."""
@@ -305,10 +305,5 @@ def receive(source: socket.socket) -> Any:
 
 def _read(source: socket.socket, size: int) -> memoryview:
     buffer = np.empty(size, np.uint8).data
-    unfilled = buffer
-    while unfilled.nbytes:
-        count = source.recv_into(unfilled)
-        if not count:
-            raise EOFError
-        unfilled = unfilled[count:]
+    receive_into(source, buffer)
     return buffer

@@ -5,6 +5,7 @@ Libraries, ``sitecustomize`` and users' code all write to standard output, so it
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import os
 import socket
@@ -26,6 +27,7 @@ _LENGTH = struct.Struct("<Q")
 _ERROR_TAIL_BYTES = 4096
 _EXIT_S = 5.0
 _LOW_NICE = 10
+_PR_SET_PDEATHSIG = 1
 MAX_OOM_SCORE = 1000
 
 Priority = Literal["normal", "low", "idle"]
@@ -46,6 +48,11 @@ def set_oom_score(score: int) -> None:
     processes, it prefers that with the highest *score*, which is at most 1000."""
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(str(score))
+
+
+def signal_on_parent_exit(signal_number: int) -> None:
+    """Has the kernel send this process a signal when the thread that started it ends."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number, 0, 0, 0)
 
 
 class OwnerProcess:
@@ -223,6 +230,7 @@ def _send(channel: socket.socket, message: bytes, deadline: float | None = None)
 
 
 def _receive(channel: socket.socket, max_bytes: int, deadline: float | None = None) -> bytes:
+    channel.settimeout(None)  # an earlier call may have had a deadline
     (length,) = _LENGTH.unpack(_read(channel, _LENGTH.size, deadline))
     if length > max_bytes:
         raise ChildFailure(f"its message has {length} bytes, more than the limit of {max_bytes}")
@@ -230,14 +238,20 @@ def _receive(channel: socket.socket, max_bytes: int, deadline: float | None = No
 
 
 def _read(channel: socket.socket, length: int, deadline: float | None) -> bytes:
-    data = bytearray()
-    while len(data) < length:
-        _limit_wait(channel, deadline)
-        piece = channel.recv(min(length - len(data), 1 << 20))
-        if not piece:
-            raise EOFError
-        data += piece
+    data = bytearray(length)
+    receive_into(channel, memoryview(data), deadline)
     return bytes(data)
+
+
+def receive_into(channel: socket.socket, buffer: memoryview, deadline: float | None = None) -> None:
+    """Fills *buffer* by *deadline*, on the monotonic clock. Raises EOFError and OSError."""
+    while buffer.nbytes:
+        if deadline is not None:
+            _limit_wait(channel, deadline)
+        count = channel.recv_into(buffer)
+        if not count:
+            raise EOFError
+        buffer = buffer[count:]
 
 
 _parent: socket.socket  # the child's end of the channel

@@ -13,7 +13,6 @@ from __future__ import annotations
 import importlib
 import math
 import re
-import struct
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +28,7 @@ from edgesdk.core.buffer_reuse import unused_array
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import WireError
 from edgesdk.inference.host import cores
+from edgesdk.support.images.jpeg_header import DamagedJpeg, read_header
 
 TOKEN_BYTES = 16
 MAX_HEADER_BYTES = 8 << 10
@@ -59,12 +59,6 @@ _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 _JPEG_CODEC = re.compile(r"jpeg-(?P<quality>[1-9]\d?|100)(?P<bgr>-bgr)?")
-# JPEG markers. The start-of-frame markers carry the image's size.
-_BASELINE_FRAME = 0xC0
-_START_OF_FRAME = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
-_STANDALONE = {0x01, *range(0xD0, 0xD8)}  # without a length
-_END_OF_IMAGE = 0xD9
-_START_OF_SCAN = 0xDA
 
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=MAX_SIDE)]
@@ -217,33 +211,15 @@ def decode_images(
 
 def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
     """Reads height, width and components from the header of a baseline JPEG. Raises WireError."""
-    view = memoryview(data)
-    if bytes(view[:2]) != b"\xff\xd8":
-        raise WireError("invalid JPEG: wrong signature")
-
-    offset = 2
-    while offset + 4 <= len(view):
-        if view[offset] != 0xFF:
-            break
-        marker = view[offset + 1]
-        if marker == 0xFF or marker in _STANDALONE:
-            offset += 1 if marker == 0xFF else 2
-            continue
-
-        (length,) = struct.unpack_from(">H", view, offset + 2)
-        if marker in _START_OF_FRAME:
-            if marker != _BASELINE_FRAME:
-                raise WireError("unsupported JPEG: not baseline")
-            if length < 8 or offset + 2 + length > len(view):
-                break
-            depth, height, width, components = struct.unpack_from(">BHHB", view, offset + 4)
-            if depth != 8 or components not in (1, 3):
-                raise WireError(f"a JPEG of {depth} bits and {components} components")
-            return height, width, components
-        if length < 2 or marker in (_END_OF_IMAGE, _START_OF_SCAN):
-            break
-        offset += 2 + length
-    raise WireError("invalid JPEG: the header has no size")
+    try:
+        header = read_header(data)
+    except DamagedJpeg as error:
+        raise WireError(f"invalid JPEG: {error}") from None
+    if not header.is_baseline:
+        raise WireError("unsupported JPEG: not baseline")
+    if header.bits != 8 or header.components not in (1, 3):
+        raise WireError(f"a JPEG of {header.bits} bits and {header.components} components")
+    return header.height, header.width, header.components
 
 
 @lru_cache(maxsize=16)

@@ -25,25 +25,23 @@ from edgesdk.runtime.isolation.protocol import (
     WorkerSettings,
     WorkerStarted,
 )
-from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score
+from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score, signal_on_parent_exit
 from edgesdk.support.durations import format_size
 
 MAX_PROCESSES = 256
 _POLL_S = 0.2
 _GRACE_S = 0.3  # for the exit handlers of a worker that the agent has stopped
-_PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
 
 def fork_worker(control: socket.socket) -> None:
     """Forks, and returns only in the child: the worker. The caller becomes its keeper."""
     settings = msgspec.msgpack.decode(control.recv(MAX_EVENT_BYTES), type=WorkerSettings)
-    libc = ctypes.CDLL(None)
-    libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     worker = os.fork()
     if worker:
         _keep(worker, control, settings)
-    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    signal_on_parent_exit(signal.SIGKILL)
     os.setpgid(0, 0)  # so that signalling its own process group does not reach the keeper
     set_oom_score(MAX_OOM_SCORE)
     with contextlib.suppress(OSError, ValueError):  # each retained frame buffer holds a descriptor

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass
 
 from edgesdk.errors import CaptureError
@@ -10,6 +11,8 @@ from edgesdk.errors import CaptureError
 BARE_MARKERS = {0x01, *range(0xD0, 0xD9)}
 # Start of frame: baseline to lossless, without DHT (C4), JPG (C8) and DAC (CC).
 _START_OF_FRAME = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
+_BASELINE_FRAME = 0xC0
+_FRAME_FIELDS = struct.Struct(">BHHB")
 _END_OF_IMAGE = 0xD9
 _START_OF_SCAN = 0xDA
 _QUANTISATION_TABLES = 0xDB
@@ -29,6 +32,9 @@ class JpegHeader:
     """Mean of the luminance quantisation table, 1 (best) to 255; -1 if there is none."""
     end: int = 0
     """The offset after the start-of-frame segment, and so after any embedded thumbnail."""
+    bits: int = 8
+    components: int = 3
+    is_baseline: bool = True
 
 
 def read_header(data: bytes | memoryview) -> JpegHeader:
@@ -65,13 +71,13 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
         if marker == _QUANTISATION_TABLES and qp < 0:
             qp = _luminance(body)
         if marker in _START_OF_FRAME:
-            if len(body) < 6:
+            if len(body) < _FRAME_FIELDS.size:
                 break
-            height = int.from_bytes(body[1:3], "big")
-            width = int.from_bytes(body[3:5], "big")
+            bits, height, width, components = _FRAME_FIELDS.unpack_from(body)
             if width == 0 or height == 0:
                 break
-            return JpegHeader(width, height, qp, offset + length)
+            is_baseline = marker == _BASELINE_FRAME
+            return JpegHeader(width, height, qp, offset + length, bits, components, is_baseline)
         offset += length
     raise DamagedJpeg("the JPEG header has no size: the image is damaged or truncated")
 
@@ -87,7 +93,5 @@ def _luminance(body: bytes | memoryview) -> int:
     if table_id != 0 or precision > 1 or len(table) < _TABLE_ENTRIES * entry_bytes:
         return -1
 
-    entries = [
-        int.from_bytes(table[i : i + entry_bytes], "big") for i in range(0, len(table), entry_bytes)
-    ]
+    entries = struct.unpack(f">{_TABLE_ENTRIES}H", table) if precision else table
     return min(255, round(sum(entries) / _TABLE_ENTRIES))
