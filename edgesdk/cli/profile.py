@@ -130,8 +130,9 @@ def profile(
 
 
 def _check_ranges(rates: list[float], seconds: int, max_cameras: int) -> None:
-    if not all(0 < rate <= _MAX_FPS for rate in rates):
-        raise UsageError(f"--fps is {min(rates):g}; expected a rate above 0, to {_MAX_FPS}")
+    for rate in rates:
+        if not 0 < rate <= _MAX_FPS:
+            raise UsageError(f"--fps is {rate:g}; expected a rate above 0, to {_MAX_FPS}")
     for option, value, minimum in (("--seconds", seconds, 2), ("--most", max_cameras, 1)):
         if value < minimum:
             raise UsageError(f"{option} is {value}; expected {minimum} or more")

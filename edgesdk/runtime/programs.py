@@ -92,12 +92,18 @@ def pack_program(address: str, models: Collection[Path] = ()) -> PackedProgram |
 
 
 def upload_program(program: PackedProgram, put: Callable[[dict[str, Any]], int]) -> None:
-    """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`."""
+    """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`.
+
+    Raises ProgramError if the node takes nothing of a chunk.
+    """
     piece = {"sha256": program.sha256, "size": len(program.data)}
-    received = put(piece)
-    while received < len(program.data):
-        data = program.data[received : received + CHUNK_BYTES]
-        received = put({**piece, "offset": received, "data": data})
+    offset = put(piece)
+    while offset < len(program.data):
+        data = program.data[offset : offset + CHUNK_BYTES]
+        received = put({**piece, "offset": offset, "data": data})
+        if received == offset:
+            raise ProgramError(f"the program's upload stalls at byte {offset}; see the node's log")
+        offset = received
 
 
 def version_of_address(address: str) -> str:

@@ -90,10 +90,11 @@ class Lan:
         results: list[Any] = []
 
         def run() -> None:
-            with open(f"/run/netns/{self._switch}") as namespace:
-                if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _NEWNET):
-                    raise OSError(ctypes.get_errno(), "setns")
             try:
+                with open(f"/run/netns/{self._switch}") as namespace:
+                    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), _NEWNET):
+                        code = ctypes.get_errno()
+                        raise OSError(code, f"setns: {os.strerror(code)}", namespace.name)
                 results.append(function())
             except Exception as error:
                 results.append(error)
