@@ -17,10 +17,11 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 from rich.text import Text
 
+from edgesdk.cli.frame_rates import FrameRates
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.node.loop.progress import ProgressLines, describe_progress
 from edgesdk.support.records import CameraFrames, Check, RunSummary, print_line
-from edgesdk.support.snapshot import CameraView, FrameRates, NodeSnapshot
+from edgesdk.support.snapshot import CameraView, NodeSnapshot
 
 if TYPE_CHECKING:
     from edgesdk.node import RunningNode

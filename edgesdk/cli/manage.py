@@ -29,7 +29,7 @@ from edgesdk.cli.options import (
 from edgesdk.cluster.administration import operator_of
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import UsageError
-from edgesdk.fleet.control.apply import FleetRun, apply_plan
+from edgesdk.fleet.control.apply import FleetAccess, FleetRun, apply_plan
 from edgesdk.fleet.control.budget import Account, Budget
 from edgesdk.fleet.control.manager import managed_streams, planned_cameras
 from edgesdk.fleet.control.models import with_fleet_models
@@ -190,17 +190,8 @@ def manage(
     source, operator = open_provider()
 
     run = FleetRun(problem, streams, plan_result, list(plan_input.streams), period, duration)
-    document = apply_plan(
-        run,
-        document,
-        source,
-        operator,
-        account,
-        folder,
-        interrupts.requested,
-        _print_event,
-        in_background,
-    )
+    access = FleetAccess(source, operator, account, folder)
+    document = apply_plan(run, document, access, interrupts.requested, _print_event, in_background)
 
     _print_event(_summary(document))
     if as_json:

@@ -421,7 +421,7 @@ def variant(
       edgesdk models variant edgetpu_model.tflite cpu_model.tflite
     """
     from edgesdk.integrations.frigate import variants
-    from edgesdk.integrations.pool.setup import pool_registry
+    from edgesdk.integrations.pool.config import pool_registry
 
     registry = pool_registry() if cache is None else ModelRegistry(cache)
     if clear == (file is not None):

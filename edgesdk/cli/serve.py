@@ -17,23 +17,22 @@ from edgesdk.cli.cluster import issued_lines
 from edgesdk.cli.options import duration_option
 from edgesdk.config import FRIGATE_USER, MAX_USER_ID, Config, ServeConfig, load_config
 from edgesdk.errors import UsageError
-from edgesdk.integrations.pool.setup import (
+from edgesdk.integrations.pool.config import check_format, pool_folder
+from edgesdk.integrations.pool.frigate_switch import (
     FRIGATE_ENDPOINT,
-    HTTP_ADDRESS,
     add_frigate_variants,
-    ask_for_token,
-    check_format,
-    check_port,
+    converted_settings,
+    served_to_frigate,
+    switch_verdict,
+)
+from edgesdk.integrations.pool.invitation import ask_for_token, join_instructions
+from edgesdk.integrations.pool.local_node import check_port, page_address
+from edgesdk.integrations.pool.setup import (
+    HTTP_ADDRESS,
     checked_detector,
     checked_servers,
-    converted_settings,
-    join_instructions,
-    page_address,
-    pool_folder,
-    served_to_frigate,
     set_up_member,
     set_up_server,
-    switch_verdict,
 )
 from edgesdk.node.host.service import REMOVE_SERVICE, check_installable, install_service
 from edgesdk.support.time_units import MILLISECOND

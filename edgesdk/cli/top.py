@@ -21,7 +21,7 @@ from edgesdk.cluster.administration import status_collector
 from edgesdk.config import load_config
 from edgesdk.errors import UsageError
 from edgesdk.integrations.pool.devices import device_state
-from edgesdk.integrations.pool.setup import pool_status
+from edgesdk.integrations.pool.local_node import pool_status
 from edgesdk.support.snapshot import PoolDocument, PoolView
 
 __all__ = ["app", "pool_table"]

@@ -11,6 +11,7 @@ The functions here run on the administrator's machine, print nothing and return 
 side is in :mod:`edgesdk.deployment.service`.
 """
 
+from edgesdk.deployment.camera_search import list_cameras
 from edgesdk.deployment.documents import (
     ApplicationsReport,
     ApplicationStatus,
@@ -19,7 +20,7 @@ from edgesdk.deployment.documents import (
     NodeOutcome,
 )
 from edgesdk.deployment.rollout import deploy, preview, rollback, undeploy
-from edgesdk.deployment.survey import connect, list_applications, list_cameras
+from edgesdk.deployment.survey import connect, list_applications
 
 __all__ = [
     "ApplicationStatus",

@@ -14,6 +14,7 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.models.pinned import upload_model
 from edgesdk.cluster.models.stream import ModelStream
 from edgesdk.config import Name
+from edgesdk.deployment.camera_search import find_cameras, patterns_of
 from edgesdk.deployment.documents import (
     MAX_WATCH_S,
     DeploymentReport,
@@ -36,7 +37,7 @@ from edgesdk.deployment.records import (
     encode_params,
     sign,
 )
-from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
+from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.models.remote import Progress
 from edgesdk.runtime.programs import PackedProgram, upload_program

@@ -1,36 +1,24 @@
-"""Asks a cluster's nodes for their applications, deployment records and cameras."""
+"""Asks a cluster's nodes for their applications and deployment records."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
 
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.deployment.cameras import matches
 from edgesdk.deployment.documents import (
     ApplicationsReport,
-    CameraQuestion,
-    CamerasReport,
-    ClusterCamera,
     NodeInventory,
 )
 from edgesdk.deployment.records import DeploymentRecord, SignedRecord
-from edgesdk.errors import MalformedMessage, UsageError
-from edgesdk.history.sql.criteria import needs_video
-from edgesdk.history.sql.query import CameraRow, lacks_results
+from edgesdk.errors import MalformedMessage
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Reply
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
-_ADDRESS_PREFIX = re.compile(r"^[0-9.]+:[0-9]+: ")  # of a node's error message
 _REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
 _INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, LONG_REQUEST_S)
-_LIST = NodeRequest[CameraQuestion, list[CameraRow]](
-    "cameras.list", list[CameraRow], LONG_REQUEST_S
-)
-_SELECT = NodeRequest[CameraQuestion, list[str]]("cameras.select", list[str], LONG_REQUEST_S)
 
 
 def connect(bundle: str | Path | None = None, peers: Sequence[str] | None = None) -> ClusterNodes:
@@ -57,7 +45,7 @@ class ClusterSurvey:
             with suppress(MalformedMessage):
                 self._credentials.revocations.offer(der)
 
-        self.inventories, self.missing = _ask(cluster, _INVENTORY, None)
+        self.inventories, self.missing = ask_nodes(cluster, _INVENTORY, None)
         self._trusted: dict[str, SignedRecord] = {}
         self.untrusted: dict[str, str] = {}
         """By application, why a record of it was ignored."""
@@ -121,48 +109,7 @@ def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
     )
 
 
-def list_cameras(
-    cluster: ClusterNodes, cameras: Sequence[str] = (), where: str = ""
-) -> CamerasReport:
-    """Returns the configured cameras of all nodes that match a pattern in *cameras*, if any are
-    given, and the query *where*. Raises UsageError if the query is invalid."""
-    rows, missing = find_cameras(cluster, patterns_of(cameras) or ("*",), where, listing=True)
-    return CamerasReport(cameras=[ClusterCamera(**row._asdict()) for row in rows], missing=missing)
-
-
-def patterns_of(cameras: Sequence[str]) -> tuple[str, ...]:
-    """Splits patterns that are separated by commas. Raises UsageError for an empty one."""
-    texts = [cameras] if isinstance(cameras, str) else cameras
-    patterns = [part.strip() for text in texts for part in text.split(",")]
-    if not all(patterns):
-        raise UsageError("--cameras has an empty pattern; expected names such as 'door*' or '*'")
-    return tuple(dict.fromkeys(patterns))
-
-
-def find_cameras(
-    cluster: ClusterNodes, patterns: Sequence[str], where: str, *, listing: bool = False
-) -> tuple[list[CameraRow], dict[str, str]]:
-    """Returns the matching cameras, and why the missing nodes did not answer. Raises UsageError.
-
-    Unless it is for a *listing*, only nodes that accept programs count.
-    """
-    question = CameraQuestion(video=listing or needs_video(where), deployable=not listing)
-    lists, missing = _ask(cluster, _LIST, question)
-    rows = [row._replace(node=node) for node in sorted(lists) for row in lists[node]]
-    if where and rows:
-        selected, failures = _ask(cluster, _SELECT, CameraQuestion(where=where, cameras=rows))
-        nodes_with_cameras = {row.node for row in rows}
-        errors = {node: reason for node, reason in failures.items() if node in nodes_with_cameras}
-        if len(errors) == len(nodes_with_cameras):
-            # Any other error says more than that a node has no results yet.
-            reason = min(errors.values(), key=lacks_results)
-            raise UsageError(f"--where: {_ADDRESS_PREFIX.sub('', reason)}")
-        missing |= {node: reason for node, reason in errors.items() if not lacks_results(reason)}
-        rows = [row for row in rows if row.name in selected.get(row.node, ())]
-    return [row for row in rows if matches(row.name, patterns)], missing
-
-
-def _ask(
+def ask_nodes(
     cluster: ClusterNodes, request: NodeRequest[Body, Reply], body: Body
 ) -> tuple[dict[str, Reply], dict[str, str]]:
     """Returns the replies, and why the other nodes gave none."""

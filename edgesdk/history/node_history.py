@@ -49,7 +49,7 @@ from edgesdk.support.time_units import DAY, HOUR
 
 if TYPE_CHECKING:
     from edgesdk.history.video.keyframes import KeyframePreview
-    from edgesdk.support.snapshot import PreviewFrame
+    from edgesdk.support.images.preview import PreviewFrame
 
 log = logging.getLogger(__name__)
 

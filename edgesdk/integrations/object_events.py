@@ -12,8 +12,8 @@ from edgesdk.values import Detections
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator
+    from edgesdk.runtime.delivery.results import ResultOrigin
     from edgesdk.runtime.pipeline.camera import CameraFeed
-    from edgesdk.runtime.pipeline.results import ResultOrigin
     from edgesdk.runtime.pipeline.stages import Stage
 
 EVENT_TYPES = ("appeared", "entered", "crossed")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from edgesdk.capture.status import NEXT_TRY
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.pipeline.results import FrameResult
+    from edgesdk.runtime.delivery.results import FrameResult
     from edgesdk.support.snapshot import NodeSnapshot
 
 StreamName = tuple[str, str]

@@ -20,7 +20,8 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import HistogramView, PeerCameraView
+    from edgesdk.support.snapshot import HistogramView
+    from edgesdk.support.web.views import PeerCameraView
 
 # A collected view is reused this long, so the number of open pages does not affect the peers' load.
 _REUSE_S = 2.0

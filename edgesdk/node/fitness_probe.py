@@ -11,7 +11,7 @@ from edgesdk.support.background import loop_time
 if TYPE_CHECKING:
     from edgesdk.history.node_history import LiveHistory
     from edgesdk.runtime import Node
-    from edgesdk.runtime.pipeline.results import FrameResult
+    from edgesdk.runtime.delivery.results import FrameResult
 
 # How long no frame may be analysed. A still scene has a frame every 10 s, and a worker that is
 # starting drops its first ones.

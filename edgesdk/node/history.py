@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
     from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
     from edgesdk.runtime.video_probe import VideoProbe
-    from edgesdk.support.snapshot import HistoryView
+    from edgesdk.support.web.views import HistoryView
 
 
 def history_of(

@@ -16,9 +16,10 @@ from msgspec import Meta
 from edgesdk.cluster.transport.endpoint import NodeClient
 from edgesdk.errors import EdgeError, WireError
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.images.preview import PeerImage, PreviewStyle
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.records import CameraFrames
-from edgesdk.support.snapshot import CameraView, PeerImage, PreviewStyle
+from edgesdk.support.snapshot import CameraView
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:

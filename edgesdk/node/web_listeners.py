@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from edgesdk.config import WebConfig
     from edgesdk.node.web_ui import WebParts
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import ClusterView, WatchEditing
     from edgesdk.support.web.server import HttpServer
+    from edgesdk.support.web.views import ClusterView, WatchEditing
 
 log = logging.getLogger(__name__)
 _remote_log = logging.getLogger("edgesdk.node.web.remote")

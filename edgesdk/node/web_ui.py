@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from edgesdk.config import WebConfig
     from edgesdk.node.web.node_accounts import NodeAccounts
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import ClusterView, HistoryView, WatchEditing
+    from edgesdk.support.web.views import ClusterView, HistoryView, WatchEditing
 
 _log = logging.getLogger("edgesdk.node.web")
 

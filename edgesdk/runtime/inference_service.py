@@ -18,6 +18,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.delivery.results import FrameResult, decoder_of, provenance
 from edgesdk.runtime.execution.request import Execution, LocalQueue, Outcome, Request, SparseImage
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.device_report import with_lost
@@ -27,7 +28,6 @@ from edgesdk.runtime.models.session import KnownModel, LoadedModel, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import shortcut_for
 from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS, FrameHistory, Port
 from edgesdk.runtime.pipeline.preview import Previews
-from edgesdk.runtime.pipeline.results import FrameResult, decoder_of, provenance
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 from edgesdk.runtime.pipeline.stages import Stage
 from edgesdk.runtime.privacy import CameraPrivacy

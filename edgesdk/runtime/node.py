@@ -30,6 +30,8 @@ from edgesdk.inference.host import cores
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.delivery.result_store import ResultStore
+from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
@@ -60,7 +62,6 @@ from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.ladders import LadderControl
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.runtime.pipeline.preview import Previews
-from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.plan_builder import PlanBuilder
@@ -69,12 +70,9 @@ from edgesdk.runtime.reload import PreparedPlan, Reloader
 from edgesdk.runtime.service import NodeHost
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.support.child import OwnerProcess
+from edgesdk.support.images.preview import Preview
 from edgesdk.support.records import RunSummary, SinkStats
-from edgesdk.support.snapshot import (
-    ApplicationHealth,
-    NodeSnapshot,
-    Preview,
-)
+from edgesdk.support.snapshot import ApplicationHealth, NodeSnapshot
 
 __all__ = ["Node", "Observer"]
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
+from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.loader import DeployedConfig
 from edgesdk.runtime.pipeline.camera import CameraFeed
-from edgesdk.runtime.pipeline.results import ResultStream
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,

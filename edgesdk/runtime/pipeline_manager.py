@@ -18,6 +18,8 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.accounting.totals import Total, TotalsStore
+from edgesdk.runtime.delivery.result_store import ResultStore
+from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
@@ -26,14 +28,13 @@ from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistor
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.operator_state import States, restore
-from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.sinks import Sink
 
 if TYPE_CHECKING:
     from edgesdk.runtime.inference_service import InferenceService
-    from edgesdk.support.snapshot import PreviewFrame
+    from edgesdk.support.images.preview import PreviewFrame
 
 # A standing node's rings have spare slots for applications that are added later.
 _SPARE_SLOTS = 4

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from edgesdk.balance import LocalScheduler
 from edgesdk.core.sched import Batch, Reservation, Scheduler, SchedulerFull
 from edgesdk.sim.events import EventQueue
-from edgesdk.sim.hardware import CLASSES, KINDS, MODELS, VARIANTS, variant_number
+from edgesdk.sim.hardware import CLASSES, INITIAL_MODELS, MODELS, VARIANTS, variant_number
 
 _GRACE_NS = 100_000_000  # after which the scheduler forgets a reservation
 _UTILISATION_WINDOW_NS = 5e9  # the time constant of the utilisation's moving average
@@ -229,7 +229,7 @@ class AcceleratorView(LocalScheduler):
         """When each model that is being loaded will be ready, in ns."""
         self.received: Counter[int] = Counter()
         """The bytes of the groups that wait or run here, by their sender's number."""
-        self._slots = KINDS if everywhere else CLASSES[kind].slots
+        self._slots = INITIAL_MODELS if everywhere else CLASSES[kind].slots
 
     def quote(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int

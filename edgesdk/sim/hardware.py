@@ -73,7 +73,7 @@ def _models() -> tuple[ModelSpec, ...]:
 
 
 MODELS = _models()
-KINDS = len(MODELS) // 2
+INITIAL_MODELS = len(MODELS) // 2
 """The number of models that cameras run from the start."""
 VARIANTS = 4
 """The maximum number of variants of a model, including the most accurate."""

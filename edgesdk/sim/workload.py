@@ -17,7 +17,14 @@ import msgspec
 
 from edgesdk.balance.interface import MAX_CALLS, group_size
 from edgesdk.errors import UsageError
-from edgesdk.sim.hardware import BATCH, CLASSES, KINDS, MODELS, PooledCapacity, ServiceTimes
+from edgesdk.sim.hardware import (
+    BATCH,
+    CLASSES,
+    INITIAL_MODELS,
+    MODELS,
+    PooledCapacity,
+    ServiceTimes,
+)
 from edgesdk.support.time_units import SECOND
 
 
@@ -317,7 +324,7 @@ def _kinds(parameters: SimulationParameters) -> list[int]:
 def _applications(parameters: SimulationParameters, number: int) -> tuple[int, ...]:
     """Draws distinct models, by popularity, for the applications of node *number*."""
     random = seeded(parameters.seed, "applications", number)
-    remaining = list(range(KINDS))
+    remaining = list(range(INITIAL_MODELS))
     chosen = []
     for _ in range(parameters.applications):
         model = random.choices(remaining, [MODELS[m].popularity for m in remaining])[0]
@@ -337,9 +344,9 @@ def _residents(
     nodes = []
     time_left_ns = parameters.deadline_ms * 1e6 - (parameters.group - 1) / parameters.fps * SECOND
     for number, (kind, own_models) in enumerate(zip(kinds, models, strict=True)):
-        slots = KINDS if parameters.everywhere else CLASSES[kind].slots
+        slots = INITIAL_MODELS if parameters.everywhere else CLASSES[kind].slots
         random = seeded(parameters.seed, "residents", number)
-        remaining = [m for m in range(KINDS) if m not in own_models]
+        remaining = [m for m in range(INITIAL_MODELS) if m not in own_models]
         other_models: list[int] = []
         while remaining:
             other_models.append(
@@ -351,7 +358,8 @@ def _residents(
         preferred = (*own_models, *other_models)
         fast_models = [m for m in preferred if costs[m][parameters.group - 1] <= time_left_ns]
         slow_models = sorted(
-            (m for m in range(KINDS) if m not in fast_models), key=lambda m: (costs[m][0], m)
+            (m for m in range(INITIAL_MODELS) if m not in fast_models),
+            key=lambda m: (costs[m][0], m),
         )
         residents = (fast_models + slow_models)[:slots]
         nodes.append(
@@ -373,18 +381,20 @@ def _with_model_shift(
     shifting_nodes = set(random.sample(range(len(nodes)), len(nodes) // 2))
     candidates = [n for n, node in enumerate(nodes) if CLASSES[node.kind].slots > 2]
     candidates = candidates or list(range(len(nodes)))
-    holders = random.sample(candidates, min(KINDS, len(candidates)))
+    holders = random.sample(candidates, min(INITIAL_MODELS, len(candidates)))
     twins_by_holder: dict[int, list[int]] = {}
-    for index in range(KINDS):
-        twins_by_holder.setdefault(holders[index % len(holders)], []).append(KINDS + index)
+    for index in range(INITIAL_MODELS):
+        twins_by_holder.setdefault(holders[index % len(holders)], []).append(INITIAL_MODELS + index)
 
     shifted_nodes = []
     for number, node in enumerate(nodes):
-        slots = KINDS if parameters.everywhere else CLASSES[node.kind].slots
+        slots = INITIAL_MODELS if parameters.everywhere else CLASSES[node.kind].slots
         twins = tuple(twins_by_holder.get(number, ()))
         retained = node.residents[: max(slots - len(twins), 0)]
         shifted_models = (
-            tuple(m + KINDS for m in node.models) if number in shifting_nodes else node.models
+            tuple(m + INITIAL_MODELS for m in node.models)
+            if number in shifting_nodes
+            else node.models
         )
         shifted_nodes.append(
             SimulatedNode(

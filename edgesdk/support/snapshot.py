@@ -1,15 +1,14 @@
-"""Defines a running node's status: a snapshot of its counters, and live previews on demand.
+"""Defines a running node's status: a snapshot of its counters.
 
-The runtime fills these types and implements :class:`NodeView`. The web UI and the live table read
-them. This module depends on neither side.
+The runtime fills these types, and the web UI and the live table read them. Their field names are
+released JSON keys, including ``nothing`` (empty responses), ``blind`` (detection is unavailable)
+and ``unheard`` (Home Assistant receives nothing).
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -23,10 +22,7 @@ from edgesdk.support.records import (
 )
 
 if TYPE_CHECKING:  # commands that only print a table start without NumPy
-    import numpy as np
-    from numpy.typing import NDArray
-
-    from edgesdk.values import Detections
+    pass
 
 LATENCY_BOUNDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),
@@ -374,204 +370,3 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
                 if camera_frames.slow is not None:
                     warnings.append(camera_frames.slow.describe(app, camera))
         return tuple(warnings)
-
-
-@dataclass(frozen=True)
-class PreviewShape:
-    """Describes a line or zone of an application: *points* are (x, y) in [0, 1] of the frame.
-
-    *outputs* lists the outputs that use it, as ``"application.output"``. It is empty for a gate's
-    zone.
-    """
-
-    is_line: bool
-    points: Sequence[Sequence[float]]
-    outputs: Sequence[str] = ()
-
-
-@dataclass(frozen=True, eq=False)
-class PreviewFrame:
-    """Holds a frame and the most recent results.
-
-    Attributes:
-        pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``. Do not write to it.
-        detections: By ``"application.output"``.
-        measurements: ``to_json()`` of the other outputs, with the same keys.
-        shapes: The applications' lines and zones.
-        regions: The regions that detectors processed, labelled by kind.
-        scale: The size of *pixels*, relative to the frame that the boxes refer to.
-    """
-
-    incarnation: int
-    sequence: int
-    capture_utc_ns: int
-    pixels: NDArray[np.uint8]
-    detections: Mapping[str, Detections] = field(default_factory=dict)
-    measurements: Mapping[str, Any] = field(default_factory=dict)
-    shapes: Sequence[PreviewShape] = ()
-    regions: Sequence[Detections] = ()
-    scale: float = 1.0
-
-
-class Preview(Protocol):
-    """A live preview of one camera. The runtime retains the newest result until
-    :meth:`close`.
-    """
-
-    def latest(self) -> PreviewFrame | None:
-        """Returns the newest frame with the newest results, or None before the first frame.
-
-        Never blocks, and returns the same object until there is an update.
-        """
-
-    def close(self) -> None:
-        """Ends the preview; idempotent."""
-
-
-class HistoryView(Protocol):
-    """Defines the history interface of the web UI. Thread-safe; calls may take seconds.
-
-    Times are UTC in nanoseconds, and return values are JSON-compatible. A UsageError's message is
-    suitable for the user.
-    """
-
-    @property
-    def has_history(self) -> bool:
-        """Returns whether this node stores results itself; its peers may do so anyway."""
-        ...
-
-    def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs a read-only *operation* of :mod:`edgesdk.history.operations` on *node*, by default
-        this one. Raises EdgeError."""
-        ...
-
-    def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
-        """Returns each camera's recorded periods, and its detection counts per time step."""
-        ...
-
-    def image(self, camera: str, utc_ns: int) -> bytes | None:
-        """Returns the frame nearest to *utc_ns* as a JPEG, or None if there is no recording."""
-        ...
-
-    def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
-        """Returns each operator's output for the frame nearest to *utc_ns*."""
-        ...
-
-    def judge(self, body: bytes) -> None:
-        """Stores a user's annotation of a detection, given as JSON."""
-        ...
-
-    def export(self) -> bytes:
-        """Returns all annotations and their images as a ZIP archive in COCO format."""
-        ...
-
-    def query(self, sql: str) -> Mapping[str, Any]:
-        """Runs one SELECT over stored results and returns ``columns`` and ``rows``."""
-        ...
-
-
-class PreviewStyle(NamedTuple):
-    """large: use full-screen resolution. regions: draw the detectors' regions. shapes: draw the
-    lines and zones."""
-
-    large: bool = False
-    regions: bool = False
-    shapes: bool = True
-
-
-class PeerImage(NamedTuple):
-    """Holds a JPEG that a peer has drawn. *capture_utc_ns* is None for a placeholder."""
-
-    jpeg: bytes
-    capture_utc_ns: int | None
-
-
-class PeerCameraView(Protocol):
-    """Defines the web UI's interface to the cameras that peers run. Thread-safe.
-
-    A camera's *key* is ``NAME@NODE``, or its name if this node shares it.
-    """
-
-    def cameras(self) -> Any:
-        """Returns their status, and the nodes that did not answer. It may take seconds."""
-
-    def preview_keys(self) -> list[str]:
-        """Returns the keys in the last result of :meth:`cameras`."""
-
-    def node_of(self, key: str) -> str:
-        """Returns the peer that runs the camera; empty if none does."""
-
-    def image(self, key: str, style: PreviewStyle) -> PeerImage | None:
-        """Returns the newest image that has arrived, and requests the next. Never blocks."""
-
-
-class ClusterView(Protocol):
-    """Defines the cluster interface of the web UI. Thread-safe; calls may take seconds.
-
-    Return values are JSON-compatible. An EdgeError's message is suitable for the user.
-    """
-
-    @property
-    def peer_cameras(self) -> PeerCameraView | None:
-        """Returns the peers' cameras; None outside a cluster."""
-
-    def activity(self) -> Any:
-        """Returns the last hour of this node and its peers, and the nodes that did not answer."""
-
-    def diagnosis(self, node: str, camera: str, *, start: bool) -> Any:
-        """Returns the state of a camera's connection test; *start* begins a new one."""
-
-
-class WatchEditing(Protocol):
-    """Defines how the web UI edits a camera's ``watch``. Thread-safe; calls may take a minute.
-
-    Return values are JSON-compatible. An EdgeError's message is suitable for the user.
-    """
-
-    def settings(self, camera: str) -> Any:
-        """Returns the editable parameters, their revision, and why they cannot be saved."""
-
-    def save(self, camera: str, request: bytes, account: str) -> Any:
-        """Applies the JSON *request* of *account*, and returns the new settings.
-
-        Raises UsageError if it is invalid, and another EdgeError if it cannot be saved now.
-        """
-
-
-class NodeView(Protocol):
-    """Defines the node interface of the web UI. Every method may be called from any thread."""
-
-    def snapshot(self) -> NodeSnapshot:
-        """Returns the current counters, in well under a millisecond and without slow waits."""
-
-    def preview(self, camera: str, *, small: bool = False) -> Preview:
-        """Opens a live preview of *camera*, which may show its sub-stream if it is *small*. Raises
-        KeyError for an unknown camera."""
-
-
-_WINDOW_S = 3.0
-
-
-class FrameRates:
-    """Computes recent input and output frame rates from snapshots."""
-
-    def __init__(self) -> None:
-        self._samples: deque[tuple[float, dict[object, int]]] = deque()
-
-    def update(self, now: NodeSnapshot) -> None:
-        counts: dict[object, int] = {name: view.frames for name, view in now.cameras.items()}
-        for app, summary in now.applications.items():
-            for camera, camera_frames in summary.cameras.items():
-                counts[app, camera] = camera_frames.frames.ok + camera_frames.frames.late
-        self._samples.append((now.seconds, counts))
-        while len(self._samples) > 2 and now.seconds - self._samples[0][0] > _WINDOW_S:
-            self._samples.popleft()
-
-    def of(self, key: object) -> float:
-        """Returns the frame rate of a camera (its name) or of an (application, camera)."""
-        if len(self._samples) < 2:
-            return 0.0
-        start_s, first_counts = self._samples[0]
-        end_s, last_counts = self._samples[-1]
-        frames = last_counts.get(key, 0) - first_counts.get(key, 0)
-        return frames / (end_s - start_s) if end_s > start_s else 0.0

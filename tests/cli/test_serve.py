@@ -18,7 +18,7 @@ from edgesdk.cli.serve import join_command
 from edgesdk.cluster.enrolment.join import JoinToken
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
-from edgesdk.integrations.pool import setup as pool_setup
+from edgesdk.integrations.pool import local_node
 from edgesdk.integrations.pool.setup import write_config
 from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE, wait_for
@@ -78,7 +78,7 @@ def test_model_and_tiles_are_checked_and_reach_the_configuration(
     started: list[Path] = []
     monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
     monkeypatch.setattr(serve, "check_port", lambda **options: None)
-    monkeypatch.setattr(pool_setup, "_runs_already", lambda: False)
+    monkeypatch.setattr(local_node, "_runs_already", lambda: False)
     assert "expected a detector" in in_process("serve", "--model", "text-angle")[2]
     assert "did you mean 'yolox-s'" in in_process("serve", "--model", "yoloxs")[2]
     assert in_process("serve", "--model", "yolox-s", "--tiles")[0] == 0
@@ -92,7 +92,7 @@ def test_options_that_the_users_file_overrides_are_named(in_process, monkeypatch
     started = []
     monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
     monkeypatch.setattr(serve, "check_port", lambda **options: None)
-    monkeypatch.setattr(pool_setup, "_runs_already", lambda: False)
+    monkeypatch.setattr(local_node, "_runs_already", lambda: False)
     options = ["--model", "yolox-s", "--tiles", "--answer-limit", "300ms"]
     options += ["--detector-server", "mac.local", "--frigate-user", "1234"]
     assert "is ignored" not in in_process("serve", *options)[2]
@@ -113,7 +113,7 @@ def test_frigates_timeout_and_detector_servers_reach_the_configuration(
     started: list[Path] = []
     monkeypatch.setattr(serve, "run_agent", lambda file, **options: started.append(file))
     monkeypatch.setattr(serve, "check_port", lambda **options: None)
-    monkeypatch.setattr(pool_setup, "_runs_already", lambda: False)
+    monkeypatch.setattr(local_node, "_runs_already", lambda: False)
     file = tmp_path / "config.yml"
     file.write_text("detectors: {pool: {type: zmq, request_timeout_ms: 500}}")
     assert "tcp://HOST:PORT" in in_process("serve", "--detector-server", "http://mac")[2]

@@ -10,7 +10,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.node_history import open_history
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import End, Journal
-from edgesdk.runtime.pipeline.results import record
+from edgesdk.runtime.delivery.results import record
 from edgesdk.sinks import RecordWriter
 from edgesdk.sinks.base import SinkSet
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits

@@ -11,9 +11,9 @@ import numpy as np
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.request import Outcome, Request
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
-from edgesdk.runtime.pipeline.results import ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.values import Detections
 

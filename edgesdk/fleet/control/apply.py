@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import msgspec
 
@@ -47,6 +47,16 @@ class FleetRun(NamedTuple):
     duration: float | None
 
 
+class FleetAccess(NamedTuple):
+    """Holds the provider of *machines*, the *operator*'s credentials for them, the *account* that
+    pays, and the *folder* for results and the manager's state."""
+
+    machines: Provider
+    operator: Credentials
+    account: Budget
+    folder: Path
+
+
 class _AppliedPlan:
     """Remembers in *file* which problem the fleet was planned for.
 
@@ -72,20 +82,18 @@ class _AppliedPlan:
 def apply_plan(
     run: FleetRun,
     document: ManageDocument,
-    machines: Provider,
-    operator: Credentials,
-    account: Budget,
-    folder: Path,
+    access: FleetAccess,
     stop: threading.Event,
     report: Callable[[str], None],
     interruptibly: Callable[[Callable[[], object]], object] = lambda work: work(),
 ) -> ManageDocument:
-    """Manages *machines* until *stop* is set or the duration ends, and returns *document* with the
-    final state. Results are written into *folder*.
+    """Manages a fleet until *stop* is set or the duration ends, and returns *document* with the
+    final state. Billed machines are terminated after a duration, and otherwise keep running.
 
     *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError, and
     ProgramError if an application cannot be uploaded.
     """
+    machines, operator, account, folder = access
     is_local = document.provider == "local"
     is_watched = isinstance(machines, WatchedProvider)
     with collecting_results(machines, operator, folder, run.jobs, stop, report) as (source, ask):
@@ -110,14 +118,7 @@ def apply_plan(
 
         manage = partial(manage_fleet, controller, run.plan, run.period, run.duration, stop, report)
         if isinstance(machines, WatchedProvider):
-            machines.check_applications({stream.app for stream in run.streams})
-            applied_plan = _AppliedPlan(folder / "applied.sha256", run)
-            manage = partial(
-                manage,
-                changed=machines.changed,
-                resume=applied_plan.is_same,
-                on_settled=applied_plan.save,
-            )
+            manage = _resuming(manage, machines, run, folder)
 
         start_s = time.monotonic()
         must_terminate = source.spends and run.duration is not None
@@ -127,10 +128,8 @@ def apply_plan(
             finally:
                 release_machines(source, account, report)
                 journal.clear()
-                if is_watched and not stop.is_set():
-                    watched_provider = cast(WatchedProvider, machines)
-                    if not watched_provider.wait_until_stopped(_SHUTDOWN_TIMEOUT_S):
-                        report("some machines are still shutting down")
+                if not stop.is_set() and not _has_shut_down(machines):
+                    report("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
             if is_watched and controller.machines:
@@ -147,3 +146,21 @@ def apply_plan(
     if document.released and isinstance(account, Account):
         account.begin((), ended_with_it=False)  # nothing is billed any more
     return document
+
+
+def _resuming(
+    manage: partial[None], machines: WatchedProvider, run: FleetRun, folder: Path
+) -> partial[None]:
+    """Returns *manage* for machines that outlive their manager, and report their changes."""
+    machines.check_applications({stream.app for stream in run.streams})
+    applied = _AppliedPlan(folder / "applied.sha256", run)
+    return partial(
+        manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save
+    )
+
+
+def _has_shut_down(machines: Provider) -> bool:
+    """Waits for terminated *machines* to disappear, if their provider can tell."""
+    if isinstance(machines, WatchedProvider):
+        return machines.wait_until_stopped(_SHUTDOWN_TIMEOUT_S)
+    return True

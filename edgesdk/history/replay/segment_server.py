@@ -31,6 +31,7 @@ from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.models.wire import pack_values
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.delivery.results import FrameResult, ResultStream, decoder_of, provenance
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import MAX_GROUP, Outcome, Request
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
@@ -45,7 +46,6 @@ from edgesdk.runtime.pipeline.camera_pipeline import (
 )
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
-from edgesdk.runtime.pipeline.results import FrameResult, ResultStream, decoder_of, provenance
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name

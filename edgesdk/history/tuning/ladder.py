@@ -26,11 +26,11 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.card import size_of
 from edgesdk.runtime import Node
+from edgesdk.runtime.delivery.results import FrameResult
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.pipeline.ladders import read_ladders
-from edgesdk.runtime.pipeline.results import FrameResult
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 

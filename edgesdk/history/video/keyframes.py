@@ -12,7 +12,7 @@ import numpy as np
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.frames import pixels_in
-from edgesdk.support.snapshot import PreviewFrame
+from edgesdk.support.images.preview import PreviewFrame
 from edgesdk.support.time_units import HOUR
 
 _INTERVAL_S = 1.0

@@ -18,7 +18,8 @@ from edgesdk.integrations.clients.relay import (
     RelayedFrames,
     Subscriptions,
 )
-from edgesdk.runtime.pipeline.results import FrameResult, measurements_of
+from edgesdk.runtime.delivery.results import FrameResult
+from edgesdk.runtime.delivery.results_ring import measurements_of
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.verbs import Verb
 

@@ -24,8 +24,8 @@ from edgesdk.values import Measurement
 
 if TYPE_CHECKING:
     from edgesdk.graph.frames import FrameView
+    from edgesdk.runtime.delivery.results import FrameResult, ResultOrigin
     from edgesdk.runtime.pipeline.camera import CameraFeed
-    from edgesdk.runtime.pipeline.results import FrameResult, ResultOrigin
     from edgesdk.runtime.pipeline.stages import Stage
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))

@@ -36,7 +36,7 @@ from edgesdk.support.time_units import SECOND
 if TYPE_CHECKING:
     from edgesdk.graph.frames import FrameView
     from edgesdk.runtime import Node
-    from edgesdk.runtime.pipeline.results import FrameResult, ResultOrigin
+    from edgesdk.runtime.delivery.results import FrameResult, ResultOrigin
 
 log = logging.getLogger(__name__)
 _seldom = ThrottledLogger(log)

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from edgesdk.support.files import write_atomically
-from edgesdk.support.stores import check_version
+from edgesdk.support.stores import check_document, check_version
 from edgesdk.support.toml import TOMLDecodeError, loads, read_text
 from edgesdk.support.toml.structs import read_document
+
+if TYPE_CHECKING:
+    from edgesdk.models import ModelRegistry
 
 _FORMAT = 1  # the schema version of the pool's node.toml
 _GENERATED_HEADER = "# edgesdk serve and join overwrite this part."
@@ -97,3 +100,29 @@ def _add_marked(table: Any, entries: Mapping[str, Any]) -> None:
         if key not in table:
             table[key] = tomlkit.item(value).comment(_OUR_LINE)
     body += reversed(trailing)
+
+
+def pool_folder() -> Path:
+    """Returns the directory of this machine's pool credentials, and of the CA if it runs
+    ``serve``.
+    """
+    from edgesdk.config import NodeConfig
+    from edgesdk.runtime.node_spec import state_directory
+
+    return state_directory(NodeConfig()) / "pool"
+
+
+def pool_registry() -> ModelRegistry:
+    """Returns the model registry of this machine's ``edgesdk serve`` or ``join``."""
+    from edgesdk.models import ModelRegistry
+
+    cache = read_tables(pool_folder() / "node.toml").get("node", {}).get("cache")
+    return ModelRegistry(pool_folder() / Path(str(cache)).expanduser() if cache else None)
+
+
+def check_format(folder: Path) -> None:
+    """Raises UsageError if a newer edgesdk wrote the pool's state, which every start rewrites."""
+    from edgesdk.cluster.pki.authority import REGISTRY_FORMAT
+
+    check_schema(folder / "node.toml")
+    check_document(folder / "authority" / "cluster.json", REGISTRY_FORMAT)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from edgesdk.integrations.frigate.settings import FrigateSettings, default_settings
-from edgesdk.integrations.pool.setup import CONTAINER_SOCKET, FRIGATE_ENDPOINT
+from edgesdk.integrations.pool.frigate_switch import CONTAINER_SOCKET, FRIGATE_ENDPOINT
 
 _ALL_INTERFACES = ("0.0.0.0", "*")  # noqa: S104
 

@@ -72,7 +72,7 @@ def _draw_tile(agent: DemoAgent, crowd: ResultRecord | None) -> NDArray[np.uint8
     import numpy as np
 
     from edgesdk.node.web.drawing import draw
-    from edgesdk.support.snapshot import PreviewFrame
+    from edgesdk.support.images.preview import PreviewFrame
     from edgesdk.values import Detections
 
     items = crowd.outputs["tracks"]["items"] if crowd and crowd.outputs else []

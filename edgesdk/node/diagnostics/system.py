@@ -227,7 +227,8 @@ def _cluster() -> Iterator[Check]:
 def _pool() -> Iterator[Check]:
     """Checks the detector pool, if this machine belongs to one."""
     from edgesdk.errors import UsageError
-    from edgesdk.integrations.pool.setup import pool_folder, pool_status
+    from edgesdk.integrations.pool.config import pool_folder
+    from edgesdk.integrations.pool.local_node import pool_status
 
     folder = pool_folder()
     if not (folder / "node.bundle").exists():

@@ -32,7 +32,7 @@ from edgesdk.support.child import OwnerProcess
 from edgesdk.support.images.files import decode_image, read_image
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.pipeline.results import FrameResult
+    from edgesdk.runtime.delivery.results import FrameResult
 
 # It is never opened. Its kind makes the node wait for each result instead of dropping the frame.
 _SOURCE = "pipe:/dev/null?fps=1"

@@ -15,7 +15,7 @@ from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.place import did_you_mean
-from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.support.images.preview import PreviewFrame, PreviewShape
 from edgesdk.values import Detections, JpegImage
 
 State = Literal["ok", "late", "failed", "dropped", "skipped"]

@@ -16,11 +16,11 @@ from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.node.loop.result import RunResult, State
 from edgesdk.runtime.pipeline.preview import shapes_on
-from edgesdk.support.snapshot import PreviewShape
+from edgesdk.support.images.preview import PreviewShape
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
-    from edgesdk.runtime.pipeline.results import FrameResult
+    from edgesdk.runtime.delivery.results import FrameResult
 
 # Files wait, and live frames are dropped, once this many frames or BGR bytes are unread.
 _MAX_FRAMES = 32

@@ -1,5 +1,5 @@
 """Shares network cameras between the nodes of a cluster: failover and spreading.
 
 There is no master. Nodes announce ``claims``, and each applies the same pure rule to them
-(``ownership``, ``spreading``, ``coordinator``). ``service`` connects that to a running node.
+(``failover``, ``spreading``, ``coordinator``). ``service`` connects that to a running node.
 """

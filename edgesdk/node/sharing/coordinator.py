@@ -7,8 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
-from edgesdk.node.sharing.fitness import CameraFaults, Fitness, fitter_node
-from edgesdk.node.sharing.ownership import (
+from edgesdk.node.sharing.failover import (
     CameraRole,
     PeerClaim,
     Situation,
@@ -16,6 +15,7 @@ from edgesdk.node.sharing.ownership import (
     owners_among,
     rank,
 )
+from edgesdk.node.sharing.fitness import CameraFaults, Fitness, fitter_node
 from edgesdk.node.sharing.spreading import CostRatios, MovableCamera, PeerLoad, choose_moves
 from edgesdk.support.snapshot import SharedCameraView
 from edgesdk.support.time_units import MILLISECOND, SECOND

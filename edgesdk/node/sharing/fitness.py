@@ -13,7 +13,7 @@ from enum import IntFlag
 from typing import NamedTuple
 
 from edgesdk.node.sharing.claims import ClaimState
-from edgesdk.node.sharing.ownership import CameraRole, PeerClaim, owners_among, rank
+from edgesdk.node.sharing.failover import CameraRole, PeerClaim, owners_among, rank
 from edgesdk.support.time_units import HOUR, SECOND
 
 # An owner that works for this long shows that its predecessor's fault did not follow the camera.

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 
 from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.failover import PeerClaim
 from edgesdk.node.sharing.fitness import Fault
-from edgesdk.node.sharing.ownership import PeerClaim
 from edgesdk.support.snapshot import ListedNodeView, SharedCameraView
 from edgesdk.support.time_units import SECOND
 

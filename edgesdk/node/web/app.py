@@ -16,8 +16,9 @@ from edgesdk.node.web.monitoring import monitoring_routes
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.node.web.preview_routes import preview_routes
 from edgesdk.node.web.routing import application, json_response, page_routes
-from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, PoolDocument, WatchEditing
+from edgesdk.support.snapshot import PoolDocument
 from edgesdk.support.web.guard import HostGuard
+from edgesdk.support.web.views import ClusterView, HistoryView, NodeView, WatchEditing
 
 
 def make_app(

@@ -9,7 +9,7 @@ from starlette.routing import Route
 
 from edgesdk.errors import EdgeError
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import ClusterView
+from edgesdk.support.web.views import ClusterView
 
 
 def cluster_routes(cluster: ClusterView) -> list[Route]:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.support.images.captions import draw_caption
-from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.support.images.preview import PreviewFrame, PreviewShape
 from edgesdk.values import Detections
 
 _MIN_SIDE = 640

@@ -11,8 +11,8 @@ from starlette.routing import Route
 from edgesdk.errors import EdgeError, PortalError, UsageError
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.redaction import redact
-from edgesdk.support.snapshot import WatchEditing
 from edgesdk.support.web.sign_in import check_origin, read_body
+from edgesdk.support.web.views import WatchEditing
 
 MAY_EDIT = "edgesdk.may_edit"
 """The key in a request's scope under which the server with sign-in states the client's right. The

@@ -15,7 +15,7 @@ from edgesdk.node.web.history_counts import count_routes
 from edgesdk.node.web.history_events import event_routes
 from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import HistoryView
+from edgesdk.support.web.views import HistoryView
 
 
 def history_routes(history: HistoryView) -> list[Route]:

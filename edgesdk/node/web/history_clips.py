@@ -16,7 +16,7 @@ from starlette.types import Send
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.node.web.history_requests import ask_node, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import HistoryView
+from edgesdk.support.web.views import HistoryView
 
 _log = logging.getLogger("edgesdk.node.web")
 

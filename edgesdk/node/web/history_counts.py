@@ -9,7 +9,7 @@ from starlette.routing import Route
 
 from edgesdk.node.web.history_requests import csv_download, reporting
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import HistoryView
+from edgesdk.support.web.views import HistoryView
 
 
 def count_routes(history: HistoryView) -> list[Route]:

@@ -15,8 +15,8 @@ from starlette.routing import Route
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.history_requests import ask_node, csv_download, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import HistoryView
 from edgesdk.support.web.spreadsheet import csv_chunks
+from edgesdk.support.web.views import HistoryView
 
 _CSV_PAGE_ROWS = 5000
 _MAX_CSV_ROWS = 100_000

@@ -14,8 +14,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.support.snapshot import HistoryView
 from edgesdk.support.web.spreadsheet import CSV_MEDIA_TYPE
+from edgesdk.support.web.views import HistoryView
 
 _BODY_BYTES = 16 << 10
 _LATEST_MS = 1 << 42

@@ -23,9 +23,9 @@ from edgesdk.support.snapshot import (
     HistogramView,
     MembershipView,
     NodeSnapshot,
-    NodeView,
     PoolView,
 )
+from edgesdk.support.web.views import NodeView
 
 
 def make_registry(view: NodeView) -> CollectorRegistry:

@@ -13,7 +13,7 @@ from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.metrics import make_registry
 from edgesdk.node.web.routing import application, json_response
 from edgesdk.support.background import failing_loops
-from edgesdk.support.snapshot import NodeView
+from edgesdk.support.web.views import NodeView
 
 
 def make_monitoring_app(view: NodeView, access: WebAccess) -> ASGIApp:

@@ -20,8 +20,9 @@ from functools import partial
 from typing import NamedTuple
 
 from edgesdk.node.web.drawing import draw, placeholder
-from edgesdk.support.snapshot import NodeView, PeerCameraView, PeerImage, PreviewFrame
-from edgesdk.support.snapshot import PreviewStyle as PreviewStyle
+from edgesdk.support.images.preview import PeerImage, PreviewFrame
+from edgesdk.support.images.preview import PreviewStyle as PreviewStyle
+from edgesdk.support.web.views import NodeView, PeerCameraView
 
 _log = logging.getLogger("edgesdk.node.web")
 

@@ -12,8 +12,8 @@ from edgesdk.node.web.access import WebAccess
 from edgesdk.node.web.app import make_app
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.support.listen import parse_listen
-from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, WatchEditing
 from edgesdk.support.web.server import HttpServer
+from edgesdk.support.web.views import ClusterView, HistoryView, NodeView, WatchEditing
 
 
 class PreviewServer(HttpServer):

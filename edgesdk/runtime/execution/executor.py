@@ -22,7 +22,12 @@ from typing import Any
 from edgesdk.core.sched import Batch, Scheduler, SchedulerFull
 from edgesdk.errors import UsageError
 from edgesdk.runtime.execution.batch import InferredBatch
-from edgesdk.runtime.execution.failover import ActiveBatch, BusyShare, DeviceState, Failover
+from edgesdk.runtime.execution.device_recovery import (
+    ActiveBatch,
+    BusyShare,
+    DeviceRecovery,
+    DeviceState,
+)
 from edgesdk.runtime.execution.host_stage import HostStage
 from edgesdk.runtime.execution.job_table import JobTable
 from edgesdk.runtime.execution.request import (
@@ -98,8 +103,8 @@ class Executor:
 
         self._scheduler = Scheduler(devices=self._max_lanes, max_models=_MAX_MODELS)
         self._jobs = JobTable()
-        self._failover = Failover(self._on_device_changed)
-        self._models = ScheduledModels(self._scheduler, self._failover)
+        self._recovery = DeviceRecovery(self._on_device_changed)
+        self._models = ScheduledModels(self._scheduler, self._recovery)
         self._successors: dict[Runnable, Runnable] = {}
         """The models that run in place of others; see :meth:`supersede`."""
         self._unlisted: set[Runnable] = set()
@@ -172,11 +177,11 @@ class Executor:
                 return
             instances = self._usable_instances(model)
             other_instances = instances[1:]
-            self._failover.register(model, instances)
+            self._recovery.register(model, instances)
             if (successor := self._successors.get(model)) is not None:
-                self._failover.register(successor, [successor, *other_instances])
+                self._recovery.register(successor, [successor, *other_instances])
         for instance in other_instances:
-            self._on_device_changed(self._failover.devices[instance.runs_on])
+            self._on_device_changed(self._recovery.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
         """Returns its listed models, in the order in which they were added."""
@@ -253,7 +258,7 @@ class Executor:
         """Starts the threads. Devices that are added later start immediately."""
         with self._lock:
             self._is_started = True
-            for device in self._failover.devices.values():
+            for device in self._recovery.devices.values():
                 self._start_lanes(device)
 
     def submit(self, request: Request) -> None:
@@ -376,7 +381,7 @@ class Executor:
             return self._update_utilisation(time.monotonic_ns())
 
     def devices(self) -> list[DeviceState]:
-        return list(self._failover.devices.values())
+        return list(self._recovery.devices.values())
 
     @property
     def is_idle(self) -> bool:
@@ -395,7 +400,7 @@ class Executor:
             self._is_stopping = True
             self._scheduler.shutdown()
             self._wake.notify_all()
-        self._failover.stop()
+        self._recovery.stop()
 
         give_up_s = time.monotonic() + timeout
         for thread in self._threads:
@@ -545,7 +550,7 @@ class Executor:
         result: InferredBatch | list[Outcome] = []
         has_device_worked = False
         if needed_requests:
-            result, has_device_worked = self._failover.run(needed_requests, active.device)
+            result, has_device_worked = self._recovery.run(needed_requests, active.device)
         # The duration of a reduced batch must not update the cost of the planned one.
         updates_cost = has_device_worked and is_model_settled and not cancellations
 
@@ -624,7 +629,7 @@ class Executor:
 
     def _update_utilisation(self, now_ns: int) -> float:
         """Accounts for the time since the last call, and returns the utilisation."""
-        device_count = max(1, len(self._failover.devices))
+        device_count = max(1, len(self._recovery.devices))
         return self._utilisation.advance(now_ns, min(1.0, len(self._active) / device_count))
 
     # The host stage.
@@ -637,7 +642,7 @@ class Executor:
 
     def _prepare_upcoming(self) -> None:
         """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
-        if not self._jobs or len(self._active) < len(self._failover.devices):
+        if not self._jobs or len(self._active) < len(self._recovery.devices):
             return
         if any(map(self._overlaps, self._active.values())):
             self._host.prepare_upcoming()
@@ -648,7 +653,7 @@ class Executor:
         They make a batch per device, plus one job in case a newer frame displaces another.
         """
         max_batch = max((model.max_batch for model in self._models.numbers), default=1)
-        return self._jobs.earliest_due(max_batch * len(self._failover.devices) + 1)
+        return self._jobs.earliest_due(max_batch * len(self._recovery.devices) + 1)
 
     # The watchdog.
 
@@ -681,7 +686,7 @@ class Executor:
                 self._start_thread(f"retry-{active.device.name}", self._retry_hung, lane, active)
 
     def _retry_hung(self, lane: int, active: ActiveBatch) -> None:
-        outcomes = self._failover.retry_hung(active)
+        outcomes = self._recovery.retry_hung(active)
         if self._end_batch(lane, active, 0, is_hung=True):
             self._deliver(outcomes)
         with self._lock:
@@ -704,7 +709,7 @@ class Executor:
 
     def _ensure_device(self, instance: Runnable) -> bool:
         """Adds the device of *instance* if it is new. Returns False if no lane is left for it."""
-        devices = self._failover.devices
+        devices = self._recovery.devices
         name = instance.runs_on
         if name in devices:
             return True
@@ -732,7 +737,7 @@ class Executor:
                 self._served_lanes.add(lane)
                 self._start_thread(f"infer-{device.name}-{lane}", self._serve_lane, lane, device)
 
-        if len(self._failover.devices) > 1 and _WATCHDOG_LANE not in self._served_lanes:
+        if len(self._recovery.devices) > 1 and _WATCHDOG_LANE not in self._served_lanes:
             self._served_lanes.add(_WATCHDOG_LANE)
             self._start_thread(f"watch-{self.device}", self._run_watchdog)
 

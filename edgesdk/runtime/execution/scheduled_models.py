@@ -15,7 +15,7 @@ from edgesdk.errors import UsageError
 
 if TYPE_CHECKING:
     from edgesdk.core.sched import Scheduler
-    from edgesdk.runtime.execution.failover import DeviceState, Failover
+    from edgesdk.runtime.execution.device_recovery import DeviceRecovery, DeviceState
     from edgesdk.runtime.execution.request import ModelRef, Runnable
 
 _LOWERED_COST_FACTOR = 7 / 8
@@ -27,9 +27,9 @@ class ScheduledModels:
     Not thread-safe: its owner holds the scheduler's lock.
     """
 
-    def __init__(self, scheduler: Scheduler, failover: Failover) -> None:
+    def __init__(self, scheduler: Scheduler, recovery: DeviceRecovery) -> None:
         self._scheduler = scheduler
-        self._failover = failover
+        self._recovery = recovery
         self.numbers: dict[Runnable, int] = {}
         self._lanes: dict[Runnable, list[int]] = {}  # the fastest first
 
@@ -45,14 +45,14 @@ class ScheduledModels:
 
     def add(self, model: Runnable, instances: Sequence[Runnable]) -> None:
         """Adds *model*, to run on the devices of its *instances*."""
-        self._failover.register(model, instances)
-        self._register(model, self._failover.costs_ns(model))
+        self._recovery.register(model, instances)
+        self._register(model, self._recovery.costs_ns(model))
 
     def remove(self, model: Runnable) -> None:
         """Removes *model*. Raises UsageError while it has streams, reservations or batches."""
         self._scheduler.remove_model(self.numbers[model])
         del self.numbers[model], self._lanes[model]
-        self._failover.forget(model)
+        self._recovery.forget(model)
 
     def cost_upper(self, model: Runnable, items: int) -> int:
         """Returns the upper estimate in ns for a batch of *items* on the model's fastest lane."""
@@ -98,7 +98,7 @@ class ScheduledModels:
     def update(self, device: DeviceState) -> None:
         """Removes *device* from the models' lanes if it is lost, and otherwise restores it."""
         for model, number in self.numbers.items():
-            costs_by_lane = self._failover.costs_ns(model)
+            costs_by_lane = self._recovery.costs_ns(model)
             enabled_lanes = set(self._lanes[model])
             for lane in costs_by_lane.keys() & set(device.lanes):
                 if device.lost is None:
@@ -113,11 +113,11 @@ class ScheduledModels:
         if len(self._lanes.get(model, ())) < 2:
             return
         for instance in model.instances[1:]:
-            if instance.runs_on in self._failover.devices:
-                for lane in self._failover.devices[instance.runs_on].lanes:
+            if instance.runs_on in self._recovery.devices:
+                for lane in self._recovery.devices[instance.runs_on].lanes:
                     self._scheduler.set_device(self.numbers[model], lane, None)
-        self._failover.register(model, [model])
-        self._lanes[model] = list(self._failover.costs_ns(model))
+        self._recovery.register(model, [model])
+        self._lanes[model] = list(self._recovery.costs_ns(model))
 
     def _register(self, model: Runnable, costs_by_lane: Mapping[int, Sequence[int]]) -> None:
         first_lane, *other_lanes = costs_by_lane

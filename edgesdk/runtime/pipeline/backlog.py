@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from edgesdk.runtime.pipeline.stages import FrameTask, Mark, Stage, StageGraph
+from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark
+from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.support.snapshot import ApplicationHealth, ApplicationState
 from edgesdk.support.time_units import SECOND
 

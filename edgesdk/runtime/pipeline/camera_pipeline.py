@@ -29,23 +29,25 @@ from edgesdk.graph.regions.mosaic_images import draw_mosaic
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
 from edgesdk.runtime.accounting.totals import TotalsStore
+from edgesdk.runtime.delivery.results import ResultStream, Sequencer
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
 from edgesdk.runtime.pipeline.counting import Counting
-from edgesdk.runtime.pipeline.frame_views import FrameLease
-from edgesdk.runtime.pipeline.ladders import RungChoice
-from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
-from edgesdk.runtime.pipeline.results import ResultStream, Sequencer
-from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
-from edgesdk.runtime.pipeline.services import PipelineServices
-from edgesdk.runtime.pipeline.services import Port as Port
-from edgesdk.runtime.pipeline.stages import (
+from edgesdk.runtime.pipeline.frame_task import (
     FrameTask,
     InferenceGroups,
     Mark,
     Missing,
     PendingResult,
+)
+from edgesdk.runtime.pipeline.frame_views import FrameLease
+from edgesdk.runtime.pipeline.ladders import RungChoice
+from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
+from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
+from edgesdk.runtime.pipeline.services import PipelineServices
+from edgesdk.runtime.pipeline.services import Port as Port
+from edgesdk.runtime.pipeline.stages import (
     RequestedOutputs,
     Stage,
     StageClock,

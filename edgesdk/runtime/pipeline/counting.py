@@ -22,8 +22,9 @@ from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.pipeline.frame_task import FrameTask
     from edgesdk.runtime.pipeline.services import PipelineServices
-    from edgesdk.runtime.pipeline.stages import FrameTask, Stage, StageGraph
+    from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 
 # For runs over recordings that decode no frames, each frame whose view moves is stored like a
 # gate's decision. The value is whether that is a pan.

@@ -21,8 +21,9 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder, add_ladders
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedRung
 from edgesdk.runtime.node_spec import NodeSpec, state_directory
+from edgesdk.runtime.pipeline.frame_task import FrameTask
 from edgesdk.runtime.pipeline.score_heads import check_heads, read_heads
-from edgesdk.runtime.pipeline.stages import ActiveStages, FrameTask, Stage, StageGraph
+from edgesdk.runtime.pipeline.stages import ActiveStages, Stage, StageGraph
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import check_folder, mark_folder
 

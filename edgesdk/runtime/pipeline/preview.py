@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.runtime.pipeline.results import FrameResult
-from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.runtime.delivery.results import FrameResult
+from edgesdk.support.images.preview import PreviewFrame, PreviewShape
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 

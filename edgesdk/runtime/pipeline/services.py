@@ -11,9 +11,9 @@ from edgesdk.sinks import Sink
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.delivery.results import FrameResult
     from edgesdk.runtime.execution.request import LocalQueue, Outcome, Terms
     from edgesdk.runtime.pipeline.regions import SearchBudget
-    from edgesdk.runtime.pipeline.results import FrameResult
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
     from edgesdk.runtime.pipeline.stages import Stage
 

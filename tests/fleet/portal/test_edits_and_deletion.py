@@ -13,6 +13,7 @@ from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.accounts import Accounts
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import _SCHEMA, Database
+from edgesdk.fleet.portal.jobs.quotas import recent_cost
 from edgesdk.fleet.portal.jobs.supervisor import Jobs, NewJob
 from edgesdk.fleet.portal.jobs.view import names_of
 from edgesdk.fleet.portal.lists.reader import read_camera_list
@@ -103,10 +104,10 @@ def test_deletion_keeps_ids_costs_and_the_access_to_old_jobs(
     assert first(cameras)[0] == 2
 
     (tmp_path / "jobs" / "1").mkdir(parents=True)
-    cost = jobs._cost("user = ?", user.id)
+    cost = recent_cost(jobs._database, "user = ?", user.id)
     jobs.delete(job)
     assert (jobs.describe_all(cameras), [*(tmp_path / "jobs").iterdir()]) == ([], [])
-    assert jobs._cost("user = ?", user.id) == cost > 0
+    assert recent_cost(jobs._database, "user = ?", user.id) == cost > 0
     assert jobs.add(NewJob(program="image_archival", cameras=[2], fps=0.01, seconds=1), user) == 2
 
 

@@ -281,14 +281,14 @@ def test_a_job_runs_with_its_parameters(demo_portal, tmp_path) -> None:
 def test_a_programs_needs_are_not_measured_from_the_end_of_a_job(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.fleet.portal.jobs.supervisor._MEASURE_S", 0.0)
+    monkeypatch.setattr("edgesdk.fleet.portal.jobs.needs._MEASURE_S", 0.0)
     used = [Usage(1, 1, 1, 1, 2, 10), Usage(2, 1, 2, 1, 2, 20), Usage(99, 1, 0, 0, 0, 21)]
     process = Mock(usage=Mock(side_effect=used))
     row: Any = {"id": 1, "program": "image_archival", "cameras": "[1, 2]", "params": "{}"}
     needs = []
     for _ in used:
-        portal.parts.jobs._measure(row, process)
-        needs.append(portal.parts.jobs._need("image_archival"))
+        portal.parts.jobs._needs.measure(row, process)
+        needs.append(portal.parts.jobs._needs.measured("image_archival"))
     assert needs[0] is None
     assert needs[2] == needs[1] is not None
     assert needs[1].frame_cpu == pytest.approx(0.1)

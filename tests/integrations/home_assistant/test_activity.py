@@ -11,7 +11,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import End
-from edgesdk.runtime.pipeline.results import FrameResult, record
+from edgesdk.runtime.delivery.results import FrameResult, record
 from edgesdk.testing import ScriptedDetector
 from tests.waiting import PATIENCE
 

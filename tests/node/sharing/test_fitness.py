@@ -7,7 +7,7 @@ from edgesdk.node.sharing.clocks import ClockComparison
 from edgesdk.node.sharing.fitness import Fault
 from edgesdk.node.sharing.node_problems import Absence, NodeProblems
 from tests.node.sharing.simulation import SimulatedSite
-from tests.node.sharing.test_ownership import settled_site
+from tests.node.sharing.test_failover import settled_site
 
 HOUR_MS = 3_600_000
 

@@ -8,6 +8,7 @@ import pytest
 
 from edgesdk.node.web import WebServer
 from edgesdk.runtime.accounting.latency import LatencyHistogram
+from edgesdk.support.images.preview import PreviewFrame
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -16,13 +17,7 @@ from edgesdk.support.records import (
     SinkStats,
     SlowAnalysis,
 )
-from edgesdk.support.snapshot import (
-    CameraView,
-    DeviceView,
-    NodeSnapshot,
-    OperatorView,
-    PreviewFrame,
-)
+from edgesdk.support.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
 from edgesdk.values import Detections
 from tests.waiting import wait_for
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from edgesdk.node.web.drawing import draw
-from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.support.images.preview import PreviewFrame, PreviewShape
 from edgesdk.values import Detections
 from tests.waiting import PATIENCE
 

@@ -15,7 +15,8 @@ from edgesdk.config import Config
 from edgesdk.errors import SinkError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.runtime.accounting.ledger import End, Journal, UnfinishedEntry
-from edgesdk.runtime.pipeline.results import FrameResult, ResultStore, record
+from edgesdk.runtime.delivery.result_store import ResultStore
+from edgesdk.runtime.delivery.results import FrameResult, record
 from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from tests.waiting import wait_for

@@ -430,6 +430,6 @@ def test_a_lane_is_corrected_where_a_larger_batch_was_measured_as_the_quicker_on
     costs = [scheduler.cost_upper(number, n, device=0) for n in (1, 2, 3, 4)]
     assert costs != sorted(costs), "else this tests nothing"
     scheduler.set_device(number, 1, [SECOND] * 4)
-    (device,) = executor._failover.devices.values()
+    (device,) = executor._recovery.devices.values()
     executor._models.align(model, 0, device)
     assert scheduler.cost(number, 1, device=1) == costs[0]

@@ -19,9 +19,9 @@ from edgesdk.errors import InferFailed
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.delivery.results import FrameResult, ResultStream
 from edgesdk.runtime.execution.request import Outcome, Request
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
-from edgesdk.runtime.pipeline.results import FrameResult, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.support.records import Provenance
 

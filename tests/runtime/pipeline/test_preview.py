@@ -9,10 +9,10 @@ import edgesdk as edge
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.accounting.ledger import End
+from edgesdk.runtime.delivery.results import FrameResult, record
 from edgesdk.runtime.pipeline.preview import LivePreview, shapes_on
-from edgesdk.runtime.pipeline.results import FrameResult, record
+from edgesdk.support.images.preview import PreviewFrame
 from edgesdk.support.records import StageTimes
-from edgesdk.support.snapshot import PreviewFrame
 from edgesdk.values import Detections
 
 SECOND = 1_000_000_000

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgesdk.runtime.pipeline.results import Sequencer
+from edgesdk.runtime.delivery.results import Sequencer
 
 
 def test_results_come_out_in_order_whatever_order_they_came_in() -> None:

@@ -24,7 +24,7 @@ from edgesdk.fleet.control.fleet import FleetController
 from edgesdk.fleet.control.programs import ProgramSender, timeout_of
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
 from edgesdk.fleet.control.state import ManagedStream
-from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
 from edgesdk.fleet.providers.existing import ExistingNodes
 from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, Resource, StreamClass
@@ -267,8 +267,8 @@ class ClusterJob(JobProcess):
     def usage(self) -> Usage | None:
         return None  # usage on other machines does not predict local usage
 
-    def outcome(self) -> str | None:
-        return "" if self._summary.exists() else None
+    def outcome(self) -> JobOutcome:
+        return JobOutcome(is_complete=self._summary.exists())
 
     def camera_states(self, *, running: bool) -> dict[str, dict[str, Any]]:
         if running:

@@ -17,7 +17,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.fleet import ManageDocument
 from edgesdk.fleet.portal.jobs.estimate import Need, plan_text
-from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
 from edgesdk.support.files import write_atomically
 
@@ -97,9 +97,9 @@ class LaunchedJob(JobProcess):
         if not self._is_cleanup_run:
             super().stop()
 
-    def owes(self) -> bool:
+    def has_billed_instances(self) -> bool:
         return self._plan_file.exists() and (
-            self.outcome() is None or bool(self._account().machines)
+            self.outcome().was_killed or bool(self._account().machines)
         )
 
     def running(self) -> bool:
@@ -109,7 +109,9 @@ class LaunchedJob(JobProcess):
         is_too_early_to_restart = time.monotonic() < self._started_s + _RESTART_DELAY_S
         if super().running():
             return True
-        return is_too_early_to_restart and bool(self.outcome()) and self.owes()
+        return (
+            is_too_early_to_restart and bool(self.outcome().error) and self.has_billed_instances()
+        )
 
     def spent(self) -> float | None:
         return self._account().committed(time.monotonic())
@@ -117,12 +119,12 @@ class LaunchedJob(JobProcess):
     def usage(self) -> Usage | None:
         return None  # usage on other machines does not predict local usage
 
-    def outcome(self) -> str | None:
+    def outcome(self) -> JobOutcome:
         result = self._read_outcome(ManageDocument)
         if not isinstance(result, ManageDocument):
-            return result
+            return JobOutcome(error=result or "")
         # A manager that left its instances running counts as killed.
-        return "" if result.released else None
+        return JobOutcome(is_complete=result.released)
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         state = "streaming" if running else "ended"

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import httpx
 import msgspec
@@ -54,6 +54,17 @@ class Usage:
     readers_memory: float
     readers: int
     frames: int
+
+
+class JobOutcome(NamedTuple):
+    """Holds how a job's process ended: it *is_complete*, has an *error*, or else was killed."""
+
+    is_complete: bool = False
+    error: str = ""
+
+    @property
+    def was_killed(self) -> bool:
+        return not self.is_complete and not self.error
 
 
 class JobProcess:
@@ -147,7 +158,7 @@ class JobProcess:
             frames=frames,
         )
 
-    def owes(self) -> bool:
+    def has_billed_instances(self) -> bool:
         """Returns whether the job's instances may still be billed although no process manages them.
         The job is then restarted so that it terminates them.
         """
@@ -157,12 +168,11 @@ class JobProcess:
         """Returns the cost of the job's instances in USD; None if it used none."""
         return None
 
-    def outcome(self) -> str | None:
-        """Returns the error of a failed run, an empty string on success, or None if it was
-        killed.
-        """
+    def outcome(self) -> JobOutcome:
         result = self._read_outcome(RunSummary)
-        return "" if isinstance(result, RunSummary) else result
+        if isinstance(result, RunSummary):
+            return JobOutcome(is_complete=True)
+        return JobOutcome(error=result or "")
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         """Returns the job's cameras: state, reason, and how their frames ended."""

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -25,10 +25,12 @@ from edgesdk.fleet.portal.cameras.errors import without_addresses
 from edgesdk.fleet.portal.cameras.fetch import with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
-from edgesdk.fleet.portal.jobs.estimate import JobEstimate, Need, assumed, estimate, listed_machines
+from edgesdk.fleet.portal.jobs.estimate import JobEstimate, assumed, estimate, listed_machines
+from edgesdk.fleet.portal.jobs.needs import ProgramNeeds
 from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
 from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchedJob, LaunchSettings
-from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
+from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess
+from edgesdk.fleet.portal.jobs.quotas import check_account, check_budget, check_capacity
 from edgesdk.fleet.portal.jobs.results import failures, newest
 from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
 from edgesdk.fleet.portal.programs import Programs
@@ -43,7 +45,6 @@ _log = logging.getLogger("edgesdk.fleet.portal")
 TRIAL_S = 20.0
 _POLL_S = 0.5
 _MAX_STARTS = 5
-_MEASURE_S = 6.0  # the interval at which a running job's usage is measured
 _KILL_AFTER_S = 15.0  # for a job that was asked to stop
 _FIRST_RESULT_TIMEOUT_S = 1800.0  # instances are terminated after this long without a result
 _CLEANUP_INTERVAL_S = 3600
@@ -64,14 +65,6 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     seconds: float
     trial: bool = False
     params: dict[str, Any] = {}
-
-
-class _Measurement(NamedTuple):
-    """A job's usage is compared with the *baseline* taken at *start_s*, next at *due_s*."""
-
-    due_s: float
-    start_s: float
-    baseline: Usage | None
 
 
 class Jobs:
@@ -105,7 +98,7 @@ class Jobs:
             self._prices = ""
 
         self._processes: dict[int, JobProcess] = {}
-        self._measurements: dict[int, _Measurement] = {}
+        self._needs = ProgramNeeds(database)
         self._lock = threading.Lock()
         self._adding = threading.Lock()
         self._next_cleanup_s = 0.0
@@ -132,8 +125,8 @@ class Jobs:
     def estimate(self, new_job: NewJob) -> JobEstimate:
         """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
         self._check(new_job)
-        busy = sum(self._local_cores(row) for row in self._active())
-        need = self._need(new_job.program, json.dumps(new_job.params))
+        busy = sum(self._needs.local_cores(row) for row in self._active())
+        need = self._needs.measured(new_job.program, json.dumps(new_job.params))
         return estimate(
             need or assumed(new_job.program),
             measured=need is not None,
@@ -158,8 +151,11 @@ class Jobs:
     def _add(self, new_job: NewJob, user: User, estimate: JobEstimate) -> int:
         cameras = sorted(set(new_job.cameras[:1] if new_job.trial else new_job.cameras))
         price = estimate.usd or 0.0
-        self._check_account_limits(user, len(cameras), price)
-        self._check_capacity(new_job, estimate, price)
+        check_account(self._database, self._active(), user, len(cameras), price)
+        if estimate.place == "rented" and self._launch_settings is not None:
+            check_budget(self._database, self._launch_settings.usd, price)
+        if not new_job.trial:
+            check_capacity(estimate, has_cluster=self._cluster is not None)
 
         with self._database.write() as connection:  # so that no camera is deleted meanwhile
             missing = set(cameras) - self._cameras.addresses(cameras).keys()
@@ -185,49 +181,6 @@ class Jobs:
             )
         self._loop.wake()
         return cursor.lastrowid or 0
-
-    def _check_account_limits(self, user: User, camera_count: int, price: float) -> None:
-        """Raises PortalError (403) unless *user* may start a job of this size and *price*."""
-        running_count = sum(
-            len(json.loads(row["cameras"])) for row in self._active() if row["user"] == user.id
-        )
-        if camera_count + running_count > user.most_cameras and not user.has_role("admin"):
-            raise PortalError(
-                f"{camera_count} cameras requested and {running_count} running: this account may "
-                f"use {user.most_cameras} at once",
-                status=403,
-            )
-
-        if user.most_usd is not None:
-            remaining_usd = user.most_usd - self._cost("user = ?", user.id)
-            if price > remaining_usd:
-                raise PortalError(
-                    f"this job counts as ${price:.2f}, its cost on cloud instances: "
-                    f"${max(0.0, remaining_usd):.2f} are left for this account",
-                    status=403,
-                )
-
-    def _check_capacity(self, new_job: NewJob, estimate: JobEstimate, price: float) -> None:
-        """Raises PortalError (409) if the job exceeds the portal's budget, or fits nowhere."""
-        if estimate.place == "rented" and self._launch_settings is not None:
-            remaining_usd = self._launch_settings.usd - self._cost("rented_usd IS NOT NULL")
-            if price > remaining_usd:
-                raise PortalError(
-                    f"this job needs cloud instances for ${price:.2f}: "
-                    f"${max(0.0, remaining_usd):.2f} are left of the portal's 30-day budget",
-                    status=409,
-                )
-
-        if estimate.place == "nowhere" and not new_job.trial:
-            nodes = (
-                "" if self._cluster is None else f", {estimate.node_cores:g} on the cluster's nodes"
-            )
-            raise PortalError(
-                f"there is not enough capacity: the job needs {estimate.cores:g} cores, and "
-                f"{estimate.free_cores:g} are free on this machine{nodes}. Choose fewer cameras or "
-                "a lower frame rate",
-                status=409,
-            )
 
     def stop(self, job: int) -> None:
         """Requests that a job stops. Its results are retained."""
@@ -281,7 +234,7 @@ class Jobs:
             if job not in self._processes:
                 folder = self._folder / str(job)
                 row = self.row(job)
-                need = self._need(row["program"], row["params"]) or assumed(row["program"])
+                need = self._needs.of_job(row)
                 self._processes[job] = JobProcess(folder)
                 if row["rented_usd"] is not None:
                     self._processes[job] = LaunchedJob(
@@ -290,18 +243,6 @@ class Jobs:
                 elif row["on_nodes"] and self._cluster is not None:
                     self._processes[job] = ClusterJob(folder, self._cluster, need.cpu(row["fps"]))
             return self._processes[job]
-
-    def _cost(self, condition: str, *values: object) -> float:
-        """Returns the incurred and committed cost of the last 30 days' jobs that match the SQL
-        *condition*. Jobs that used no instances count at cloud prices.
-        """
-        (total,) = self._database.read.execute(
-            "SELECT total(coalesce(rented_usd, "
-            "usd_per_hour * min(seconds, coalesce(ended - created, seconds)) / 3600)) "
-            f"FROM job WHERE {condition} AND created > ?",
-            [*values, time.time() - RETENTION_S],
-        ).fetchone()
-        return float(total)
 
     def _check(self, new_job: NewJob) -> None:
         self._programs.find(new_job.program)
@@ -315,22 +256,6 @@ class Jobs:
     def _active(self) -> Sequence[sqlite3.Row]:
         query = f"SELECT * FROM job WHERE state IN {ACTIVE}"
         return self._database.read.execute(query).fetchall()
-
-    def _local_cores(self, row: sqlite3.Row) -> float:
-        """Returns the cores that the job *row* uses on this machine."""
-        if row["on_nodes"] or row["rented_usd"] is not None:
-            return 0.0
-        need = self._need(row["program"], row["params"]) or assumed(row["program"])
-        return need.cpu(row["fps"]) * len(json.loads(row["cameras"]))
-
-    def _need(self, program: str, params: str = "{}") -> Need | None:
-        """Returns the measured usage of *program* with *params* (JSON); None if there is none."""
-        row = self._database.read.execute(
-            "SELECT * FROM need WHERE program = ?", [_need_key(program, params)]
-        ).fetchone()
-        if row is None:
-            return None
-        return Need(row["camera_cpu"], row["frame_cpu"], row["camera_memory"], row["base_memory"])
 
     def _supervise(self) -> None:
         for row in self._active():
@@ -349,7 +274,7 @@ class Jobs:
             raise
         except Exception as error:
             _log.exception("job %s", row["id"])
-            if not self.process(row["id"]).owes():
+            if not self.process(row["id"]).has_billed_instances():
                 self._end(row["id"], "failed", redact(str(error)))
 
     def _advance(self, row: sqlite3.Row) -> None:
@@ -358,8 +283,8 @@ class Jobs:
         process = self.process(job)
         if process.running():
             self._advance_running(row, process, now)
-        elif process.owes():
-            if failure := process.outcome():
+        elif process.has_billed_instances():
+            if failure := process.outcome().error:
                 _log.warning(
                     "the instances of job %s are still running and billed: %s", job, redact(failure)
                 )
@@ -386,15 +311,15 @@ class Jobs:
             message = "the disk is nearly full: download the results and free some space"
             self._set(job, state="stopping", ended=now, reason=message)
         else:
-            self._measure(row, process)
+            self._needs.measure(row, process)
 
     def _end_or_restart(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
         """Advances a job that has no process: it has ended, has crashed or has not started yet."""
         job = row["id"]
-        outcome = process.outcome() if row["starts"] else None
-        if outcome:
-            self._end(job, "failed", outcome)
-        elif outcome is not None:
+        outcome = process.outcome() if row["starts"] else JobOutcome()
+        if outcome.error:
+            self._end(job, "failed", outcome.error)
+        elif outcome.is_complete:
             # Judge by all results: after a restart, this run may have covered only a second.
             self._end(job, *_final_state(newest(process.results)))
         elif row["on_nodes"]:
@@ -411,7 +336,7 @@ class Jobs:
         elapsed_s = now - row["started"] if row["started"] else 0
         remaining_s = 0.0 if row["state"] == "stopping" else row["seconds"] - elapsed_s
         addresses = self._cameras.addresses(json.loads(row["cameras"]))
-        if not addresses and not process.owes():
+        if not addresses and not process.has_billed_instances():
             self._end(row["id"], "failed", "its cameras are gone")
             return
         if row["on_nodes"] and self._cluster is None:
@@ -430,37 +355,8 @@ class Jobs:
         self._set(row["id"], starts=row["starts"] + 1)
         process.start(remaining_s)
 
-    def _measure(self, row: sqlite3.Row, process: JobProcess) -> None:
-        """Measures a program's resource usage from a job that has been running for a while."""
-        now = time.monotonic()
-        due_s, start_s, baseline = self._measurements.get(row["id"], _Measurement(0.0, now, None))
-        if now < due_s:
-            return
-        usage = process.usage()
-        if usage is None or not usage.frames:
-            return  # still loading models and opening cameras
-        if baseline is None or baseline.readers != usage.readers:
-            # Restart the measurement: an exited capture worker would distort the totals.
-            self._measurements[row["id"]] = _Measurement(now + _MEASURE_S, now, usage)
-            return
-        self._measurements[row["id"]] = _Measurement(now + _MEASURE_S, start_s, baseline)
-
-        elapsed_s = max(now - start_s, 1e-3)
-        cameras = len(json.loads(row["cameras"]))
-        frame_cpu = (usage.cpu - baseline.cpu) / max(1, usage.frames - baseline.frames)
-        camera_cpu = (usage.readers_cpu - baseline.readers_cpu) / elapsed_s / cameras
-        camera_memory = usage.readers_memory / cameras
-        key = _need_key(row["program"], row["params"])
-        self._database.read.execute(
-            "INSERT INTO need VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (program) DO UPDATE SET "
-            "cameras = excluded.cameras, camera_cpu = excluded.camera_cpu, "
-            "frame_cpu = excluded.frame_cpu, camera_memory = excluded.camera_memory, "
-            "base_memory = excluded.base_memory WHERE excluded.cameras >= need.cameras",
-            [key, cameras, max(0.0, camera_cpu), max(1e-4, frame_cpu), camera_memory, usage.memory],
-        )
-
     def _end(self, job: int, state: str, reason: str = "") -> None:
-        self._measurements.pop(job, None)
+        self._needs.end_measurement(job)
         message = without_addresses(reason)[:1000]
         spent = self.process(job).spent()
         self._set(job, state=state, reason=message, ended=time.time(), rented_usd=spent)
@@ -485,11 +381,6 @@ class Jobs:
             self._set(job, state="deleted", reason="", ended=ended if hidden else None)
             with self._lock:
                 self._processes.pop(job, None)
-
-
-def _need_key(program: str, params: str) -> str:
-    """Returns the key of a program's measured usage, which its *params* (JSON) may change."""
-    return program if params == "{}" else f"{program} {params}"
 
 
 def _final_state(last_records: Sequence[Mapping[str, Any]]) -> tuple[str, str]:

@@ -6,8 +6,8 @@ import pytest
 
 from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
 from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.failover import rank
 from edgesdk.node.sharing.fitness import Fault
-from edgesdk.node.sharing.ownership import rank
 from edgesdk.support.time_units import SECOND
 from tests.node.sharing.simulation import SimulatedSite, open_on, state_of
 

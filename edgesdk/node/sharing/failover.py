@@ -1,4 +1,4 @@
-"""Decides what one node does with one shared camera, given its peers' claims. Pure.
+"""Camera failover: decides what a node does with a shared camera, given its peers' claims. Pure.
 
 Nodes that hear each other converge on one owner. Nodes that do not may both run the camera: a
 duplicate for a while is better than a gap.

@@ -1,4 +1,4 @@
-"""Runs batches on a node's devices, with failover and recovery.
+"""Runs batches on a node's devices, and recovers from their failures.
 
 If a device disappears, hangs or fails, its batch is retried on the next best device. The failed
 device gets no work until an automatic test inference succeeds on it.
@@ -104,7 +104,7 @@ def _is_device_fault(error: BaseException | None) -> bool:
     return isinstance(error, BackendError) and not isinstance(error, Cancelled | InputMismatch)
 
 
-class Failover:
+class DeviceRecovery:
     """Runs batches on the devices of one executor. Thread-safe.
 
     A model has one "instance" on each device that has loaded it. *on_device_changed* is called,

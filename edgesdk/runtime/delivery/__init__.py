@@ -1,0 +1,1 @@
+"""Builds the records of finished frames, and delivers them to sinks and firmware."""
