@@ -45,7 +45,8 @@ _FRAME_FACTS = ("incarnation", "sequence", "width", "height")  # in both the ind
 class FrameDetails:
     """Reads frames of *archive*; *plan* returns what the node runs now. Thread-safe.
 
-    Each method takes the recorded frame that is nearest to *utc_ns*, at any distance.
+    *utc_ns* selects the nearest recorded frame: within a second for :meth:`thumbnail`, and
+    otherwise at any distance. :meth:`overlay` covers a period instead.
     """
 
     def __init__(self, archive: Archive, plan: Callable[[], ExecutionPlan | None]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.planner.items import UNLIMITED, Ints, Items
 from edgesdk.planner.problem import StreamClass
@@ -56,7 +57,8 @@ def unplaced(items: Items, unplaced_counts: Ints) -> list[str]:
     descriptions = []
     for kind in np.flatnonzero(unplaced_counts):
         count = unplaced_counts[kind]
-        needs = _format_amounts(items, items.need[0][kind] * count)
+        item_need = items.need[0][kind]  # it varies by device, so the first type is the example
+        needs = _format_amounts(items, item_need * count)
         descriptions.append(f"{count} of {_name(items, int(kind))} cannot be placed: {needs}")
     return descriptions
 
@@ -175,12 +177,9 @@ def _resource_shortages(items: Items) -> list[str]:
 
         is_allowed_elsewhere = (is_allowed & ~np.array(type_set)[:, None]).any(axis=0)
         is_confined = ~is_allowed_elsewhere
-        demand = items.demand * is_confined
-        min_need = np.min(np.stack([items.need[machine_type] for machine_type in types]), axis=0)
-        load_needs = items.uses[is_confined].any(axis=0) @ items.loads  # each at least once
-        needs = demand @ min_need + load_needs
-        # Python's integers cannot overflow.
-        capacities = items.limit[types].astype(object) @ items.room[types].astype(object)
+        demand = items.demand[is_confined]
+        needs = _least_needs(items, types, is_confined)
+        capacities = _capacities(items, types)
 
         for resource, need, room in zip(items.problem.resources, needs, capacities, strict=True):
             if need > room:
@@ -191,6 +190,21 @@ def _resource_shortages(items: Items) -> list[str]:
                     f"{target_percent:g} %"
                 )
     return list(dict.fromkeys(problems))
+
+
+def _least_needs(items: Items, types: Ints, is_selected: NDArray[np.bool_]) -> Ints:
+    """Returns the least that all items of the selected kinds need on *types*, by resource."""
+    item_needs = np.min([items.need[machine_type] for machine_type in types], axis=0)
+    kind_needs = items.demand[:, None] * item_needs  # (kinds, resources)
+    is_loaded = items.uses[is_selected].any(axis=0)  # each load is needed at least once
+    needs: Ints = kind_needs[is_selected].sum(axis=0) + items.loads[is_loaded].sum(axis=0)
+    return needs
+
+
+def _capacities(items: Items, types: Ints) -> list[int]:
+    """Returns the room of all machines of *types*, by resource."""
+    machine_counts = items.limit[types, None].astype(object)  # Python's integers cannot overflow
+    return list((machine_counts * items.room[types]).sum(axis=0))
 
 
 def _class_shortages(items: Items) -> list[str]:

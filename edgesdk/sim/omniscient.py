@@ -58,7 +58,7 @@ class Omniscient(DispatchPolicy):
         for number, node in enumerate(nodes):
             for model in node.residents:
                 holders.setdefault(model, []).append(number)
-        self._holders = {model: np.array(nodes) for model, nodes in holders.items()}
+        self._holders = {model: np.array(numbers) for model, numbers in holders.items()}
         self._alive = np.ones(len(nodes), dtype=bool)
         self._free_at_ns = np.zeros(len(nodes), dtype=np.int64)
 
@@ -148,9 +148,9 @@ class Omniscient(DispatchPolicy):
             duration_ns = np.where(is_cross_region, np.maximum(uplink_ns, duration_ns), duration_ns)
 
         if self._has_radio_cells:
-            duration_ns = np.where(
-                self._region[holders] == self._region[home], 2 * duration_ns, duration_ns
-            )
+            # Within a cell, data crosses the one channel twice: to the access point and from it.
+            is_same_cell = self._region[holders] == self._region[home]
+            duration_ns = np.where(is_same_cell, 2 * duration_ns, duration_ns)
 
         arrival_ns: np.ndarray = (start_ns + duration_ns).astype(np.int64) + self._latency_ns
         arrival_ns[holders == home] = now
@@ -193,10 +193,10 @@ class Omniscient(DispatchPolicy):
             free_ns[index] = max(free_ns[index], now) + round(size * link.ns_per_byte)
 
     def _claim(self, group: int, node: int) -> None:
-        job = self._reservations.pop((group, node))
+        reservation = self._reservations.pop((group, node))
         if not self.simulation.alive[node]:
             return  # lost on its way
-        if not self.simulation.accelerators[node].claim(job, group):
+        if not self.simulation.accelerators[node].claim(reservation, group):
             self.simulation.ledger.drop(group, "deadline")
         self._refresh_backlog(node)
 

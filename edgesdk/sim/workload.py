@@ -208,6 +208,12 @@ class GroupArrival(NamedTuple):
     captures: tuple[int, ...]
     """The capture times of all its frames."""
 
+    @classmethod
+    def of_frames(
+        cls, captures: tuple[int, ...], *, at_ns: int, node: int, app: int, model: int
+    ) -> GroupArrival:
+        return cls(at_ns, node, app, model, len(captures), captures[0], captures)
+
 
 class Crash(NamedTuple):
     at_ns: int
@@ -221,7 +227,7 @@ class SimulatedNode:
     """Describes a camera and its accelerator; models as indices in MODELS."""
 
     kind: int
-    """Index in CLASSES."""
+    """Its hardware, as an index in CLASSES."""
     region: int
     models: tuple[int, ...]
     """The models of its applications."""
@@ -286,7 +292,7 @@ def _site(parameters: SimulationParameters) -> Workload:
             spread_ns = min(period_ns, _IN_STEP_NS) if is_in_step else period_ns
             first_ns = round(random.random() * spread_ns)
             arrivals += [
-                GroupArrival(at_ns, node, camera, 0, 1, at_ns, (at_ns,))
+                GroupArrival.of_frames((at_ns,), at_ns=at_ns, node=node, app=camera, model=0)
                 for at_ns in range(first_ns, round(parameters.duration_s * SECOND), period_ns)
             ]
 
@@ -470,7 +476,7 @@ def _groups(
         models = node.shifted if shift_ns and first_ns >= shift_ns else node.models
         frames = tuple(captures)
         for app, model in enumerate(models):
-            yield GroupArrival(time_ns, number, app, model, len(frames), first_ns, frames)
+            yield GroupArrival.of_frames(frames, at_ns=time_ns, node=number, app=app, model=model)
         captures.clear()
 
     while now_s < parameters.duration_s:
@@ -549,8 +555,6 @@ def gathered(workload: Workload) -> Workload:
             part = arrival.captures[start : start + size]
             time_ns = part[-1] if len(part) == size else arrival.at_ns
             arrivals.append(
-                GroupArrival(
-                    time_ns, arrival.node, arrival.app, arrival.model, len(part), part[0], part
-                )
+                arrival._replace(at_ns=time_ns, items=len(part), captured_ns=part[0], captures=part)
             )
     return replace(workload, arrivals=sorted(arrivals))

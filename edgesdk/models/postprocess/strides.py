@@ -23,6 +23,11 @@ _COARSE = 12, 16, 19, 36, 40, 28, 36, 75, 76, 55, 72, 146, 142, 110, 192, 243, 4
 _TINY = 23, 27, 37, 58, 81, 82, 81, 82, 135, 169, 344, 319
 _ROUNDING = 0.02  # by which quantisation may change a probability
 _ANCHORS = {"v3": _FINE, "v4": _COARSE, "v5": _FINE, "v7": _COARSE}
+_STRIDES = (128, 64, 32, 16, 8)
+# Where a map has its rows: [C, H, W], [H, W, C], or [H, W, anchors, values].
+_ROW_AXES = (-2, -3, -4)
+_MAX_EXPONENT = 50  # keeps a box's size finite in float32
+_V4_EXTRA_REACH_PX = 1.6  # gives YOLOv4's scale_x_y: 1.2, 1.1 and 1.05 at strides 8, 16 and 32
 
 
 def grid_of(strides: Sequence[int], size: tuple[int, int]) -> NDArray[np.float32]:
@@ -39,15 +44,15 @@ def maps_of(arrays: Sequence[NDArray[Any]], size: tuple[int, int]) -> dict[int, 
     """Returns those of *arrays*, of one image, that have numbers for each cell of a stride's grid,
     as ``[rows, columns, ...]`` by stride, the finest first."""
     width, height = size
-    strides = {(math.ceil(height / s), math.ceil(width / s)): s for s in (128, 64, 32, 16, 8)}
+    strides = {(math.ceil(height / s), math.ceil(width / s)): s for s in _STRIDES}
     best_maps: dict[int, list[NDArray[Any]]] = {}
-    for axis in (-2, -3, -4):  # channels before the rows, behind them, and in two axes
+    for row_axis in _ROW_AXES:
         maps: dict[int, list[NDArray[Any]]] = {}
         for array in arrays:
-            first = array.ndim + axis
-            stride = strides.get(array.shape[first : first + 2]) if first >= 0 else None
-            if stride and array.ndim > 2:
-                rows_first = np.moveaxis(array, (axis, axis + 1), (0, 1))
+            if array.ndim < max(3, -row_axis):
+                continue
+            if stride := strides.get((array.shape[row_axis], array.shape[row_axis + 1])):
+                rows_first = np.moveaxis(array, (row_axis, row_axis + 1), (0, 1))
                 maps.setdefault(stride, []).append(rows_first)
         # A map with as many classes as columns fits a wrong layout too; the right one fits more.
         if sum(map(len, maps.values())) > sum(map(len, best_maps.values())):
@@ -58,7 +63,9 @@ def maps_of(arrays: Sequence[NDArray[Any]], size: tuple[int, int]) -> dict[int, 
 def from_offsets(codes: NDArray[Any], cells: NDArray[np.float32]) -> NDArray[Any]:
     """Returns centres and sizes of YOLOX's encodings in *cells*, rows of :func:`grid_of`."""
     centres = (codes[:, :2] + cells[:, :2]) * cells[:, 2:]
-    return np.concatenate([centres, np.exp(np.minimum(codes[:, 2:], 50)) * cells[:, 2:]], 1)
+    return np.concatenate(
+        [centres, np.exp(np.minimum(codes[:, 2:], _MAX_EXPONENT)) * cells[:, 2:]], 1
+    )
 
 
 def decode_cells(
@@ -138,6 +145,14 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min
     # One class with key points or masks, or several classes: only the values can tell.
     if kind.activation != "none" or (kind.box_coding == "offsets" and widths.count(1) > 1):
         return 1
+    return width if _are_class_scores(kind, layers, width) else 1
+
+
+def _are_class_scores(
+    kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], width: int
+) -> bool:
+    """Returns whether the arrays of *width* hold probabilities that explain the array of width 1,
+    in the cell where that is highest. Key points and mask coefficients do not."""
     pairs: list[tuple[NDArray[Any], NDArray[Any]]] = []
     for arrays in layers:
         singles = [a for a in arrays if a.shape[1] == 1]
@@ -149,8 +164,7 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min
     row = wide[cell]
     total = float(single[cell, 0])
     max_value = total + _ROUNDING if kind.box_coding == "distances" else 1.0
-    are_scores = row.min() >= -_ROUNDING and row.max() <= max_value and row.sum() >= total / 2
-    return width if are_scores else 1
+    return bool(row.min() >= -_ROUNDING and row.max() <= max_value and row.sum() >= total / 2)
 
 
 def decode_anchors_of_cells(
@@ -189,7 +203,7 @@ def decode_anchors_of_cells(
         if is_squared:
             reach = 2.0
         elif kind.version == "v4":
-            reach = 1 + 1.6 / stride
+            reach = 1 + _V4_EXTRA_REACH_PX / stride
         else:
             reach = 1.0
         offsets = codes[:, :2] if kind.version == "x" else activated[:, :2]
@@ -197,7 +211,7 @@ def decode_anchors_of_cells(
         if is_squared:
             factors = (2 * activated[:, 2:4]) ** 2
         else:
-            factors = np.exp(np.minimum(codes[:, 2:4], 50))
+            factors = np.exp(np.minimum(codes[:, 2:4], _MAX_EXPONENT))
         parts.append((np.concatenate([centres, factors * sizes[anchor[rows]]], 1), best, ids))
 
     boxes, best_scores, classes = (np.concatenate(part) for part in zip(*parts, strict=True))

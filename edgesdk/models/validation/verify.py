@@ -182,31 +182,38 @@ def judged(
         difference = largest_difference(reference.outputs, verdict.outputs)
     if difference == math.inf and has_boxes:  # a variant may lay out its outputs differently
         difference = None
-    verdict = replace(verdict, difference=None if difference == math.inf else difference)
 
-    if reference is not None:
-        fault = ""
-        if expected is not None and actual is not None:
-            fault = _detection_fault(card, expected, actual, max(tolerance, _SCORE_TOLERANCE))
-        if not fault and difference is not None and difference > tolerance:
-            difference_text = (
-                "outputs of another shape"
-                if difference == math.inf
-                else f"{difference:.2g} of the range"
-            )
-            fault = f"by {difference_text} (allowed: {tolerance:g})"
-        if fault:
-            detail = f"differs from {reference.made_by} {fault}"
-            return replace(verdict, outcome="disagrees", detail=detail)
+    fault = ""
+    if expected is not None and actual is not None:
+        fault = _detection_fault(card, expected, actual, max(tolerance, _SCORE_TOLERANCE))
+    fault = fault or _output_fault(difference, tolerance)
 
-    if actual == []:
-        if verdict.outputs and not isinstance(card.decode, BUILT_IN_NMS):
-            detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
-            return replace(verdict, outcome="failed", detail=detail)
-        return replace(verdict, detail=f"no detections to compare; {_REMEDY}")
-    if has_boxes or difference is not None:
-        return replace(verdict, outcome="agrees", detail="")
-    return verdict
+    if fault and reference is not None:
+        detail = f"differs from {reference.made_by} {fault}"
+        verdict = replace(verdict, outcome="disagrees", detail=detail)
+    elif actual == []:
+        verdict = _without_detections(card, verdict)
+    elif has_boxes or difference is not None:
+        verdict = replace(verdict, outcome="agrees", detail="")
+    return replace(verdict, difference=None if difference == math.inf else difference)
+
+
+def _output_fault(difference: float | None, tolerance: float) -> str:
+    """Describes a *difference* of the raw outputs beyond *tolerance*; empty if there is none."""
+    if difference is None or difference <= tolerance:
+        return ""
+    amount = (
+        "outputs of another shape" if difference == math.inf else f"{difference:.2g} of the range"
+    )
+    return f"by {amount} (allowed: {tolerance:g})"
+
+
+def _without_detections(card: ModelCard, verdict: VerifyResult) -> VerifyResult:
+    """Judges a detector that found nothing. Only built-in NMS explains that."""
+    if verdict.outputs and not isinstance(card.decode, BUILT_IN_NMS):
+        detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
+        return replace(verdict, outcome="failed", detail=detail)
+    return replace(verdict, detail=f"no detections to compare; {_REMEDY}")
 
 
 def _detection_fault(
@@ -309,13 +316,7 @@ def measure(
     """
     spec = session.describe()
     codec = Codec(card, variant, spec)
-    image: Any = None if codec.features is None else codec.features.example()
-    if image is None and distance > 1:
-        image = distant_image(*codec.size, distance), "RGB", None
-    elif image is None:
-        image = input_image(card, *codec.size), "RGB", None
-
-    feeds, geometries = codec.encode([image], codec.batch)
+    feeds, geometries = codec.encode([_test_input(card, codec, distance)], codec.batch)
     outputs = session.infer(feeds)
     detections = None
     if isinstance(card.decode, Classify | Embed | Raw):
@@ -344,6 +345,17 @@ def measure(
         outputs={} if spec.decoded else sample_outputs(card, roles),
         detections=detections,
     )
+
+
+def _test_input(card: ModelCard, codec: Codec, distance: int) -> Any:
+    """Returns an image for ``Codec.encode``; for a head, an example of its backbone's outputs."""
+    if codec.features is not None:
+        return codec.features.example()
+    pixels = (
+        distant_image(*codec.size, distance) if distance > 1 else input_image(card, *codec.size)
+    )
+    crop_box = None
+    return pixels, "RGB", crop_box
 
 
 def load_golden(card: ModelCard) -> GoldenDocument | None:

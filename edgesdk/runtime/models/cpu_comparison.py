@@ -35,7 +35,8 @@ _VISIBLE_SCORE = 0.25
 _MAX_ERROR_OF_DEVIATION = 0.7
 _MAX_ERROR_OF_RANGE = 0.1
 _TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
-_DISTANCES = (3, 6)
+# The test figures are also drawn this many times smaller, since some detectors find only those.
+_SHRINK_FACTORS = (3, 6)
 
 
 class _Reference(NamedTuple):
@@ -188,7 +189,9 @@ def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores
         _MAX_ERROR_OF_DEVIATION * np.std(expected.samples),
         _MAX_ERROR_OF_RANGE * (expected.high - expected.low),
     )
-    return bool(actual.high == actual.low or np.sqrt(np.mean(error**2)) > limit)
+    is_constant = actual.high == actual.low
+    rms_error = np.sqrt(np.mean(error**2))
+    return bool(is_constant or rms_error > limit)
 
 
 def _reference(card: ModelCard, backend: str) -> _Reference:
@@ -220,7 +223,7 @@ def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
         if results[1].detections is not None and not has_own_image:
             results |= {
                 distance: verify.measure(card, variant, session, distance)
-                for distance in _DISTANCES
+                for distance in _SHRINK_FACTORS
             }
     finally:
         session.unload()
