@@ -214,6 +214,13 @@ def test_a_package_has_no_import_cycles(package: str) -> None:
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 
 
+def test_the_helpers_of_the_node_do_not_import_it_even_for_types() -> None:
+    statement = re.compile(r"^ *from edgesdk\.runtime(\.node)? import .*\bNode\b", re.MULTILINE)
+    modules = modules_of("runtime")
+    importers = {module for module in modules if statement.search(FILES[module].read_text("utf-8"))}
+    assert importers - {"runtime.node"} == {"runtime", "runtime.agent"}
+
+
 def test_public_class_names_are_unique() -> None:
     homes = collections.defaultdict(list)
     for module in FILES:

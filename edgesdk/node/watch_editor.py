@@ -134,7 +134,7 @@ class WatchEditor(NodeService):
         )
 
     def _own_settings(self, camera: str) -> WatchSettings:
-        watch = watch_of(self._agent.node, camera)
+        watch = watch_of(self._agent.node.spec, camera)
         if watch is None:
             return WatchSettings(refusal="no watch application runs on this camera alone")
         return replace(settings_of(*watch), refusal=self._file_refusal())

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -35,9 +35,6 @@ from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner,
 from edgesdk.support.records import Offload, Provenance
 from edgesdk.support.snapshot import BoxView
 
-if TYPE_CHECKING:
-    from edgesdk.runtime.node import Node
-
 log = logging.getLogger(__name__)
 
 _SMALLER_INPUTS_DELAY_S = 5.0  # compiling them must not compete with the start of the cameras
@@ -59,8 +56,8 @@ class ClusterMember(Protocol):
     request can still run locally afterwards.
     """
 
-    def join(self, node: Node) -> None:
-        """Starts peer discovery while *node* loads its models.
+    def join(self, node: Any) -> None:
+        """Starts peer discovery while *node*, a ``Node``, loads its models.
 
         Raises EdgeError if it cannot listen; :meth:`close` is then unnecessary.
         """

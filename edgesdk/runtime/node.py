@@ -54,7 +54,7 @@ from edgesdk.runtime.node_spec import (
     state_directory,
     warn_unapplied,
 )
-from edgesdk.runtime.node_views import summarise, take_snapshot
+from edgesdk.runtime.node_views import StatusSources, summarise, take_snapshot
 from edgesdk.runtime.pipeline.camera import CameraFeed
 from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline.decode_limits import DecodeControl
@@ -218,7 +218,17 @@ class Node(DeprecatedNodeMembers):
         self._plans = PlanBuilder(
             self.registry, loader, self.inference, self._join, standing=standing
         )
-        self._reloader = Reloader(self, self._plans, self._switch, self._stopping, self._finished)
+        self._reloader = Reloader(
+            self.spec,
+            self._plans,
+            self.inference,
+            self.pipeline_manager,
+            self.result_store,
+            self.dispatcher,
+            switch=self._switch,
+            stopping=self._stopping,
+            finished=self._finished,
+        )
 
     def _resolve(self, config: Config) -> NodeSpec:
         return resolve(
@@ -375,7 +385,7 @@ class Node(DeprecatedNodeMembers):
             lifts_quarantine = False
             try:
                 spec = self._resolve(config)
-                changes = self._reloader.reload(
+                changes, self.fallbacks["applications"] = self._reloader.reload(
                     spec, progress, cancel, states or {}, awaiting or {}
                 )
                 lifts_quarantine = not keep_quarantine
@@ -478,7 +488,14 @@ class Node(DeprecatedNodeMembers):
 
     def snapshot(self) -> NodeSnapshot:
         """Returns the node's current status. It is cheap enough to call twice per second."""
-        return take_snapshot(self)
+        has_started = self.ready
+        return take_snapshot(
+            self._status_sources(),
+            name=self.name,
+            has_started=has_started,
+            not_ready=self.not_ready() if has_started else tuple(sorted(self.spec.cameras)),
+            health=self.health(),
+        )
 
     def health(self) -> dict[str, ApplicationHealth]:
         """Returns the state, restart count and last error of each application, by name."""
@@ -486,7 +503,20 @@ class Node(DeprecatedNodeMembers):
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`stop`."""
-        return summarise(self)
+        return summarise(self._status_sources())
+
+    def _status_sources(self) -> StatusSources:
+        return StatusSources(
+            self.spec,
+            self.seconds,
+            self.fallback_warnings(),
+            self.inference,
+            self.pipeline_manager,
+            self.result_store,
+            self.analysis_rates,
+            self.emulated,
+            self.host,
+        )
 
     def preview(self, camera: str, *, small: bool = False) -> Preview:
         """Opens a live preview of *camera*; close it when done.

@@ -4,28 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import Cancelled, UsageError
 from edgesdk.support import deprecated
 
 if TYPE_CHECKING:
+    import threading
+
     from edgesdk.graph.plan import ExecutionPlan
-    from edgesdk.runtime.inference_service import ClusterMember
+    from edgesdk.runtime.inference_service import ClusterMember, InferenceService
     from edgesdk.runtime.models.emulator import EmulatedDevice
-    from edgesdk.runtime.node import Node
     from edgesdk.runtime.node_spec import NodeSpec
+    from edgesdk.runtime.plan_builder import PlanBuilder
+    from edgesdk.runtime.service import NodeHost
 
 
 def _host_method(name: str) -> Any:
     """Returns a property for the method *name* of the node's host. Setting it overrides that
     method, and None restores it."""
 
-    def read(node: Node) -> Any:
+    def read(node: DeprecatedNodeMembers) -> Any:
         deprecated.warn(f"Node.{name}")
         return getattr(node.host, name)
 
-    def write(node: Node, function: Callable[[], object] | None) -> None:
+    def write(node: DeprecatedNodeMembers, function: Callable[[], object] | None) -> None:
         deprecated.warn(f"Node.{name}")
         if function is None:
             vars(node.host).pop(name, None)
@@ -37,6 +40,14 @@ def _host_method(name: str) -> Any:
 
 class DeprecatedNodeMembers:
     """Holds the deprecated members of ``Node``; docs/operation/upgrade.md has replacements."""
+
+    # The node provides these.
+    host: NodeHost
+    inference: InferenceService
+    _plans: PlanBuilder
+    _lock: threading.Lock
+    _stopped_ns: int
+    _finished: threading.Event
 
     duplicates = deprecated.attribute("Node.duplicates")
     inferences = deprecated.attribute("Node.inferences")
@@ -69,19 +80,17 @@ class DeprecatedNodeMembers:
     def running(self) -> Iterator[None]:
         """Runs the block before ``stop`` begins; raises Cancelled if the node has stopped."""
         deprecated.warn("Node.running")
-        node = cast("Node", self)
-        with node._lock:
-            if node._stopped_ns:
+        with self._lock:
+            if self._stopped_ns:
                 raise Cancelled("the node was stopped")
             yield
 
     def install(self, blueprint: NodeSpec, plan: ExecutionPlan) -> frozenset[str]:
         """Lets peers call the custom operators of *blueprint* and its *plan*; returns their ids."""
         deprecated.warn("Node.install")
-        node = cast("Node", self)
-        return node.inference.operator_registry.add(node._plans.offered_plans(blueprint, plan))
+        return self.inference.operator_registry.add(self._plans.offered_plans(blueprint, plan))
 
     def resume(self) -> None:
         """Makes ``wait`` block again after all cameras had ended."""
         deprecated.warn("Node.resume")
-        cast("Node", self)._finished.clear()
+        self._finished.clear()

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
+from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
+from edgesdk.runtime.delivery.result_store import ResultStore
 from edgesdk.runtime.delivery.results import ResultStream
+from edgesdk.runtime.inference_service import InferenceService
 from edgesdk.runtime.loader import DeployedConfig
+from edgesdk.runtime.models.emulator import EmulatedDevice
+from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.camera import CameraFeed
+from edgesdk.runtime.pipeline_manager import PipelineManager
+from edgesdk.runtime.service import NodeHost
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -24,6 +32,7 @@ from edgesdk.support.records import (
 )
 from edgesdk.support.redaction import redact
 from edgesdk.support.snapshot import (
+    ApplicationHealth,
     CameraView,
     DeviceView,
     NodeSnapshot,
@@ -31,35 +40,55 @@ from edgesdk.support.snapshot import (
     SharedCameraView,
 )
 
-if TYPE_CHECKING:
-    from edgesdk.runtime.node import Node
+
+class StatusSources(NamedTuple):
+    """Holds the parts of a node that keep counters, what it runs now, and for how many *seconds*.
+
+    *fallbacks* has a warning for each fallback model in use.
+    """
+
+    spec: NodeSpec
+    seconds: float
+    fallbacks: tuple[str, ...]
+    inference: InferenceService
+    pipelines: PipelineManager
+    result_store: ResultStore
+    analysis_rates: AnalysisRates
+    emulated: EmulatedDevice | None
+    host: NodeHost
 
 
-def take_snapshot(node: Node) -> NodeSnapshot:
+def take_snapshot(
+    node: StatusSources,
+    *,
+    name: str,
+    has_started: bool,
+    not_ready: tuple[str, ...],
+    health: Mapping[str, ApplicationHealth],
+) -> NodeSnapshot:
     """Returns the node's current status. It is cheap enough to call twice per second."""
     queues = {
         f"infer/{device}": executor.waiting()
-        for device, executor in node.executor_pool.executors.items()
+        for device, executor in node.inference.executor_pool.executors.items()
     }
     for app, executor in node.inference.operator_registry.executors.items():
         queues[f"own/{app}"] = executor.waiting()
-    for camera, feed in node.feeds.items():
+    for camera, feed in node.pipelines.feeds.items():
         queues[f"open/{camera}"] = feed.pipeline.open_tasks
 
-    latency = {key: stream.latency.view() for key, stream in node.result_streams.items()}
-    not_ready = node.not_ready() if node.ready else tuple(sorted(node.spec.cameras))
+    latency = {key: stream.latency.view() for key, stream in node.pipelines.result_streams.items()}
     return NodeSnapshot(
-        name=node.name,
+        name=name,
         version=__version__,
         seconds=node.seconds,
-        ready=node.ready and not not_ready,
+        ready=has_started and not not_ready,
         not_ready=not_ready,
-        cameras={name: _camera_view(node, name) for name in node.spec.cameras},
+        cameras={camera: _camera_view(node, camera) for camera in node.spec.cameras},
         applications=_applications(node),
         latency=latency,
         operators=[
             OperatorView(kind=clock.kind, id=clock.id, seconds=clock.latency.view())
-            for clock in node.clocks.values()
+            for clock in node.pipelines.clocks.values()
         ],
         publish_error=node.host.publish_error(),
         queues=queues,
@@ -68,24 +97,24 @@ def take_snapshot(node: Node) -> NodeSnapshot:
             device.name: DeviceView(
                 lost="" if device.lost is None else str(device.lost), executed=device.executed
             )
-            for executor in node.executor_pool.executors.values()
+            for executor in node.inference.executor_pool.executors.values()
             for device in executor.devices()
         },
         placed=_placement_counts(node),
         sinks=node.result_store.stats(),
         emulated=None if node.emulated is None else node.emulated.view(),
         pool=node.host.pool(),
-        health=node.health(),
+        health=health,
         membership=node.host.membership(),
         warnings=node.host.warnings(),
         node_problems=tuple(
             problem for listed in node.host.listed_nodes().values() for problem in listed.problems
         ),
-        fallbacks=node.fallback_warnings(),
+        fallbacks=node.fallbacks,
     )
 
 
-def summarise(node: Node) -> RunSummary:
+def summarise(node: StatusSources) -> RunSummary:
     """Returns the counters so far, or the final ones after :meth:`stop`."""
     return RunSummary(
         seconds=round(node.seconds, 3),
@@ -98,17 +127,17 @@ def summarise(node: Node) -> RunSummary:
         placed=_placement_counts(node),
         devices_lost={
             device.name: str(device.last_loss)
-            for executor in node.executor_pool.executors.values()
+            for executor in node.inference.executor_pool.executors.values()
             for device in executor.devices()
             if device.last_loss is not None
         },
-        fallbacks=node.fallback_warnings(),
+        fallbacks=node.fallbacks,
     )
 
 
-def _placement_counts(node: Node) -> Placed:
+def _placement_counts(node: StatusSources) -> Placed:
     operator_executors = node.inference.operator_registry.executors
-    executors = [*node.executor_pool.executors.values(), *operator_executors.values()]
+    executors = [*node.inference.executor_pool.executors.values(), *operator_executors.values()]
     return Placed(
         executed=sum(executor.executed for executor in executors),
         received=sum(executor.received for executor in executors),
@@ -117,17 +146,17 @@ def _placement_counts(node: Node) -> Placed:
     )
 
 
-def _applications(node: Node) -> dict[str, ApplicationSummary]:
+def _applications(node: StatusSources) -> dict[str, ApplicationSummary]:
     cameras: dict[str, dict[str, CameraFrames]] = {}
-    for (app, camera), stream in node.result_streams.items():
+    for (app, camera), stream in node.pipelines.result_streams.items():
         slow = node.analysis_rates.problems.get((app, camera))
         cameras.setdefault(app, {})[camera] = _frames(stream, slow)
     return {app: ApplicationSummary(cameras=by_camera) for app, by_camera in cameras.items()}
 
 
-def _operators(node: Node) -> dict[str, OperatorTiming]:
+def _operators(node: StatusSources) -> dict[str, OperatorTiming]:
     timings: dict[str, OperatorTiming] = {}
-    for clock in node.clocks.values():
+    for clock in node.pipelines.clocks.values():
         p50 = clock.latency.ms(0.5)
         p99 = clock.latency.ms(0.99)
         if p50 is None or p99 is None:
@@ -140,18 +169,20 @@ def _operators(node: Node) -> dict[str, OperatorTiming]:
     return timings
 
 
-def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, dict[str, Any]]:
+def _camera(
+    node: StatusSources, camera: str
+) -> tuple[CameraFeed | None, CameraStatus, dict[str, Any]]:
     """Returns the feed and status of *camera*, and the fields that snapshot and summary share."""
-    feed = node.feeds.get(camera)
-    status = node.pipeline_manager.status(camera)
+    feed = node.pipelines.feeds.get(camera)
+    status = node.pipelines.status(camera)
     error = feed.error if feed else ""
     state: str = status.state.value
     reason = status.reason or error or status.disk_error
     shared = node.host.shared_cameras().get(camera, SharedCameraView())
     if shared.problem:
-        state = "reconnecting" if camera in node.pipeline_manager.standby else state
+        state = "reconnecting" if camera in node.pipelines.standby else state
         reason = "; ".join(filter(None, (shared.problem, reason)))
-    elif camera in node.pipeline_manager.standby:
+    elif camera in node.pipelines.standby:
         state = "standby"
         reason = f"it runs on {shared.owner}" if shared.owner else None
 
@@ -167,7 +198,7 @@ def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, d
     return feed, status, fields
 
 
-def _camera_view(node: Node, camera: str) -> CameraView:
+def _camera_view(node: StatusSources, camera: str) -> CameraView:
     feed, status, fields = _camera(node, camera)
     return CameraView(
         **fields,
@@ -178,17 +209,17 @@ def _camera_view(node: Node, camera: str) -> CameraView:
         height=status.height,
         codec=status.codec or None,
         dropped_full=status.dropped_full,
-        watch=watch_of(node, camera),
+        watch=watch_of(node.spec, camera),
         nodes=node.spec.cameras[camera].nodes,
         owner=node.host.shared_cameras().get(camera, SharedCameraView()).owner,
     )
 
 
-def watch_of(node: Node, camera: str) -> tuple[str, dict[str, Any]] | None:
+def watch_of(spec: NodeSpec, camera: str) -> tuple[str, dict[str, Any]] | None:
     """Returns the name and parameters of the configured ``watch`` that runs on *camera* alone."""
-    for placement in node.spec.placements:
+    for placement in spec.placements:
         name = placement.application.name
-        entry = node.config.apps.get(name)
+        entry = spec.config.apps.get(name)
         if entry is None or isinstance(entry, DeployedConfig) or placement.cameras != (camera,):
             continue
         if entry.app.endswith("programs:watch"):
@@ -199,7 +230,7 @@ def watch_of(node: Node, camera: str) -> tuple[str, dict[str, Any]] | None:
     return None
 
 
-def _camera_summary(node: Node, camera: str) -> CameraSummary:
+def _camera_summary(node: StatusSources, camera: str) -> CameraSummary:
     feed, status, fields = _camera(node, camera)
     return CameraSummary(
         **fields,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -19,8 +19,10 @@ from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.sinks import Sink
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.node import Node
-    from edgesdk.runtime.pipeline_manager import PipelineDiff
+    from edgesdk.runtime.delivery.result_store import ResultStore
+    from edgesdk.runtime.inference_service import InferenceService
+    from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
+    from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
     from edgesdk.runtime.plan_builder import PlanBuilder
 
 # The previous plan's frames have completed or been dropped within this time.
@@ -43,7 +45,7 @@ class PreparedPlan:
 
 
 class Reloader:
-    """Reconfigures *node*, which has its first configuration now. The node serialises the calls.
+    """Reconfigures the parts of a node that starts with *spec*. The node serialises the calls.
 
     A reload has three steps: do everything that can fail while the node keeps running, switch on
     the dispatcher between two frames, and release what is no longer used.
@@ -59,22 +61,32 @@ class Reloader:
 
     def __init__(
         self,
-        node: Node,
+        spec: NodeSpec,
         plans: PlanBuilder,
+        inference: InferenceService,
+        pipelines: PipelineManager,
+        result_store: ResultStore,
+        dispatcher: FrameDispatcher,
+        *,
         switch: Callable[[PipelineDiff, Mapping[str, int]], None],
         stopping: threading.Event,
         finished: threading.Event,
     ) -> None:
-        self._node = node
+        self._models = inference.model_manager
+        self._operators = inference.operator_registry
+        self._executor_pool = inference.executor_pool
+        self._pipelines = pipelines
+        self._result_store = result_store
+        self._dispatcher = dispatcher
         self._plans = plans
         self._switch_pipelines = switch
         self._stopping = stopping
         self._finished = finished
-        self._first_config = node.config
+        self._first_config = spec.config
         self.current: PreparedPlan | None = None
         self._reloads = 0
         # By stream, the reload that started it.
-        self._since: Pairs = dict.fromkeys(node.spec.pairs, 0)
+        self._since: Pairs = dict.fromkeys(spec.pairs, 0)
 
     def reload(
         self,
@@ -83,23 +95,21 @@ class Reloader:
         cancel: threading.Event,
         states: States,
         awaiting: Mapping[str, int],
-    ) -> Changes:
-        """Implements :meth:`Node.apply <edgesdk.runtime.Node.apply>`."""
-        node = self._node
-        old_spec = node.spec
-        old_plan = node.plan
-        assert old_plan is not None
+    ) -> tuple[Changes, Sequence[str]]:
+        """Implements ``Node.apply``. Also returns a warning for each fallback model."""
+        assert self.current is not None
+        old_spec = self.current.diff.spec
+        old_plan = self.current.diff.plan
         spec.check(old_spec)
         self._reloads += 1
         start_ns = time.monotonic_ns()
         since = spec.since(old_spec, self._since, self._reloads)
         plan, fallbacks = self._plans.compile(spec, since, progress, cancel)
-        node.model_manager.check(plan.models)
+        self._models.check(plan.models)
 
-        operators = node.inference.operator_registry
-        sinks = node.result_store.sinks
-        old_models = set(node.model_manager.models)
-        old_operator_ids = operators.ids
+        sinks = self._result_store.sinks
+        old_models = set(self._models.models)
+        old_operator_ids = self._operators.ids
         old_sinks = sinks.opened()
         prepared: PreparedPlan | None = None
         try:
@@ -107,32 +117,31 @@ class Reloader:
             self._switch(prepared, since, awaiting, start_ns)
         except BaseException:
             if prepared is not None:
-                node.pipeline_manager.disconnect(prepared.diff.pipelines.values())
-            node.pipeline_manager.close_unused()
-            operators.keep(old_operator_ids)
-            node.model_manager.unload_all(node.model_manager.models.keys() - old_models)
+                self._pipelines.disconnect(prepared.diff.pipelines.values())
+            self._pipelines.close_unused()
+            self._operators.keep(old_operator_ids)
+            self._models.unload_all(self._models.models.keys() - old_models)
             sinks.close_some(set(sinks.opened()) - set(old_sinks), _CLOSE_SINKS_S)
             raise
 
-        node.fallbacks["applications"] = fallbacks
         self._release_unused(prepared, plan)
-        unloaded = node.model_manager.settle(prepared.models, old_plan.models)
-        loaded = (node.model_manager.models.keys() & prepared.models.keys()) - old_models
-        return msgspec.structs.replace(
+        unloaded = self._models.settle(prepared.models, old_plan.models)
+        loaded = (self._models.models.keys() & prepared.models.keys()) - old_models
+        changes = msgspec.structs.replace(
             compare(old_spec, spec, old_plan, plan, first_config=self._first_config),
             models_loaded=sorted(prepared.models[digest].card.name for digest in loaded),
             models_unloaded=sorted(unloaded),
         )
+        return changes, fallbacks
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         """Implements :meth:`Node.switch_cameras <edgesdk.runtime.Node.switch_cameras>`."""
         current = self.current
-        pipelines = self._node.pipeline_manager
         assert current is not None
         plan = current.diff.plan
         diff: PipelineDiff | None = None
         try:
-            diff = pipelines.prepare(
+            diff = self._pipelines.prepare(
                 current.diff.spec,
                 plan,
                 current.models,
@@ -145,8 +154,8 @@ class Reloader:
             self._switch(prepared, self._since, {}, time.monotonic_ns())
         except BaseException:
             if diff is not None:
-                pipelines.disconnect(diff.pipelines.values())
-            pipelines.close_unused()
+                self._pipelines.disconnect(diff.pipelines.values())
+            self._pipelines.close_unused()
             raise
         self._release_unused(prepared, plan)
 
@@ -158,18 +167,19 @@ class Reloader:
         cancel: threading.Event,
         states: States,
     ) -> PreparedPlan:
-        node = self._node
         models = self._plans.load_models(spec, plan, progress, cancel)
-        declared_sinks = node.result_store.open_declared(plan)
-        shared_sinks = self._shared_sinks(node.spec, spec)
+        declared_sinks = self._result_store.open_declared(plan)
+        shared_sinks = self._shared_sinks(spec)
         offered_plans = self._plans.offered_plans(spec, plan)
-        operator_ids = node.inference.operator_registry.add(offered_plans)
-        diff = node.pipeline_manager.prepare(spec, plan, models, declared_sinks, states)
+        operator_ids = self._operators.add(offered_plans)
+        diff = self._pipelines.prepare(spec, plan, models, declared_sinks, states)
         return PreparedPlan(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)
 
-    def _shared_sinks(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
+    def _shared_sinks(self, after: NodeSpec) -> list[Sink]:
         """Returns the sinks that receive the records of all applications from now on."""
-        store = self._node.result_store
+        store = self._result_store
+        assert self.current is not None
+        before = self.current.diff.spec
         if after.out == before.out:
             return store.shared_sinks
         old_file = None if before.out is None else str(before.out)
@@ -186,7 +196,6 @@ class Reloader:
         self, prepared: PreparedPlan, since: Pairs, awaiting: Mapping[str, int], start_ns: int
     ) -> None:
         """Puts *prepared* into use on the dispatcher. Raises Cancelled and EdgeError."""
-        node = self._node
         deadline = time.monotonic() + _SWITCH_S
         switched = threading.Event()
 
@@ -198,13 +207,13 @@ class Reloader:
             self.current = prepared
             # A result file without a successor stays until the frames in flight have finished.
             if prepared.diff.spec.out is not None:
-                node.result_store.shared_sinks = prepared.shared_sinks
+                self._result_store.shared_sinks = prepared.shared_sinks
             spent_ns = time.monotonic_ns() - start_ns
             extended = {camera: until_ns + spent_ns for camera, until_ns in awaiting.items()}
             self._switch_pipelines(prepared.diff, extended)
             switched.set()
 
-        node.dispatcher.call(switch, _SWITCH_S)
+        self._dispatcher.call(switch, _SWITCH_S)
         if not switched.is_set():
             if self._stopping.is_set():
                 raise Cancelled("the node was stopped")
@@ -212,32 +221,29 @@ class Reloader:
 
     def _release_unused(self, prepared: PreparedPlan, plan: ExecutionPlan) -> None:
         """Waits for the previous plan's frames, then closes its pipelines, sinks and operators."""
-        node = self._node
         diff = prepared.diff
-        pipelines = node.pipeline_manager
-        store = node.result_store
-        operators = node.inference.operator_registry
-        operators.rebind(prepared.offered_plans)
-        node.model_manager.keep(prepared.models.keys())
+        store = self._result_store
+        self._operators.rebind(prepared.offered_plans)
+        self._models.keep(prepared.models.keys())
 
         deadline = time.monotonic() + _SETTLE_S
-        while not pipelines.settled() and time.monotonic() < deadline:
+        while not self._pipelines.settled() and time.monotonic() < deadline:
             if self._stopping.wait(_POLL_S):
                 break
 
         def forget() -> None:
-            pipelines.forget(diff)
+            self._pipelines.forget(diff)
             store.shared_sinks = prepared.shared_sinks
 
-        node.dispatcher.call(forget, _SWITCH_S)
-        pipelines.disconnect(diff.replaced)
-        pipelines.close_unused(diff.pipelines.values())
-        pipelines.hand_over(diff)
-        node.executor_pool.weigh(plan)
+        self._dispatcher.call(forget, _SWITCH_S)
+        self._pipelines.disconnect(diff.replaced)
+        self._pipelines.close_unused(diff.pipelines.values())
+        self._pipelines.hand_over(diff)
+        self._executor_pool.weigh(plan)
 
         used = {*prepared.shared_sinks, *prepared.declared_sinks, *store.service_sinks}
         unused = set(store.sinks.opened()) - used
         if unused:
             store.sinks.close_some(unused, _CLOSE_SINKS_S)
-            node.dispatcher.call(lambda: store.forget(unused), _SWITCH_S)
-        operators.keep(prepared.operator_ids)
+            self._dispatcher.call(lambda: store.forget(unused), _SWITCH_S)
+        self._operators.keep(prepared.operator_ids)

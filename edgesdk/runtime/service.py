@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
-    from edgesdk.history.counts.exchange import CountExchange
     from edgesdk.sinks import Sink
     from edgesdk.support.snapshot import (
         ListedNodeView,
@@ -53,6 +52,16 @@ class NodeService(ABC):
         """Is called in the same way for each peer that leaves, falls silent or is removed."""
 
 
+class CountCopier(Protocol):
+    """Copies the counts of shared cameras; see ``history.counts.exchange``."""
+
+    def copying_peers(self) -> Mapping[str, bool]: ...
+
+    def catching_up(self, timeout_s: float) -> set[str]: ...
+
+    def answer(self, caller: str, body: Any) -> Any: ...
+
+
 class NodeHost:
     """What a node needs from the layer above it. These are the answers for a node without services.
 
@@ -93,7 +102,7 @@ class NodeHost:
         """Returns who has run those cameras when."""
         return ()
 
-    def count_exchange(self) -> CountExchange | None:
+    def count_exchange(self) -> CountCopier | None:
         """Returns what copies their counts, if the node has a history and is in a cluster."""
         return None
 
