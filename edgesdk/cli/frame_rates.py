@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
 from edgesdk.support.snapshot import NodeSnapshot
-
-if TYPE_CHECKING:  # commands that only print a table start without NumPy
-    pass
 
 _WINDOW_S = 3.0
 

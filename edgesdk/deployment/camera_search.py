@@ -7,11 +7,7 @@ from collections.abc import Sequence
 
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.deployment.cameras import matches
-from edgesdk.deployment.documents import (
-    CameraQuestion,
-    CamerasReport,
-    ClusterCamera,
-)
+from edgesdk.deployment.documents import CameraQuestion, CamerasReport, ClusterCamera
 from edgesdk.deployment.survey import ask_nodes
 from edgesdk.errors import UsageError
 from edgesdk.history.sql.criteria import needs_video

@@ -8,10 +8,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.deployment.documents import (
-    ApplicationsReport,
-    NodeInventory,
-)
+from edgesdk.deployment.documents import ApplicationsReport, NodeInventory
 from edgesdk.deployment.records import DeploymentRecord, SignedRecord
 from edgesdk.errors import MalformedMessage
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Reply

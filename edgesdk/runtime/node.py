@@ -37,12 +37,7 @@ from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.emulator import EmulatedDevice
-from edgesdk.runtime.models.manager import (
-    EXIT_S,
-    Progress,
-    no_progress,
-    open_sessions,
-)
+from edgesdk.runtime.models.manager import EXIT_S, Progress, no_progress, open_sessions
 from edgesdk.runtime.models.thread_count import ThreadControl
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (

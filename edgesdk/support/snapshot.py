@@ -8,7 +8,7 @@ and ``unheard`` (Home Assistant receives nothing).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -20,9 +20,6 @@ from edgesdk.support.records import (
     Placed,
     SinkStats,
 )
-
-if TYPE_CHECKING:  # commands that only print a table start without NumPy
-    pass
 
 LATENCY_BOUNDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05),

@@ -7,11 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
-from edgesdk.integrations.pool.config import (
-    pool_folder,
-    pool_registry,
-    read_tables,
-)
+from edgesdk.integrations.pool.config import pool_folder, pool_registry, read_tables
 
 if TYPE_CHECKING:
     from edgesdk.integrations.frigate.settings import FrigateSettings

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError, PeerError, UsageError
-
-if TYPE_CHECKING:
-    pass
 
 
 def ask_for_token(authority: Path, address: str | None = None) -> str:

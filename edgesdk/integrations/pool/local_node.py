@@ -6,18 +6,10 @@ import errno
 import os
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.integrations.pool.config import (
-    pool_folder,
-    read_tables,
-    user_tables,
-)
+from edgesdk.integrations.pool.config import pool_folder, read_tables, user_tables
 from edgesdk.support.snapshot import PoolDocument
-
-if TYPE_CHECKING:
-    pass
 
 _WEB_ADDRESS = "127.0.0.1:7480"
 _WEB_PORTS = range(7480, 7500)

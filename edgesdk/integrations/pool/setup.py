@@ -6,27 +6,12 @@ import re
 import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from edgesdk.errors import DamagedBundle, UsageError
-from edgesdk.integrations.pool.config import (
-    pool_folder,
-    pool_registry,
-    read_tables,
-    write_tables,
-)
-from edgesdk.integrations.pool.frigate_switch import (
-    FRIGATE_ENDPOINT,
-    container_endpoint,
-)
-from edgesdk.integrations.pool.local_node import (
-    CLUSTER_PORT,
-    check_port,
-    free_web_address,
-)
-
-if TYPE_CHECKING:
-    pass
+from edgesdk.integrations.pool.config import pool_folder, pool_registry, read_tables, write_tables
+from edgesdk.integrations.pool.frigate_switch import FRIGATE_ENDPOINT, container_endpoint
+from edgesdk.integrations.pool.local_node import CLUSTER_PORT, check_port, free_web_address
 
 HTTP_ADDRESS = "127.0.0.1:32168"
 _DETECTOR_PORT = 5555

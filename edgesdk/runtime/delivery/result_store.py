@@ -20,9 +20,7 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream, record
-from edgesdk.runtime.delivery.results_ring import (
-    ResultsRing,
-)
+from edgesdk.runtime.delivery.results_ring import ResultsRing
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
@@ -30,9 +28,7 @@ from edgesdk.sinks.jsonl import JsonLinesSink
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
 from edgesdk.sinks.rotation import Rotation
 from edgesdk.support.durations import parse_size
-from edgesdk.support.records import (
-    SinkStats,
-)
+from edgesdk.support.records import SinkStats
 
 _RESTART_REASON = "restart: the process ended before this frame had its result"
 _MAX_UNWRITTEN_FRAMES = 8192

@@ -5,7 +5,6 @@ The *ledger* counts how each frame ends, with one *channel* per application and 
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -39,9 +38,6 @@ from edgesdk.support.records import (
     encode,
 )
 from edgesdk.values import Detections, Measurement, plain
-
-log = logging.getLogger(__name__)
-
 
 _OutputValues = dict[tuple[str, int], Any]
 """The values of an application's outputs and sinks, by (output name, stage index)."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-if TYPE_CHECKING:  # commands that only print a table start without NumPy
+if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 

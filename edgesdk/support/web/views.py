@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-from edgesdk.support.images.preview import (
-    PeerImage,
-    Preview,
-    PreviewStyle,
-)
+from edgesdk.support.images.preview import PeerImage, Preview, PreviewStyle
 from edgesdk.support.snapshot import NodeSnapshot
-
-if TYPE_CHECKING:  # commands that only print a table start without NumPy
-    pass
 
 
 class HistoryView(Protocol):
