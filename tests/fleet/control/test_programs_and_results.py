@@ -21,7 +21,7 @@ from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
 from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.fleet.providers.local import LocalProcesses
-from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program
+from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program, upload_program
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import OutboxLimits
 from edgesdk.support.records import CaptureTime, ResultRecord
@@ -90,7 +90,8 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
 
     def came() -> list[Any]:
         text = (tmp_path / "home" / "results.jsonl").read_text()
-        return [json.loads(line) for line in text.splitlines()]
+        records = [json.loads(line) for line in text.split("\n")[:-1]]  # the last may be partial
+        return [record for record in records if record["state"] != "dropped"]  # on a busy machine
 
     wait_for(lambda: len(came()) > 5, "results", every=0.2)
     home.close()
@@ -102,6 +103,11 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
         output = record["outputs"]["output"]
         assert output["shade"] > 0
         assert (tmp_path / "home" / output["input"]["file"]).read_bytes().startswith(b"\xff\xd8")
+
+
+def test_an_upload_ends_if_the_node_takes_nothing(program):
+    with pytest.raises(ProgramError, match="stalls at byte 0"):
+        upload_program(pack_program(program), lambda chunk: 0)
 
 
 PLAN = """

@@ -114,6 +114,7 @@ def test_the_same_operators_are_not_measured_again(profile, folder):
         (("--at", "8"), "--at '8': expected FPS@WIDTHxHEIGHT"),
         (("--fps", "0"), "--fps is 0; expected a rate above 0"),
         (("--seconds", "1"), "--seconds is 1; expected 2 or more"),
+        (("--fps", "2", "--fps", "99999"), "--fps is 99999"),
     ],
 )
 def test_an_error_is_one_line(in_process, words, said):
