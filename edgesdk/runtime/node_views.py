@@ -4,20 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
-from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
-from edgesdk.runtime.delivery.result_store import ResultStore
 from edgesdk.runtime.delivery.results import ResultStream
-from edgesdk.runtime.inference_service import InferenceService
 from edgesdk.runtime.loader import DeployedConfig
-from edgesdk.runtime.models.emulator import EmulatedDevice
-from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.camera import CameraFeed
-from edgesdk.runtime.pipeline_manager import PipelineManager
-from edgesdk.runtime.service import NodeHost
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -39,6 +32,15 @@ from edgesdk.support.snapshot import (
     OperatorView,
     SharedCameraView,
 )
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
+    from edgesdk.runtime.delivery.result_store import ResultStore
+    from edgesdk.runtime.inference_service import InferenceService
+    from edgesdk.runtime.models.emulator import EmulatedDevice
+    from edgesdk.runtime.node_spec import NodeSpec
+    from edgesdk.runtime.pipeline_manager import PipelineManager
+    from edgesdk.runtime.service import NodeHost
 
 
 class StatusSources(NamedTuple):

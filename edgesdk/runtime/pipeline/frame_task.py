@@ -12,14 +12,14 @@ from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import PlannedRung
 from edgesdk.runtime.accounting.ledger import End
 from edgesdk.runtime.execution.request import Outcome, Times
-from edgesdk.runtime.pipeline.regions import RegionFrame
-from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult, ResultStream
     from edgesdk.runtime.pipeline.frame_views import FrameLease
+    from edgesdk.runtime.pipeline.regions import RegionFrame
     from edgesdk.runtime.pipeline.score_heads import Rescoring
+    from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage
     from edgesdk.values import Detections, Measurement
 
 
