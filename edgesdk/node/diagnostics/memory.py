@@ -13,10 +13,10 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.models import ModelCard
 
-# Estimates for x86-64 and OpenVINO. They exclude the smaller inputs, which are optional.
+# Estimates for x86-64. They exclude the smaller inputs, which are optional.
 _MB = 1_000_000
 _NODE_BYTES = 160 * _MB
-_RUNTIME_BYTES = 100 * _MB
+_RUNTIME_BYTES = 70 * _MB  # ONNX Runtime takes less, and OpenVINO more
 _CLUSTER_BYTES = 20 * _MB
 _CAMERA_BYTES = 70 * _MB  # while its main stream is decoded, which is assumed to have 1080p
 _SMALL_MODEL_BYTES = 35 * _MB
