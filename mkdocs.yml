@@ -133,7 +133,6 @@ nav:
       - reference/stable-interfaces.md
   - Project:
       - project/architecture.md
-      - project/kernels.md
       - project/write-a-backend.md
       - project/benchmarks.md
       - project/test-status.md

@@ -17,7 +17,7 @@ from edgesdk.models import ModelRegistry
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
-PAGE_PATTERNS = ("*.md", "docs/**/*.md", "examples/**/*.md", "benchmarks/*.md")
+PAGE_PATTERNS = ("*.md", "docs/**/*.md", "examples/**/*.md", "benchmarks/*.md", "native/*/*.md")
 PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 BLOCK = re.compile(r"^(<!-- not run: .+ -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
 

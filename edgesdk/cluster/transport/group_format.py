@@ -40,9 +40,8 @@ MAX_SIDE = 1 << 14
 
 RAW = "raw"
 DEFAULT_CODEC = "jpeg-95"
-"""At this quality, 300 x 300 detectors have the same average precision as with raw images
-(benchmarks/README.md). At 90, one of two lost 0.010. Higher qualities add 50 % more bytes for no
-gain.
+"""At this quality, 300 x 300 detectors have the same average precision as with raw images. At 90,
+one of two lost 0.010. Higher qualities add 50 % more bytes for no gain.
 """
 
 _MAX_RAW_IMAGE_BYTES = 32 << 10
