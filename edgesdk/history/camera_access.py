@@ -26,12 +26,16 @@ class FolderCounts(NamedTuple):
     Attributes:
         has_copies: They include those of the nodes with which it is or was shared.
         is_first_copy: No connected peer with an earlier name has the same copies.
+        is_active: This node runs the camera, or stands by for it.
+        former_names: The camera's names before its folder was renamed.
     """
 
     camera: str
     is_shared: bool = False
     has_copies: bool = False
     is_first_copy: bool = True
+    is_active: bool = False
+    former_names: tuple[str, ...] = ()
 
 
 class CameraAccess:
@@ -103,15 +107,25 @@ class CameraAccess:
     def sharing(self, folder: str) -> FolderCounts:
         """Raises HistoryError for a newer format."""
         marked = read_sharing(self._root / folder)
+        former_names = () if marked is None else marked.former_names
+        configured = self._camera(folder)
         camera = folder if marked is None else marked.camera
-        nodes = () if self._node is None else self._node.pipeline_manager.shared.get(camera, ())
-        if not nodes:
-            was_shared = marked is not None
-            return FolderCounts(camera, was_shared and self._camera(folder) is None, was_shared)
+        if configured is not None and camera not in (folder, self._camera_name(folder)):
+            former_names += (camera,)  # the folder was renamed, and its mark is not updated yet
+            camera = folder
 
+        nodes = () if self._node is None else self._node.pipeline_manager.shared.get(camera, ())
+        is_own = configured is not None and not nodes
+        has_copies = bool(nodes) or marked is not None
         peers = self._copying_peers()
-        is_first = not any(peers.get(node) and node < self.node for node in nodes)
-        return FolderCounts(camera, is_shared=True, has_copies=True, is_first_copy=is_first)
+        return FolderCounts(
+            camera,
+            is_shared=has_copies and not is_own,
+            has_copies=has_copies,
+            is_first_copy=not any(peers.get(node) and node < self.node for node in nodes),
+            is_active=is_own or self.node in nodes,
+            former_names=former_names,
+        )
 
     def catching_up(self, timeout_s: float) -> set[str]:
         """Returns the cameras whose copies are still being fetched after *timeout_s*."""

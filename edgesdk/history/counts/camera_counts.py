@@ -28,7 +28,7 @@ from edgesdk.history.counts.copies import (
     read_copies,
     read_sharing,
 )
-from edgesdk.history.counts.days import DayCounts, own_logs
+from edgesdk.history.counts.days import DayCounters, DayCounts, own_logs
 from edgesdk.history.counts.logs import HOUR_US, CounterLog, TimeSpan, within
 from edgesdk.history.events.cache import result_files
 from edgesdk.history.events.index import EventIndex
@@ -147,10 +147,20 @@ def _confined(copy: SourcedLog, hour_us: int) -> SourcedLog:
     return replace(copy, log=replace(log, counted=counted))
 
 
-def day_checksum(day: DayCounts) -> int:
-    """Returns a number that is equal on the nodes that have the same counts of a day."""
+def day_checksum(day: DayCounts, by_origin: bool = False) -> int:
+    """Returns a number that is equal on the nodes that have the same counts of a day.
+
+    With *by_origin*, they must also have them from the same nodes.
+    """
+    if not by_origin:
+        return _checksum(day.counters)
+    checksums = [(origin, _checksum(day.counters_of(origin))) for origin in sorted(day.origins)]
+    return zlib.crc32(msgspec.json.encode(checksums))
+
+
+def _checksum(day: DayCounters) -> int:
     figures = []
-    for app, counters in sorted(day.counters.items()):
+    for app, counters in sorted(day.items()):
         for key, counts in sorted(counters.items()):
             minutes = [(start // _MINUTE_US, end // _MINUTE_US) for start, end in counts.analysed]
             figures.append((app, key, sorted(counts.counts.items()), minutes))

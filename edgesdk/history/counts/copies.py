@@ -52,12 +52,16 @@ class SourcedLog(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FolderSharing(msgspec.Struct, frozen=True, kw_only=True):
-    """Marks a folder whose *camera* is or was shared by *nodes*, with its *forgotten* spans."""
+    """Marks a folder whose *camera* is or was shared by *nodes*, with its *forgotten* spans.
+
+    Peers may have its counts under the *former_names*, from before the folder was renamed.
+    """
 
     schema: Literal[1] = 1
     camera: str
     nodes: tuple[str, ...] = ()
     forgotten: list[TimeSpan] = []
+    former_names: tuple[str, ...] = ()
 
 
 def read_copies(hour_folder: Path | str) -> list[SourcedLog]:
@@ -146,13 +150,20 @@ def read_sharing(camera_folder: Path) -> FolderSharing | None:
     return read_dispensable_document(file, FolderSharing, _FORMAT, HistoryError)
 
 
-def mark_as_shared(camera_folder: Path, camera: str, nodes: tuple[str, ...]) -> None:
-    """Raises HistoryError and OSError."""
+def mark_as_shared(camera_folder: Path, camera: str, nodes: tuple[str, ...]) -> FolderSharing:
+    """Adds *nodes* to the folder's mark, and returns that. Raises HistoryError and OSError."""
     with locked_folder(camera_folder):
-        before = read_sharing(camera_folder)
-        after = replace(before or FolderSharing(camera=camera), camera=camera, nodes=nodes)
-        if after != before:
+        saved = read_sharing(camera_folder)
+        before = saved or FolderSharing(camera=camera)
+        after = replace(
+            before,
+            camera=camera,
+            nodes=tuple(dict.fromkeys((*before.nodes, *nodes))),
+            former_names=tuple(sorted({*before.former_names, before.camera} - {camera})),
+        )
+        if after != saved:
             write_atomically(camera_folder / SHARING_FILE, msgspec.json.encode(after))
+        return after
 
 
 def note_forgotten(camera_folder: Path, spans: Iterable[TimeSpan]) -> None:

@@ -7,13 +7,14 @@ that it was made from, and is ignored once that changes. It can be deleted at an
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
 
-from edgesdk.history.counts.copies import SourcedLog, by_counter, read_copies
+from edgesdk.errors import HistoryError
+from edgesdk.history.counts.copies import CounterId, SourcedLog, by_counter, read_copies
 from edgesdk.history.counts.logs import (
     HOUR_US,
     CounterLog,
@@ -33,7 +34,7 @@ from edgesdk.history.store.ownership import read_mark
 from edgesdk.support.files import write_atomically
 from edgesdk.support.time_units import DAY, HOUR, MICROSECOND
 
-_TAG = COUNTS_TAG + b"1\n"
+_TAG = COUNTS_TAG + b"2\n"
 _MAX_BYTES = 64 << 20
 _MAX_DAYS_IN_PROCESS = 400
 _DAYS_PER_CHILD = 8000
@@ -42,19 +43,30 @@ HourReader = Callable[[ResultFiles], tuple[Mapping[str, SlotCounts], str]]
 """Returns the counts of an application's hour by output, and why it cannot be read."""
 LogReader = Callable[[ResultFiles], Mapping[str, CounterLog]]
 """Returns the logs of an application's hour by output."""
+DayCounters = dict[str, dict[str, SlotCounts]]
+"""The counts of a day, by application and output."""
+
+_HourCounts = tuple[int, str, str, SlotCounts]  # with the hour's start, the application and key
 
 
 class DayCounts(msgspec.Struct, frozen=True):
-    """Holds a day's counts by application and output.
+    """Holds a day's *counters*, which have each object once, in a folder of the node *source*.
 
     *hours* has the modification time of each hour's folder. *sizes* has the bytes of each file of
-    JSON lines, which grow without changing that time. *errors* name unreadable files.
+    JSON lines, which grow without changing that time. *errors* name unreadable files. *origins*
+    has what each node has counted, and None if that is all of it.
     """
 
     hours: dict[str, int]
     sizes: dict[str, int]
-    counters: dict[str, dict[str, SlotCounts]]
+    counters: DayCounters
     errors: list[str]
+    source: str = ""
+    origins: dict[str, DayCounters | None] = {}
+
+    def counters_of(self, origin: str) -> DayCounters:
+        counters = self.origins.get(origin, {})
+        return self.counters if counters is None else counters
 
     def is_current(self, folder: str) -> bool:
         """Returns whether the day's *folder* still has the results that were counted."""
@@ -74,8 +86,8 @@ def count_day(folder: str, read_hour: HourReader, read_logs: LogReader) -> DayCo
     Raises HistoryError, and what the two readers raise.
     """
     # The state is taken first, so that a change during the reading makes the result outdated.
-    day = DayCounts(_modification_times(folder), {}, {}, [])
-    hours: list[tuple[int, str, str, SlotCounts]] = []  # with their start, application and key
+    day = DayCounts(_modification_times(folder), {}, {}, [], source_of(Path(folder).parent))
+    hours: list[_HourCounts] = []
     shared_hours: dict[int, list[SourcedLog]] = {}
     for hour_ns, hour_folder in sorted(hours_of(day_start_ns(folder), folder)):
         hour_us = hour_ns // MICROSECOND
@@ -89,14 +101,17 @@ def count_day(folder: str, read_hour: HourReader, read_logs: LogReader) -> DayCo
             if not copies:
                 hours += [(hour_us, files.app, key, counts) for key, counts in counters.items()]
         if copies:
-            shared_hours[hour_us] = [*own_logs(hour_folder, _source(folder), read_logs), *copies]
+            shared_hours[hour_us] = [*own_logs(hour_folder, day.source, read_logs), *copies]
 
-    hours += _shared_counts(shared_hours)
-    for hour_us, app, hour_key, counts in sorted(hours, key=lambda hour: hour[:3]):
-        app_counters = day.counters.setdefault(app, {})
-        key = counter_key(app_counters, hour_key, counts.kind)
-        hour_of_day = hour_us * MICROSECOND % DAY // HOUR
-        app_counters[key] = _with_hour(app_counters.get(key), counts, hour_of_day)
+    by_origin = {day.source: list(hours)} if hours else {}
+    for counter, logs in by_counter(shared_hours.values()).items():
+        hours += _by_hour(counter, combined(logs), shared_hours)
+        for origin, log in logs.items():
+            by_origin.setdefault(origin, []).extend(_by_hour(counter, log, shared_hours))
+
+    day.counters.update(_day_counters(hours))
+    for origin, origin_hours in by_origin.items():
+        day.origins[origin] = _day_counters(origin_hours) if len(by_origin) > 1 else None
     return day
 
 
@@ -109,25 +124,32 @@ def own_logs(hour_folder: str, source: str, read_logs: LogReader) -> list[Source
     return logs
 
 
-def _source(day_folder: str) -> str:
-    with suppress(OSError):
-        if mark := read_mark(Path(day_folder).parent):
+def source_of(camera_folder: Path) -> str:
+    """Returns the id of the node that owns a folder; empty if its mark cannot be read."""
+    with suppress(HistoryError, OSError):
+        if mark := read_mark(camera_folder):
             return mark.owner
     return ""
 
 
-def _shared_counts(
-    hours: Mapping[int, Sequence[SourcedLog]],
-) -> list[tuple[int, str, str, SlotCounts]]:
-    """Returns the counts of those *hours*, with each object once, however many nodes saw it."""
+def _by_hour(counter: CounterId, log: CounterLog, hours_us: Iterable[int]) -> list[_HourCounts]:
+    app, output, _ = counter
     counts = []
-    for (app, output, _), logs in by_counter(hours.values()).items():
-        log = combined(logs)
-        for hour_us in hours:
-            part = within(log, (hour_us, hour_us + HOUR_US))
-            if part.analysed or part.counted:
-                counts.append((hour_us, app, output, in_slots(part)))
+    for hour_us in hours_us:
+        part = within(log, (hour_us, hour_us + HOUR_US))
+        if part.analysed or part.counted:
+            counts.append((hour_us, app, output, in_slots(part)))
     return counts
+
+
+def _day_counters(hours: Iterable[_HourCounts]) -> DayCounters:
+    counters: DayCounters = {}
+    for hour_us, app, hour_key, counts in sorted(hours, key=lambda hour: hour[:3]):
+        app_counters = counters.setdefault(app, {})
+        key = counter_key(app_counters, hour_key, counts.kind)
+        hour_of_day = hour_us * MICROSECOND % DAY // HOUR
+        app_counters[key] = _with_hour(app_counters.get(key), counts, hour_of_day)
+    return counters
 
 
 def _with_hour(day: SlotCounts | None, hour: SlotCounts, hour_of_day: int) -> SlotCounts:

@@ -13,19 +13,23 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.counts.camera_counts import CameraCopy, CameraCounts, Time, day_checksum
-from edgesdk.history.counts.copies import CounterId, mark_as_shared
+from edgesdk.history.counts.copies import CounterId, FolderSharing, mark_as_shared, read_sharing
 from edgesdk.history.counts.logs import HOUR_US, TimeSpan
 from edgesdk.history.counts.node_counts import CountReader, planned_counters
+from edgesdk.history.counts.partners import CopyPartners, copy_partners
 from edgesdk.history.events.index import EventIndex
 from edgesdk.history.operation_body import converted
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.ownership import read_mark
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
@@ -57,6 +61,7 @@ class _Request(msgspec.Struct, frozen=True):
     copies: list[CameraCopy] = []
     camera: str = ""
     day: Time | None = None
+    by_origin: bool = False  # the kind of checksum; release 0.6 has only the other
 
 
 class _Reply(msgspec.Struct, frozen=True):
@@ -65,14 +70,16 @@ class _Reply(msgspec.Struct, frozen=True):
     copy: CameraCopy
     days: list[tuple[Time, int]] = []
     is_complete: bool = True
+    by_origin: bool = False
 
 
 # The reply is None from a node that has no history, or does not share the camera with the caller.
 _SEND = NodeRequest[_Request, None]("history.copies", None, timeout_s=5.0)
 _FETCH = NodeRequest[_Request, _Reply | None]("history.copies", _Reply | None, timeout_s=60.0)
 
+_Fetch = Callable[[_Request], _Reply | None]
 _Pair = tuple[str, str]
-"""A peer, and a camera that it shares."""
+"""A peer, and its name for a camera that it shares or has shared."""
 
 
 class CountExchange(NodeService):
@@ -85,6 +92,7 @@ class CountExchange(NodeService):
         self._archive = Archive(history.root)
         self._is_current: dict[str, bool] = {}  # by connected peer: whether its release copies
         self._storing = threading.Lock()
+        self._marks: dict[str, tuple[Path, FolderSharing]] = {}  # by camera, with its folder
 
         # For the sending thread.
         self._running: set[str] = set()
@@ -135,7 +143,7 @@ class CountExchange(NodeService):
         """Returns the cameras that a new peer may know more of, after waiting for none to be."""
 
         def cameras() -> set[str]:
-            return {camera for peer, camera in self._pairs() if (peer, camera) not in self._due_s}
+            return {camera for _, camera in set(self._fetched_pairs()).difference(self._due_s)}
 
         with self._compared:
             if cameras():
@@ -146,26 +154,44 @@ class CountExchange(NodeService):
     def answer(self, caller: str, body: Any) -> _Reply | None:
         """Answers the node *caller*. Raises EdgeError."""
         request = converted(body, _Request)
-        shared = self._node.pipeline_manager.shared
+        all_partners = self._partners()
         try:
             for copy in request.copies:
-                if caller in shared.get(copy.camera, ()):
-                    self._store(copy)
-            if caller not in shared.get(request.camera, ()):
-                return None
+                partners = all_partners.get(copy.camera) or CopyPartners(copy.camera)
+                if caller in partners.holders:
+                    hours = copy.hours if caller in partners.senders else []
+                    self._store(partners.camera, replace(copy, hours=hours))
 
-            counts = self._counts(request.camera)
+            camera = request.camera
+            if camera not in all_partners or caller not in all_partners[camera].recipients:
+                return None
+            counts = self._counts(camera)
             if request.day is not None:
                 return _Reply(counts.export(range(request.day, request.day + _DAY_US, HOUR_US)))
-            checksums, is_complete = self._checksums(request.camera, _LISTING_S)
-            return _Reply(counts.export(()), list(checksums.items()), is_complete)
+            days, is_complete = self._checksums(camera, _LISTING_S, request.by_origin)
+            return _Reply(counts.export(()), list(days.items()), is_complete, request.by_origin)
         except OSError as error:
             raise HistoryError(f"{error.filename}: {error.strerror}") from None
 
-    def _pairs(self) -> list[_Pair]:
+    def _partners(self) -> dict[str, CopyPartners]:
+        unshared = {name for name, camera in self._node.spec.cameras.items() if not camera.nodes}
+        marks = {camera: mark for camera, (_, mark) in self._marks.copy().items()}
+        name = self._member.credentials.node_id
+        return copy_partners(name, self._node.pipeline_manager.shared, unshared, marks)
+
+    def _pairs(self) -> dict[_Pair, CopyPartners]:
+        """Returns the connected peers that hold counts of each camera."""
         connected = {peer.node_id for peer in self._member.peers()}
-        shared = self._node.pipeline_manager.shared.items()
-        return [(peer, camera) for camera, nodes in shared for peer in nodes if peer in connected]
+        pairs = {}
+        for camera, partners in self._partners().items():
+            for peer in sorted(partners.holders & connected):
+                pairs[peer, camera] = partners
+        return pairs
+
+    def _fetched_pairs(self) -> dict[_Pair, str]:
+        """Returns the pairs that this node fetches from, with its own name for the camera."""
+        pairs = self._pairs().items()
+        return {pair: partners.camera for pair, partners in pairs if pair[0] in partners.senders}
 
     def _access(self) -> CameraAccess:
         return CameraAccess(self._history.root, self._node)
@@ -174,8 +200,13 @@ class CountExchange(NodeService):
         """Returns an index for one task. A lasting one would keep all hours that it has read."""
         return EventIndex(self._archive, self._access().owns)
 
+    def _folder(self, camera: str) -> Path:
+        # Claiming the folder of a camera that has left would change its retention.
+        marked = None if camera in self._node.spec.cameras else self._marks.get(camera)
+        return self._history.folder(camera) if marked is None else marked[0]
+
     def _counts(self, camera: str, index: EventIndex | None = None) -> CameraCounts:
-        folder = self._history.folder(camera)
+        folder = self._folder(camera)
         silences = partial(self._silences, camera, folder.name)
         return CameraCounts(camera, folder, index or self._new_index(), silences)
 
@@ -187,32 +218,54 @@ class CountExchange(NodeService):
         return {(*name, kinds[name]): spans for name, spans in silences.items() if name in kinds}
 
     def _mark(self, camera: str) -> None:
+        folder = self._folder(camera)
         nodes = self._node.pipeline_manager.shared.get(camera, ())
-        mark_as_shared(self._history.folder(camera), camera, nodes)
+        self._marks[camera] = folder, mark_as_shared(folder, camera, nodes)
 
-    def _store(self, copy: CameraCopy) -> None:
+    def _read_marks(self) -> None:
+        """Finds the cameras that an earlier process has shared, and drops deleted folders."""
+        for camera, (folder, _) in self._marks.copy().items():
+            if not folder.exists():
+                del self._marks[camera]
+
+        owner = self._access().owner
+        for name in self._archive.cameras():
+            folder = self._history.root / name
+            with suppress(EdgeError, OSError):  # a report of its counts names the file
+                sharing = read_sharing(folder)
+                mark = None if sharing is None else read_mark(folder)
+                if sharing and mark and mark.belongs_to(owner, name):
+                    self._marks.setdefault(mark.camera, (folder, sharing))
+                    self._mark(mark.camera)
+
+    def _store(self, camera: str, copy: CameraCopy) -> None:
         with self._storing:
-            self._mark(copy.camera)
-            self._counts(copy.camera).store(copy)
+            self._mark(camera)
+            self._counts(camera).store(copy)
 
-    def _checksums(self, camera: str, seconds: float) -> tuple[dict[int, int], bool]:
+    def _checksums(
+        self, camera: str, seconds: float, by_origin: bool
+    ) -> tuple[dict[int, int], bool]:
         """Returns those of the days that can be read in *seconds*, and whether that is all."""
         reader = CountReader(self._archive, self._new_index(), self._access(), lambda: None)
-        days = reader.all_days(self._history.folder(camera).name, seconds)
-        checksums = {
-            start: day_checksum(day) for start, day in days.items() if day and day.counters
-        }
+        days = reader.all_days(self._folder(camera).name, seconds)
+        checksums = {}
+        for start_us, day in days.items():
+            if day and day.counters:
+                checksums[start_us] = day_checksum(day, by_origin)
         return checksums, all(days.values())
 
     def _step_s(self) -> float:
-        return _STEP_S if self._node.pipeline_manager.shared else _SEND_S
+        if self._node.pipeline_manager.shared or self._running or self._stopped:
+            return _STEP_S
+        return _FORGOTTEN_S if self._marks else _SEND_S
 
     def _send_due(self) -> None:
         has_stopped = bool(self._stopped)  # a step ago, so its last results are written by now
         self._note_hours()
         changed = self._newly_forgotten() if loop_time() >= self._checked_s + _FORGOTTEN_S else ()
-        for pair in self._pairs():
-            if pair[1] in changed:
+        for pair, partners in self._pairs().items():
+            if partners.camera in changed:
                 self._unsent.setdefault(pair, set())
 
         if has_stopped or changed or loop_time() >= self._sent_s + _SEND_S:
@@ -234,16 +287,21 @@ class CountExchange(NodeService):
 
         now_us = time.time_ns() // MICROSECOND
         hours = {time_us - time_us % HOUR_US for time_us in (now_us - _LATE_US, now_us)}
-        pairs = [pair for pair in self._pairs() if self._is_current.get(pair[0], True)]
-        self._unsent = {pair: self._unsent[pair] for pair in pairs if pair in self._unsent}
-        for pair in pairs:
-            if pair[1] in active:
-                self._unsent.setdefault(pair, set()).update(hours)
+        unsent = {}
+        for (peer, camera), partners in self._pairs().items():
+            pair = peer, camera
+            if not self._is_current.get(peer, True):
+                continue
+            if camera in active and peer in partners.recipients:
+                unsent[pair] = self._unsent.get(pair, set()) | hours
+            elif pair in self._unsent:
+                unsent[pair] = self._unsent[pair]
+        self._unsent = unsent
 
     def _newly_forgotten(self) -> list[str]:
         self._checked_s = loop_time()
         forgotten = {}
-        for camera in self._node.pipeline_manager.shared:
+        for camera in {partners.camera for partners in self._partners().values()}:
             with suppress(EdgeError, OSError):  # the node reports a disk that does not work
                 self._mark(camera)
                 forgotten[camera] = self._counts(camera, self._index_of_hour()).forgotten()
@@ -262,13 +320,16 @@ class CountExchange(NodeService):
     def _send(self) -> None:
         """Sends the unsent hours. Those that a peer does not take are sent again with the next."""
         copies: dict[str, list[CameraCopy]] = {}
-        for (peer, camera), hours in self._unsent.items():
+        for (peer, camera), partners in self._pairs().items():
+            if (peer, camera) not in self._unsent:
+                continue
+            hours = self._unsent[peer, camera] if peer in partners.recipients else ()
             try:
-                copy = self._counts(camera, self._index_of_hour()).export(hours)
-            except (EdgeError, OSError) as error:  # noqa: PERF203
+                copy = self._counts(partners.camera, self._index_of_hour()).export(hours)
+            except (EdgeError, OSError) as error:
                 log.debug("the counts of camera %s cannot be read: %s", camera, error)
             else:
-                copies.setdefault(peer, []).append(copy)
+                copies.setdefault(peer, []).append(replace(copy, camera=camera))
 
         ask = self._member.peer_requests.ask
         replies = fan_out(lambda peer: ask(peer, _SEND, _Request(copies[peer])), copies)
@@ -279,18 +340,24 @@ class CountExchange(NodeService):
                 hours.difference_update(sorted(hours)[:-2])
 
     def _comparison_s(self) -> float:
-        return _RETRY_S if self._node.pipeline_manager.shared else _SEND_S
+        return _RETRY_S if self._partners() else _SEND_S
 
     def _compare_due(self) -> None:
         """Raises the error of a comparison that keeps failing."""
+        with suppress(EdgeError, OSError):  # the node reports a disk that does not work
+            self._read_marks()
+        pairs = self._fetched_pairs()
+        with self._compared:  # a camera that returns to this node is compared again
+            self._due_s = {pair: due_s for pair, due_s in self._due_s.items() if pair in pairs}
+
         errors = []
-        for pair in self._pairs():
+        for pair, camera in pairs.items():
             if self._fetcher.is_stopped or loop_time() < self._due_s.get(pair, 0.0):
                 continue
             meetings = self._meetings
             pause_s = _RETRY_S
             try:
-                pause_s = self._compare(*pair)
+                pause_s = self._compare(*pair, camera)
                 self._failures.pop(pair, None)
             except (EdgeError, OSError) as error:
                 self._failures[pair] = self._failures.get(pair, 0) + 1
@@ -304,12 +371,13 @@ class CountExchange(NodeService):
         if errors:
             raise HistoryError(errors[0])
 
-    def _compare(self, peer: str, camera: str) -> float:
-        """Fetches the days in which *peer* differs. Returns the seconds until the next time."""
-        fetch: Callable[[_Request], _Reply | None]
-        fetch = partial(self._member.peer_requests.ask, peer, _FETCH)
+    def _compare(self, peer: str, name: str, camera: str) -> float:
+        """Fetches the days in which *peer* differs, which has *camera* under *name*. Returns the
+        seconds until the next time."""
+        fetch: _Fetch = partial(self._member.peer_requests.ask, peer, _FETCH)
+        forgotten = CameraCopy(name, self._counts(camera).forgotten())
         try:
-            listing = fetch(_Request(camera=camera))
+            listing = _whole_listing(fetch, _Request([forgotten], name, by_origin=True))
         except NodeTooOld:
             self._is_current[peer] = False
             return _COMPARE_S
@@ -317,17 +385,27 @@ class CountExchange(NodeService):
             return _RETRY_S
         self._is_current[peer] = True
 
-        self._store(msgspec.structs.replace(listing.copy, camera=camera))
-        own_checksums, _ = self._checksums(camera, math.inf)
+        self._store(camera, listing.copy)
+        own_checksums, _ = self._checksums(camera, math.inf, listing.by_origin)
         days_us = _differing_days(listing.days, own_checksums, self._counts(camera).oldest_us)
         for day_us in days_us:
-            reply = None if self._fetcher.is_stopped else fetch(_Request(camera=camera, day=day_us))
+            reply = None if self._fetcher.is_stopped else fetch(_Request(camera=name, day=day_us))
             if reply is None:
                 return _RETRY_S
-            self._store(msgspec.structs.replace(reply.copy, camera=camera))
-        if len(days_us) > 1:
-            self._checksums(camera, math.inf)  # caches those days before a report needs them
+            self._store(camera, reply.copy)
+        if len(days_us) > 1:  # caches those days before a report needs them
+            self._checksums(camera, math.inf, listing.by_origin)
         return _COMPARE_S if listing.is_complete else _RETRY_S
+
+
+def _whole_listing(fetch: _Fetch, request: _Request) -> _Reply | None:
+    """Asks again while the peer, which may have months of unread results, makes progress."""
+    day_count = 0
+    listing = fetch(request)
+    while listing is not None and not listing.is_complete and len(listing.days) > day_count:
+        day_count = len(listing.days)
+        listing = fetch(request)
+    return listing
 
 
 def _differing_days(

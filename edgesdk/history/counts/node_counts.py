@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,7 +16,8 @@ from msgspec import Meta
 
 from edgesdk.errors import EdgeError
 from edgesdk.graph.operators import total_fields
-from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day
+from edgesdk.history.counts.copies import CounterId
+from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day, source_of
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
@@ -29,6 +30,7 @@ from edgesdk.history.counts.logs import (
     output_of,
     without,
 )
+from edgesdk.history.counts.silences import CounterName
 from edgesdk.history.events.cache import ResultFiles
 from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.history.store.hour_folders import days_of, hours_of
@@ -56,7 +58,7 @@ _Number = Annotated[int, Meta(ge=0, lt=1 << 53)]
 class CountRequest(msgspec.Struct, frozen=True):
     """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all.
 
-    A node that *picks_copies* uses one of the answers that have copies. Release 0.5 adds them up.
+    A node that *picks_copies* knows that answers include each other. Release 0.5 adds them up.
     """
 
     periods: Annotated[list[tuple[_UnixTime, _UnixTime]], Meta(max_length=MAX_PERIODS)]
@@ -65,12 +67,25 @@ class CountRequest(msgspec.Struct, frozen=True):
     picks_copies: bool = False
 
 
-class NodeCounter(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds one line's or zone's figures, with one item for each period of the request.
+class PeriodFigures(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds one item for each period of the request. *counts* has ``in`` and ``out`` by class."""
 
-    *counts* has ``in`` and ``out`` by class. A period is *pending* while its results are unread.
-    If it *has_copies*, it includes the counts of the camera's other nodes, except those of release
-    0.5, and except some while it *is_catching_up*.
+    counts: dict[_Text, list[tuple[_Number, _Number]]]
+    analysed_us: list[_Number]
+    unreliable_us: list[_Number]
+
+
+class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
+    """Holds all that one node knows of a line or zone, with each object once.
+
+    Attributes:
+        pending: Whether each period has unread results.
+        has_copies: The camera is or was shared by a release that copies counts.
+        is_catching_up: The node is still fetching such copies.
+        is_active: The node runs the camera, or stands by for it.
+        source: The id of the node that owns the camera's folder.
+        origins: What each node has counted, by its id, and None if that is all of it.
+        former_names: The camera's names before its folder was renamed.
     """
 
     camera: _Text
@@ -79,12 +94,13 @@ class NodeCounter(msgspec.Struct, frozen=True, kw_only=True):
     app: _Text
     name: _Text
     kind: CounterKind
-    counts: dict[_Text, list[tuple[_Number, _Number]]]
-    analysed_us: list[_Number]
-    unreliable_us: list[_Number]
     pending: list[bool]
     has_copies: bool = False
     is_catching_up: bool = False
+    is_active: bool = False
+    source: _Text = ""
+    origins: dict[_Text, PeriodFigures | None] = {}
+    former_names: tuple[_Text, ...] = ()
 
 
 class NodeCounts(msgspec.Struct, frozen=True):
@@ -99,7 +115,6 @@ class NodeCounts(msgspec.Struct, frozen=True):
 class _Series:
     """Collects one output's days. *counts* has ``[days, slots, directions]`` by class."""
 
-    kind: CounterKind
     counts: dict[str, Column] = field(default_factory=dict)
     analysed: list[TimeSpan] = field(default_factory=list)
     unreliable: list[TimeSpan] = field(default_factory=list)
@@ -166,19 +181,23 @@ class CountReader:
                 notes.append(str(error))
 
             shared = sharing[camera]
+            source = source_of(self._archive.root / camera)
             counter = partial(
                 NodeCounter,
                 camera=shared.camera,
                 title=title,
                 is_shared=shared.is_shared,
+                pending=_pending(days, periods_us),
                 has_copies=shared.has_copies,
                 is_catching_up=shared.camera in catching_up,
+                is_active=shared.is_active,
+                source=source,
+                former_names=shared.former_names,
             )
-            for (app, name, _), series in _series_of(days, planned.get(shared.camera, {})).items():
-                series.silent = silences.get((app, name), [])
-                if request.name in ("", name):
-                    named = partial(counter, app=app, name=name)
-                    counters.append(_summed(named, series, days, periods_us))
+            outputs = planned.get(shared.camera, {})
+            for one in _counters(counter, days, outputs, source, silences, periods_us):
+                if request.name in ("", one.name):
+                    counters.append(one)
         return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
 
     def all_days(self, camera: str, seconds: float) -> dict[int, DayCounts | None]:
@@ -213,11 +232,14 @@ class CountReader:
             if period.camera == camera:
                 duplicates.append((period.start_ms * 1000, period.end_ms * 1000))
 
+        source = source_of(self._archive.root / camera)
         for day_us, folder in folders.items():
             excluded = [
                 span for span in duplicates if span[0] < day_us + _DAY_US and span[1] >= day_us
             ]
             day = None if excluded else cached[folder]
+            if day is not None and day.source != source:  # another node has adopted the folder
+                day = None
             with suppress(_OutOfTime):
                 day = day or self._day(camera, day_us * MICROSECOND, folder, excluded, deadline_s)
             yield day_us, day
@@ -226,7 +248,7 @@ class CountReader:
         self, camera: str, day_ns: int, folder: str, excluded: list[TimeSpan], deadline_s: float
     ) -> DayCounts:
         """Adds up a day without the *excluded* spans, which a node of release 0.5 has too."""
-        key = f"{folder} {excluded}"
+        key = f"{folder} {excluded} {source_of(self._archive.root / camera)}"
         day = self._unsaved.get(key)
         if day is not None and day.is_current(folder):
             return day
@@ -271,21 +293,56 @@ def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, st
     return counters
 
 
+def _counters(
+    counter: Callable[..., NodeCounter],
+    days: Mapping[int, DayCounts | None],
+    planned: Mapping[CounterName, CounterKind],
+    source: str,
+    silences: Mapping[CounterName, list[TimeSpan]],
+    periods_us: Column,
+) -> Iterator[NodeCounter]:
+    """Yields a *counter* for each line and zone in the *days* of the node *source*."""
+    all_series = {(app, name, kind): _Series() for (app, name), kind in planned.items()}
+    all_series |= _series_of(days)
+
+    origins = {source} if silences else set()
+    for day in filter(None, days.values()):
+        origins.update(day.origins)
+    by_origin = {origin: _series_of(days, origin) for origin in origins if len(origins) > 1}
+
+    for (app, name, kind), series in all_series.items():
+        series.silent = silences.get((app, name), [])
+        shares: dict[str, PeriodFigures | None] = dict.fromkeys(origins)
+        for origin, origin_series in by_origin.items():
+            share = origin_series.get((app, name, kind)) or _Series()
+            share.silent = series.silent if origin == source else []
+            shares[origin] = _summed(share, days, periods_us)
+
+        figures = msgspec.structs.asdict(_summed(series, days, periods_us))
+        yield counter(app=app, name=name, kind=kind, origins=shares, **figures)
+
+
+def _pending(days: Mapping[int, DayCounts | None], periods_us: Column) -> list[bool]:
+    unread = [(day_us, day_us + _DAY_US) for day_us, day in days.items() if day is None]
+    return list((overlaps(unread, periods_us) > 0).tolist())
+
+
 def _series_of(
-    days: Mapping[int, DayCounts | None], planned: Mapping[tuple[str, str], CounterKind]
-) -> dict[tuple[str, str, CounterKind], _Series]:
-    """Returns the series of a camera's *days*, by application, output and kind. The days are by
-    their start, and the series has them in that order."""
-    series = {(app, name, kind): _Series(kind) for (app, name), kind in planned.items()}
+    days: Mapping[int, DayCounts | None], origin: str | None = None
+) -> dict[CounterId, _Series]:
+    """Returns the series of a camera's *days*, of one *origin* or of all. The days are by their
+    start, and the series has them in that order."""
+    series: dict[CounterId, _Series] = {}
     shape = len(days), _SLOTS_PER_DAY * len(DIRECTIONS)
     for row, day_us in enumerate(sorted(days)):
         day = days[day_us]
         if day is None:
             continue
-        for app, outputs in day.counters.items():
+        counters = day.counters if origin is None else day.counters_of(origin)
+        for app, outputs in counters.items():
             for key, slot_counts in outputs.items():
                 kind = slot_counts.kind
-                counter_series = series.setdefault((app, output_of(key), kind), _Series(kind))
+                counter_series = series.setdefault((app, output_of(key), kind), _Series())
                 counter_series.analysed[-1:] = joined_spans(
                     counter_series.analysed[-1:], slot_counts.analysed
                 )
@@ -297,12 +354,7 @@ def _series_of(
     return series
 
 
-def _summed(
-    counter: Callable[..., NodeCounter],
-    series: _Series,
-    days: Mapping[int, DayCounts | None],
-    periods_us: Column,
-) -> NodeCounter:
+def _summed(series: _Series, days: Iterable[int], periods_us: Column) -> PeriodFigures:
     day_starts_us = np.array(sorted(days), np.int64)
     slot_starts_us = (day_starts_us[:, None] + np.arange(_SLOTS_PER_DAY) * SLOT_US).ravel()
     first_slots, end_slots = np.searchsorted(slot_starts_us, periods_us).T
@@ -319,13 +371,10 @@ def _summed(
     now_us = time.time_ns() // MICROSECOND
     analysed = joined_spans(series.analysed, [(now_us, now_us)])
     analysed += [(min(start, now_us), min(end, now_us)) for start, end in series.silent]
-    unread = [(day_us, day_us + _DAY_US) for day_us in sorted(days) if days[day_us] is None]
-    return counter(
-        kind=series.kind,
+    return PeriodFigures(
         counts=counts,
         analysed_us=overlaps(analysed, periods_us).tolist(),
         unreliable_us=overlaps(series.unreliable, periods_us).tolist(),
-        pending=(overlaps(unread, periods_us) > 0).tolist(),
     )
 
 

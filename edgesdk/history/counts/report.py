@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 import numpy as np
 
+from edgesdk.history.counts.logs import DIRECTIONS
 from edgesdk.history.counts.node_counts import SECOND_US, NodeCounter, NodeCounts, overlaps
+from edgesdk.history.counts.origins import TIME_COLUMNS, HeldCounter, MergedCounter, merged_counters
 from edgesdk.history.counts.periods import ReportPeriods, with_offset
-from edgesdk.history.events.summary import CounterKind
+from edgesdk.history.events.summary import Column, CounterKind
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 if TYPE_CHECKING:
@@ -89,38 +91,30 @@ def merge_counts(
     """Returns the report of the nodes' *answers*. *owners* says who ran the shared cameras when."""
     requested = periods.requested()
     elapsed_us = np.minimum(np.array(requested), int(now_s)) * SECOND_US
-
-    parts: dict[tuple[str, str, str, str, CounterKind], list[NodeCounter]] = {}
-    notes = []
-    for node, answer in answers.items():
-        notes += [f"{node}: {note}" for note in answer.notes[:5]]
-        for part in answer.counters:
-            if _has_length(part, len(requested)):
-                key = part.camera, "" if part.is_shared else node, part.app, part.name, part.kind
-                parts.setdefault(key, []).append(part)
+    lengths_us = _with_totals(elapsed_us[:, 1] - elapsed_us[:, 0]).tolist()
 
     counters = []
     is_complete = all(answer.complete for answer in answers.values())
-    for (camera, node, app, name, kind), all_parts in sorted(parts.items()):
-        node_parts = _with_one_copy(all_parts)
-        copies = [part for part in all_parts if part.has_copies]
-        is_complete &= not copies or not all(part.is_catching_up for part in copies)
+    for camera, merged in _merged_answers(answers, len(requested)):
+        # Only a node that has all copies can tell which objects were counted twice.
+        active = [part for part in merged.parts if part.is_active]
+        is_complete &= not active or not all(part.is_catching_up for part in active)
 
         absent_spans = []
+        was_shared = any(part.is_shared or part.has_copies for part in merged.parts)
         for period in owners:
-            if period.camera == camera and period.node in absent and not node:
+            if period.camera == camera and period.node in absent and was_shared:
                 absent_spans.append((period.start_ms * 1000, period.end_ms * 1000))
-        lengths_us = (elapsed_us[:, 1] - elapsed_us[:, 0]).tolist()
         is_elsewhere = (overlaps(absent_spans, elapsed_us) > 0).tolist()
-        today, total, previous_total, *steps = _figures(node_parts, lengths_us, is_elsewhere)
+        today, total, previous_total, *steps = _figures(merged, lengths_us, is_elsewhere)
         counters.append(
             CounterReport(
-                node=node,
+                node=merged.node,
                 camera=camera,
-                title=max(part.title for part in all_parts) or camera,
-                app=app,
-                name=name,
-                kind=kind,
+                title=max(part.title for part in merged.parts) or camera,
+                app=merged.parts[0].app,
+                name=merged.parts[0].name,
+                kind=merged.parts[0].kind,
                 today=today,
                 total=total,
                 previous_total=previous_total,
@@ -128,7 +122,12 @@ def merge_counts(
                 previous=steps[len(periods.steps) :],
             )
         )
+    counters.sort(key=lambda one: (one.camera, one.node, one.app, one.name, one.kind))
     _distinguish(counters)
+
+    notes = []
+    for node, answer in answers.items():
+        notes += [f"{node}: {note}" for note in answer.notes[:5]]
 
     now = datetime.fromtimestamp(now_s).astimezone()
     return CountReport(
@@ -145,38 +144,57 @@ def merge_counts(
     )
 
 
-def _with_one_copy(parts: Sequence[NodeCounter]) -> list[NodeCounter]:
-    """Returns the *parts* to add up. Of those that include each other, that is the fullest."""
+def _merged_answers(
+    answers: Mapping[str, NodeCounts], period_count: int
+) -> Iterator[tuple[str, MergedCounter]]:
+    """Yields each line and zone with the name of its camera."""
+    held: list[HeldCounter] = []
+    for node, answer in answers.items():
+        held += [(node, part) for part in answer.counters if _has_length(part, period_count)]
 
-    def fullness(part: NodeCounter) -> tuple[bool, int, int]:
-        counted = sum(sum(map(sum, table)) for table in part.counts.values())
-        return not any(part.pending), counted, sum(part.analysed_us)
+    # A folder may have been renamed on only some of the nodes that have its counts.
+    names_in_use = {part.camera for _, part in held if part.is_active and part.has_copies}
+    new_names = {}
+    for _, part in sorted(held, key=lambda item: len(item[1].former_names)):
+        for name in set(part.former_names) - names_in_use:
+            new_names[name] = part.camera
 
-    copies = sorted((part for part in parts if part.has_copies), key=fullness)
-    return [*copies[-1:], *(part for part in parts if not part.has_copies)]
+    by_name: dict[tuple[str, str, str, CounterKind], list[HeldCounter]] = {}
+    for node, part in held:
+        camera = new_names.get(part.camera, part.camera) if part.has_copies else part.camera
+        by_name.setdefault((camera, part.app, part.name, part.kind), []).append((node, part))
+    for (camera, *_), namesakes in by_name.items():
+        for merged in merged_counters(namesakes):
+            yield camera, merged
 
 
 def _has_length(part: NodeCounter, length: int) -> bool:
-    columns: tuple[Sized, ...] = (
-        part.analysed_us,
-        part.unreliable_us,
-        part.pending,
-        *part.counts.values(),
-    )
+    columns: list[Sized] = [part.pending]
+    for figures in filter(None, (part, *part.origins.values())):
+        columns += [figures.analysed_us, figures.unreliable_us, *figures.counts.values()]
     return all(len(column) == length for column in columns)
 
 
+def _with_totals(rows: Column) -> Column:
+    """Returns the *rows* of the requested periods, with each total as the sum of its steps.
+
+    The most complete copies of two steps may be on different nodes.
+    """
+    today, _, _, *all_steps = rows
+    steps, previous = np.split(np.array(all_steps), 2)
+    return np.concatenate([[today, steps.sum(axis=0), previous.sum(axis=0)], steps, previous])
+
+
 def _figures(
-    parts: Sequence[NodeCounter], lengths_us: Sequence[int], is_elsewhere: Sequence[bool]
+    merged: MergedCounter, lengths_us: Sequence[int], is_elsewhere: Sequence[bool]
 ) -> list[CountFigures]:
-    """Returns the sum of *parts* for each period. It *is_elsewhere* if an absent node had some."""
-    analysed_us = np.sum([part.analysed_us for part in parts], axis=0).tolist()
-    unreliable_us = np.sum([part.unreliable_us for part in parts], axis=0).tolist()
+    """Returns the figures of each period. It *is_elsewhere* if an absent node had some."""
+    parts = merged.parts
+    rows = _with_totals(merged.table)
+    analysed_us, unreliable_us = rows[:, :TIME_COLUMNS].T.tolist()
     is_pending = np.any([part.pending for part in parts], axis=0).tolist()
-    counts = {}
-    for label in sorted({label for part in parts for label in part.counts}):
-        tables = [part.counts[label] for part in parts if label in part.counts]
-        counts[label] = np.sum(tables, axis=0).tolist()
+    tables = rows[:, TIME_COLUMNS:].reshape(len(rows), len(merged.labels), len(DIRECTIONS))
+    counts = dict(zip(merged.labels, tables.swapaxes(0, 1).tolist(), strict=True))
 
     figures = []
     for index, length_us in enumerate(lengths_us):

@@ -34,13 +34,14 @@ HOURS_US = [NOON_NS // 1000 - HOUR_US, NOON_NS // 1000]
 class CountingNode:
     """Has a history, in which it stores the results of the line ``gate`` of the camera ``door``."""
 
-    def __init__(self, folder, name, results_ns=None):
+    def __init__(self, folder, name, results_ns=None, is_shared=True):
         self.root = folder / name
         self.storing = StoringNode(
             self.root, folder / f"{name}.state", {"door": None}, results_ns=results_ns
         )
         self.folder = self.storing.folders.claim("door")
-        mark_as_shared(self.folder, "door", ("a", "b"))
+        if is_shared:
+            mark_as_shared(self.folder, "door", ("a", "b"))
         self.incarnation = 0
         self._totals = {"in": 0, "out": 0}
         self._sequence = 0
@@ -56,7 +57,7 @@ class CountingNode:
         gate = {"type": "line_count", **self._totals, "crossed": crossed, "crossings": crossings}
         record = {
             "app": "cars",
-            "camera": "door",
+            "camera": self.folder.name,
             "incarnation": self.incarnation,
             "sequence": self._sequence,
             "state": "ok",

@@ -1,0 +1,101 @@
+"""Merges the nodes' figures of one line or zone by their origin and period. Pure.
+
+The *origin* of a count is the node that has analysed its frame. Any node may hold any part of an
+origin's counts. Since a copy only grows, the highest figure is the most complete one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from edgesdk.history.counts.logs import DIRECTIONS
+from edgesdk.history.counts.node_counts import NodeCounter, PeriodFigures
+from edgesdk.history.events.summary import Column
+
+HeldCounter = tuple[str, NodeCounter]
+"""A node, and a counter in its answer."""
+
+TIME_COLUMNS = 2
+"""A table begins with the analysed and the unreliable microseconds."""
+
+
+class MergedCounter(NamedTuple):
+    """Holds the figures of the camera of *node*, which is empty for a shared one.
+
+    *table* has a row for each period: the two times, and ``in`` and ``out`` of each of *labels*.
+    *parts* are the answers that it was made from.
+    """
+
+    node: str
+    parts: Sequence[NodeCounter]
+    labels: Sequence[str]
+    table: Column
+
+
+def merged_counters(held: Sequence[HeldCounter]) -> Iterator[MergedCounter]:
+    """Yields one counter for each distinct camera among *held*, which all have the same names."""
+    labels = sorted({label for _, part in held for label in part.counts})
+    copied = {origin for _, part in held for origin in part.origins if origin != part.source}
+
+    related = []
+    for node, part in held:
+        if part.is_shared or part.has_copies or copied.intersection(part.origins):
+            related.append((node, part))
+        else:
+            yield MergedCounter(node, [part], labels, _table(part, labels))
+    if related:
+        yield from _by_present_camera(related, labels)
+
+
+def _by_present_camera(
+    held: Sequence[HeldCounter], labels: Sequence[str]
+) -> Iterator[MergedCounter]:
+    """Yields one counter, unless several nodes now run cameras of their own under its name."""
+    parts = [part for _, part in held]
+    total, by_origin = _merged_table(parts, labels)
+    sources = {"" if part.is_shared else node: part.source for node, part in held if part.is_active}
+
+    first_node, *other_nodes = sorted(sources) or [""]
+    for node in other_nodes:
+        own_table = by_origin.pop(sources[node], np.zeros_like(total))
+        total = total - own_table
+        yield MergedCounter(node, parts, labels, own_table)
+    yield MergedCounter(first_node, parts, labels, np.maximum(total, 0))
+
+
+def _merged_table(
+    parts: Sequence[NodeCounter], labels: Sequence[str]
+) -> tuple[Column, dict[str, Column]]:
+    """Returns the table that has each object once, and the table of each origin."""
+    nothing = np.zeros_like(_table(parts[0], labels))
+    by_origin: dict[str, Column] = {}
+    repeats = nothing  # what several origins have counted, as far as one node can tell
+    unattributed = nothing  # release 0.6 has copies, but does not name their origins
+    never_copied = nothing  # release 0.5 has only its own counts
+
+    for part in parts:
+        combined = _table(part, labels)
+        if not part.origins and part.has_copies:
+            unattributed = np.maximum(unattributed, combined)
+        elif not part.origins:
+            never_copied = never_copied + combined
+
+        with_repeats = nothing
+        for origin, figures in part.origins.items():
+            table = combined if figures is None else _table(figures, labels)
+            by_origin[origin] = np.maximum(by_origin.get(origin, nothing), table)
+            with_repeats = with_repeats + table
+        repeats = np.maximum(repeats, with_repeats - combined)
+
+    attributed = sum(by_origin.values(), nothing) - repeats
+    return np.maximum(attributed, unattributed) + never_copied, by_origin
+
+
+def _table(figures: PeriodFigures, labels: Sequence[str]) -> Column:
+    no_counts = np.zeros((len(figures.analysed_us), len(DIRECTIONS)), np.int64)
+    columns = [np.array([figures.analysed_us, figures.unreliable_us], np.int64).T]
+    columns += [np.asarray(figures.counts.get(label, no_counts), np.int64) for label in labels]
+    return np.hstack(columns)
