@@ -122,3 +122,29 @@ def test_counts_show_today_and_download_it(page, shop):
         page.get_by_role("link", name="Download CSV").click()
     rows = list(csv.DictReader(Path(download.value.path()).read_text("utf-8-sig").splitlines()))
     assert [row["in"] for row in rows] == [""] * 6 + ["1"]
+
+
+def test_counts_compare_only_analysed_days_and_drop_figures_after_a_failure(page, shop):
+    def answer_as_on_the_eighth_day(route):
+        report = route.fetch().json()
+        for counter in report["counters"]:
+            day = counter["today"] | {"in": 110, "marks": [], "missing_seconds": 0}
+            evening = day | {"in": 9, "marks": ["partly analysed"], "missing_seconds": 80_000}
+            counter["periods"] = [day] * 7
+            counter["previous"][-2:] = evening, day | {"in": 100}
+        route.fulfill(json=report)
+
+    page.goto(shop[1])
+    page.get_by_role("link", name="Counts").click()
+    card = page.locator(".counter", has_text="=Door: porch")
+    expect(card).to_be_visible()
+    page.route("**/past/counts?from=*", answer_as_on_the_eighth_day)
+    page.get_by_role("button", name="7 days").click()
+    change = card.locator(".outputs div", has_text="on a week earlier, in 1 of 7 days")
+    expect(change.locator("b")).to_have_text("+10 %")
+
+    page.route("**/past/counts?from=*", lambda route: route.fulfill(body="not JSON"))
+    page.get_by_role("button", name="30 days").click()
+    expect(card).to_have_count(0)
+    page.evaluate("dispatchEvent(new Event('resize'))")
+    assert card.count() == 0

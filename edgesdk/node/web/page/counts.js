@@ -42,6 +42,7 @@ const LONG_REPORT_PERIODS = 48;
 const PENDING_REFRESH_MS = 500;
 const TIMEOUT_MS = 60000;
 const DAY_MS = 86400000;
+const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
 const FIELD_NAMES = ["from", "to", "step", "camera"];
 
 const byId = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -54,6 +55,7 @@ const longDayFormat = new Intl.DateTimeFormat("en", { dateStyle: "full", timeZon
 let query = new URLSearchParams(location.search);
 /** @type {Report | null} */
 let report = null;
+let siteToday = "";
 let requestNumber = 0;
 let timer = 0;
 
@@ -108,6 +110,34 @@ function figure(number, caption) {
 }
 
 /**
+ * Returns the change on a week earlier, over the hours or days that were analysed in both weeks; nothing if there are none.
+ * @param {Counter} counter
+ * @param {Report} shown
+ */
+function weeklyChange(counter, shown) {
+  let count = 0;
+  let earlierCount = 0;
+  let comparedPeriods = 0;
+  for (const [index, [start, end]] of shown.periods.entries()) {
+    const elapsedSeconds = (Math.min(Date.parse(end), Date.now()) - Date.parse(start)) / 1000;
+    const isAnalysed = (/** @type {Figures} */ figures) =>
+      figures.marks.length === 0 || figures.missing_seconds <= MAX_MISSING_SHARE * elapsedSeconds;
+    const current = counter.periods[index];
+    const earlier = counter.previous[index];
+    if (current.in === null || earlier.in === null || !isAnalysed(current) || !isAnalysed(earlier)) continue;
+
+    count += current.in;
+    earlierCount += earlier.in;
+    comparedPeriods += 1;
+  }
+  if (earlierCount === 0) return [];
+
+  const percent = Math.round((100 * (count - earlierCount)) / earlierCount);
+  const extent = comparedPeriods < shown.periods.length ? `, in ${comparedPeriods} of ${shown.periods.length} ${shown.step}s` : "";
+  return [figure(`${percent > 0 ? "+" : ""}${percent} %`.replace("-", "−"), `on a week earlier${extent}`)];
+}
+
+/**
  * @param {Counter} counter
  * @param {Report} shown
  */
@@ -120,12 +150,7 @@ function totalsOf(counter, shown) {
     totals.append(figure(countText(figures.in), `${counter.kind === "line" ? "in" : "entered"} ${caption}`));
     if (counter.kind === "line") totals.append(figure(countText(figures.out), `out ${caption}`));
   }
-
-  const { total, previous_total: earlier } = counter;
-  if (total.in !== null && earlier.in) {
-    const percent = Math.round((100 * (total.in - earlier.in)) / earlier.in);
-    totals.append(figure(`${percent > 0 ? "+" : ""}${percent} %`.replace("-", "−"), "on a week earlier"));
-  }
+  totals.append(...weeklyChange(counter, shown));
   return totals;
 }
 
@@ -212,6 +237,7 @@ async function refresh() {
     if (ownNumber !== requestNumber) return;
 
     report = response;
+    siteToday = response.today;
     showFilters(response);
     showCounters();
     const absent = Object.entries(response.absent).map(([node, reason]) => `Counts that only node ${node} has are missing: ${reason}`);
@@ -221,7 +247,8 @@ async function refresh() {
     if (!response.complete) pauseMs = PENDING_REFRESH_MS;
   } catch (error) {
     if (ownNumber !== requestNumber) return;
-    byId("counters").replaceChildren(); // old figures must not pass for those of the new period
+    report = null; // old figures must not pass for those of the new period
+    byId("counters").replaceChildren();
     showNotes([/** @type {Error} */ (error).message]);
   }
   byId("counters").removeAttribute("aria-busy");
@@ -240,7 +267,7 @@ function change(values) {
 for (const button of dayButtons) {
   button.addEventListener("click", () => {
     const daysBack = Number(button.getAttribute("data-days")) - 1;
-    const today = report === null ? new Date() : dateOf(report.today);
+    const today = siteToday ? dateOf(siteToday) : new Date();
     const firstDay = new Date(today.getTime() - daysBack * DAY_MS).toISOString().slice(0, 10);
     change({ from: daysBack ? firstDay : "", to: "", step: "" });
   });
