@@ -227,6 +227,8 @@ def _response(
     """Opens *url* from byte *offset*. Calls *on_wait*, which may cancel, until the headers come."""
     import httpx
 
+    from edgesdk.support.web.proxies import ProxyChoosingTransport
+
     headers = {"Accept-Encoding": "identity", **({"Range": f"bytes={offset}-"} if offset else {})}
     if url.startswith(f"{hub_endpoint()}/") and (token := os.environ.get("HF_TOKEN", "").strip()):
         headers["Authorization"] = f"Bearer {token}"  # httpx drops it on a redirect to another host
@@ -235,13 +237,17 @@ def _response(
         if _is_protected(url) and not _is_protected(str(request.url)):
             raise ModelNotFound(f"{_display_url(url)} redirects to an address without HTTPS")
 
-    hooks = {"request": [refuse_downgrade]}
+    client = httpx.Client(
+        transport=ProxyChoosingTransport(),
+        timeout=timeout_s,
+        follow_redirects=True,
+        event_hooks={"request": [refuse_downgrade]},
+    )
     try:
-        with httpx.Client(timeout=timeout_s, follow_redirects=True, event_hooks=hooks) as client:
+        with client:
             request = client.build_request("GET", url, headers=headers)
             yield _send(client, request, timeout_s, on_wait)
-    except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
-        # The last two come from proxy settings that httpx cannot use.
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         reason = redact(str(error)) or type(error).__name__
         if isinstance(error, httpx.TimeoutException):
             reason = f"no response within {timeout_s:g} s"

@@ -149,11 +149,12 @@ class WebhookWriter(RecordWriter):
     async def _post(self, entries: Sequence[OutboxEntry]) -> str | None:
         """Returns None if acknowledged or the reason if rejected; else raises WriterUnavailable."""
         import httpx
+        from socksio import SOCKSError
 
         body = b'{"schema":1,"records":[' + b",".join(e.payload for e in entries) + b"]}"
         try:
             status, headers = await asyncio.wait_for(self._request(body), _POST_S)
-        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError) as error:
+        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError, SOCKSError) as error:
             raise WriterUnavailable(str(error) or type(error).__name__) from None
         except (httpx.HTTPError, asyncio.TimeoutError) as error:
             raise OutcomeUnknown(str(error) or type(error).__name__) from None
@@ -172,10 +173,13 @@ class WebhookWriter(RecordWriter):
     async def _request(self, body: bytes) -> tuple[int, httpx.Headers]:
         import httpx
 
+        from edgesdk.support.web.proxies import proxy_for
+
         if self._client is None:
             logging.getLogger("httpx").addFilter(_not_of_a_sink)
             timeout = httpx.Timeout(_ANSWER_S, connect=_CONNECT_S)
             self._client = httpx.AsyncClient(
+                transport=httpx.AsyncHTTPTransport(proxy=proxy_for(self._url)),
                 timeout=timeout,
                 headers=self._headers,
                 auth=(self._user, self._password) if self._user or self._password else None,

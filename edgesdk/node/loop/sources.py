@@ -96,16 +96,17 @@ def download_if_finite(uri: str, folder: Path, progress: Progress) -> str:
         return uri
     import httpx
 
+    from edgesdk.support.web.proxies import ProxyChoosingTransport
+
     file = folder / f"video{suffix}"
+    client = httpx.Client(
+        transport=ProxyChoosingTransport(verify=source.verify),
+        headers={"Accept-Encoding": "identity"},
+        follow_redirects=True,
+        timeout=source.timeout,
+    )
     try:
-        with httpx.stream(
-            "GET",
-            source.location,
-            headers={"Accept-Encoding": "identity"},
-            follow_redirects=True,
-            timeout=source.timeout,
-            verify=source.verify,
-        ) as response:
+        with client, client.stream("GET", source.location) as response:
             size = int(response.headers.get("Content-Length", 0))
             if response.status_code != 200 or not size:
                 return uri  # a stream, or an error that the camera's reader explains

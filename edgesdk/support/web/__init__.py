@@ -1,1 +1,1 @@
-"""The HTTP server, the sign-in and the CSV files that a node's web UI and the portal share."""
+"""HTTP: the server, sign-in and CSV files of both web UIs, and the proxies of outgoing requests."""
