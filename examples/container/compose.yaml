@@ -1,4 +1,5 @@
 # edgesdk beside Frigate: they share the folder /socket, so no traffic between them uses the network.
+#   export TZ=$(timedatectl show --property Timezone --value)
 #   RENDER=$(getent group render | cut -d: -f3) docker compose -f examples/container/compose.yaml up
 # `docker compose logs edgesdk` shows the join command for other nodes, and
 # `docker compose exec edgesdk edgesdk invite` prints a new one.
@@ -12,6 +13,8 @@ services:
     # Other nodes join over the LAN with mutual TLS. All other ports listen on loopback only.
     # The web UI is http://127.0.0.1:7480
     network_mode: host
+    environment:
+      TZ: ${TZ:-UTC}  # the site's time zone, such as Europe/Berlin; a container does not inherit the host's
     volumes:
       - edgesdk:/data
       - socket:/socket

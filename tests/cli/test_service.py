@@ -138,3 +138,30 @@ def test_an_agent_may_write_its_history_and_results(
         assert f'"{tmp_path / name}"' in unit
     assert "disable --now edgesdk-agent;" in unit
     assert f"\nWorkingDirectory=-{tmp_path}\n" in unit, "where detect('card.toml') finds its file"
+
+
+def test_download_settings_reach_the_service_and_a_password_stays_private(tmp_path, monkeypatch):
+    def run_without_systemd(command):
+        return run(["true"] if command[0] == "systemctl" else command)
+
+    run = subprocess.run
+    installed = tmp_path / "edgesdk-agent.service"
+    monkeypatch.setattr(subprocess, "run", run_without_systemd)
+    monkeypatch.setattr(service, "_unit_file", lambda command: installed)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("https_proxy", 'http://me:s3cret$%40"@proxy:3128')
+    monkeypatch.setenv("SSL_CERT_FILE", "office.pem")
+    monkeypatch.setenv("EDGESDK_MODEL_MIRROR", "https://mirror.invalid/models")
+    file = tmp_path / "node.toml"
+    file.write_text('[node]\nstate = "own"\ncache = "own"\n')
+    service.install_service("agent", file)
+
+    unit = installed.read_text()
+    secrets = installed.with_suffix(".env")
+    assert f'Environment="SSL_CERT_FILE={tmp_path}/office.pem"' in unit
+    assert 'Environment="EDGESDK_MODEL_MIRROR=https://mirror.invalid/models"' in unit
+    assert f"EnvironmentFile=-{secrets}" in unit
+    assert r'https_proxy="http://me:s3cret\$%40\"@proxy:3128"' in secrets.read_text()
+    for written in tmp_path.rglob("edgesdk-agent.*"):
+        assert "s3cret" not in written.read_text() or not written.stat().st_mode & 0o077

@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
 from edgesdk.inference.discovery import ACCELERATOR_FILES
+from edgesdk.node.host.service_environment import environment_file, inherited_variables
 from edgesdk.node.host.unit import DEVICE_GROUPS, quoted, render_unit
+from edgesdk.support.files import write_atomically
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -25,14 +27,6 @@ if TYPE_CHECKING:
 __all__ = ["REMOVE_SERVICE", "check_installable", "install_service", "removal", "service_unit"]
 
 _DEVICES = (*ACCELERATOR_FILES, "mpp_service", "video*", "media*", "dma_heap/*")
-# What made the command work in the terminal, and is no secret.
-_INHERITED = (
-    "XDG_STATE_HOME",
-    "XDG_CACHE_HOME",
-    "LD_LIBRARY_PATH",
-    "PYTHONPATH",
-    "EDGESDK_BACKENDS",
-)
 
 
 def _unit_file(command: str) -> Path:
@@ -40,10 +34,15 @@ def _unit_file(command: str) -> Path:
     return Path(f"/etc/systemd/system/{name}.service")
 
 
+def _secrets_file(command: str) -> Path:
+    # Root must own it, because it also applies to the unit's commands that run as root.
+    return _unit_file(command).with_suffix(".env")
+
+
 def removal(command: str) -> str:
     """Returns the shell command that removes the service of ``edgesdk COMMAND``."""
     unit = _unit_file(command)
-    return f"sudo systemctl disable --now {unit.stem}; sudo rm {unit}"
+    return f"sudo systemctl disable --now {unit.stem}; sudo rm -f {unit} {_secrets_file(command)}"
 
 
 REMOVE_SERVICE = removal("serve")
@@ -80,7 +79,17 @@ def install_service(command: str, file: Path) -> None:
     staged_file = (state_directory(config.node) if command == "agent" else file.parent) / unit.name
     staged_file.write_text(text)
 
-    steps = [
+    steps = []
+    _, secrets = inherited_variables()
+    secrets_file = _secrets_file(command)
+    staged_secrets = staged_file.with_name(secrets_file.name)
+    if secrets:
+        write_atomically(staged_secrets, environment_file(secrets), mode=0o600)
+        steps.append(["install", "-m", "600", os.fspath(staged_secrets), os.fspath(secrets_file)])
+    elif secrets_file.exists():
+        steps.append(["rm", "-f", os.fspath(staged_secrets), os.fspath(secrets_file)])
+
+    steps += [
         ["install", "-m", "644", os.fspath(staged_file), os.fspath(unit)],
         ["systemctl", "daemon-reload"],
         ["systemctl", "enable", unit.stem],
@@ -98,7 +107,7 @@ def install_service(command: str, file: Path) -> None:
 def service_unit(command: str, file: Path, config: Config) -> str:
     """Returns the systemd unit that runs the agent from *file*, whose content is *config*.
 
-    Secrets stay in *file*, which only its owner can read.
+    Secrets stay in *file* and in an environment file, which only their owners can read.
     """
     endpoints = () if config.serve is None else config.serve.frigate
     socket_folders = [
@@ -116,11 +125,11 @@ def service_unit(command: str, file: Path, config: Config) -> str:
             capabilities += ["CAP_SETFCAP"]  # for root to enter the sandbox of scripts
 
     program = [os.path.abspath(sys.argv[0]), "agent", "--config", os.path.abspath(file)]
-    settings = [
-        f"Environment={quoted(f'{name}={os.environ[name]}')}"
-        for name in _INHERITED
-        if os.environ.get(name)
-    ]
+    variables, secrets = inherited_variables()
+    settings = [f"Environment={quoted(f'{name}={value}')}" for name, value in variables.items()]
+    if secrets:
+        settings.append(f"EnvironmentFile=-{_secrets_file(command)}")
+
     # Applications name model cards relative to the working directory. This setting takes no quotes.
     working_directory = os.getcwd().replace("%", "%%")
     if (
