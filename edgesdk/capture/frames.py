@@ -36,6 +36,7 @@ __all__ = [
     "FrameConverter",
     "Reader",
     "Silent",
+    "TcpRefusal",
     "i420_bytes",
     "is_turned",
     "luma_row_bytes",
@@ -201,6 +202,10 @@ class CameraRefusal(CaptureError):
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
+
+
+class TcpRefusal(CameraRefusal):
+    """An RTSP camera has the stream, but refused to send it over TCP."""
 
 
 class Reader(Protocol):

@@ -75,6 +75,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     interval: float = 1.0
     """Seconds between snapshots."""
     transport: Literal["tcp", "udp"] = "tcp"
+    udp_fallback: bool = True
+    """Whether UDP may be tried if an RTSP camera refuses TCP. False if the URI sets a transport."""
     verify: bool = True
     """Whether the certificate of an HTTPS camera is verified."""
     verify_rtsps: bool = False
@@ -314,7 +316,11 @@ def _network_source(scheme: str, text: str) -> Source:
     if scheme.startswith("http"):
         return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, _OPTION_PREFIX)
     source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, _OPTION_PREFIX)
-    return msgspec.structs.replace(source, verify_rtsps="verify" in options and source.verify)
+    return msgspec.structs.replace(
+        source,
+        verify_rtsps="verify" in options and source.verify,
+        udp_fallback="transport" not in options,
+    )
 
 
 def _split_camera_query(scheme: str, query: str) -> tuple[str, dict[str, str]]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_container
+from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_with_udp_fallback
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.source import Kind, Source
 from edgesdk.errors import CaptureError
@@ -37,7 +37,6 @@ class Demuxer:
 
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
         self.damaged = 0
-        self._source = source
         self._sleep = sleep
         self._receiver: Receiver[Packet[Any]] | None = None
         self._hls: HlsFetcher | None = None
@@ -45,7 +44,7 @@ class Demuxer:
             from edgesdk.capture.readers.hls import HlsFetcher
 
             self._hls = HlsFetcher(source)
-        self.container = open_container(source, self._hls)
+        self.container, self._source = open_with_udp_fallback(source, self._hls)
         self.is_real_time = source.live and not self._is_http_file()
 
     def _is_http_file(self) -> bool:

@@ -11,8 +11,10 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from edgesdk.capture.authentication import RtspLogin
-from edgesdk.capture.frames import CameraRefusal, Silent
+from edgesdk.capture.frames import CameraRefusal, Silent, TcpRefusal
 from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 
     from edgesdk.capture.readers.hls import HlsFetcher
 
-__all__ = ["capture_error", "ffmpeg_log", "open_container"]
+__all__ = ["capture_error", "ffmpeg_log", "open_container", "open_with_udp_fallback"]
 
 # Skip frame rate probing, which would cost a second of frames on every reconnect; the rate is
 # reported or measured later. Also avoid buffering seven frames to guess the decoding order, because
@@ -33,12 +35,16 @@ _QUICK_START = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe
 
 # Lines of FFmpeg's log about an RTSP camera's responses.
 _REDIRECT_LINE = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
-_FAILURE_LINE = re.compile(r"method \w+ failed: (?P<status>\d+) \(?(?P<reason>[^)\n]*)")
+_FAILURE_LINE = re.compile(r"method (?P<method>\w+) failed: (?P<status>\d+) \(?(?P<reason>[^)\n]*)")
 _CHALLENGE_LINE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
 # The challenges that FFmpeg supports. Of several Digest challenges it uses the last.
 _SUPPORTED_CHALLENGE = re.compile(
     r"(?i:digest) (?!.*algorithm=)|(?i:digest) .*algorithm=\"?MD5|(?i:basic) +realm="
 )
+
+_UNSUPPORTED_TRANSPORT = 461
+# Cameras refuse a transport with various statuses, but these have other causes.
+_NOT_ABOUT_TRANSPORT = (401, 403, 404, 429, 453, 503)
 
 _STATUS_BY_ERROR = {
     "HTTPBadRequestError": 400,
@@ -97,6 +103,38 @@ def ffmpeg_log(
         with _levels_lock:
             _active_levels.remove(level)
             av.logging.set_level(max(_active_levels, default=None))
+
+
+def open_with_udp_fallback(
+    source: Source, hls_fetcher: HlsFetcher | None = None
+) -> tuple[InputContainer, Source]:
+    """Like :func:`open_container`, and tries UDP if an RTSP camera refuses TCP. Also returns
+    *source* with the transport in use."""
+    try:
+        return open_container(source, hls_fetcher), source
+    except TcpRefusal as error:
+        if setting := _setting_that_requires_tcp(source):
+            message = f"{error}; UDP is not tried, because {setting} requires TCP"
+            raise TcpRefusal(message, error.status) from None
+        tcp_refusal = CameraRefusal(str(error), error.status)
+
+    udp_source = msgspec.structs.replace(source, transport="udp")
+    try:
+        return open_container(udp_source), udp_source
+    except CameraRefusal as error:
+        if error.status != _UNSUPPORTED_TRANSPORT:
+            raise
+        raise CameraRefusal(f"{tcp_refusal}; it refuses UDP too", tcp_refusal.status) from None
+
+
+def _setting_that_requires_tcp(source: Source) -> str:
+    if not source.private:
+        return "private=0"
+    if source.verify_rtsps:
+        return "verify=1"
+    if split_url(source.location).scheme == "rtsps":  # over UDP, the video would bypass TLS
+        return "rtsps"
+    return "" if source.udp_fallback else "transport=tcp"
 
 
 def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> InputContainer:
@@ -179,7 +217,7 @@ def _open_with_login_retries(source: Source, options: dict[str, str]) -> InputCo
     while True:
         start_s = time.monotonic()
         # An RTSP camera's responses are available only from FFmpeg's log.
-        with ffmpeg_log(source.kind is Kind.RTSP, av.logging.DEBUG) as log:
+        with ffmpeg_log(source.kind is Kind.RTSP, av.logging.DEBUG, this_thread=True) as log:
             try:
                 return av.open(url, format=container_format, options=options, timeout=timeouts)
             except av.error.FFmpegError as error:
@@ -279,6 +317,9 @@ def capture_error(
         return Silent(f"{source.redacted}: no RTSP answer within {source.timeout:g} s")
 
     refusal = _refusal_error(source, error_name, log)
+    if source.transport == "tcp" and _refuses_transport(refusal, log):
+        message = str(refusal or f"{source.redacted}: the camera does not send video over TCP")
+        return TcpRefusal(message, refusal.status if refusal else _UNSUPPORTED_TRANSPORT)
     if refusal is not None:
         return refusal
 
@@ -291,6 +332,21 @@ def capture_error(
     else:
         message = _ERROR_MESSAGES.get(error_name) or source.conceal(str(error.strerror or error))
     return CaptureError(f"{source.redacted}: {message}")
+
+
+def _refuses_transport(refusal: CameraRefusal | None, log: Sequence[str]) -> bool:
+    """Returns whether the camera has described its stream, and then answered the request for a
+    transport with an error, with another transport, or by closing the connection."""
+    if not any(line.startswith("SDP:") for line in log):
+        return False
+    if refusal is None:
+        messages = ("Nonmatching transport", "Failed reading RTSP data")
+        return any(line.startswith(messages) for line in log)
+
+    failure = _last_match(_FAILURE_LINE, log)  # FFmpeg logs none for the status 400
+    if failure is not None and failure["method"] != "SETUP":
+        return refusal.status == _UNSUPPORTED_TRANSPORT
+    return refusal.status not in _NOT_ABOUT_TRANSPORT
 
 
 def _refusal_error(source: Source, error_name: str, log: Sequence[str]) -> CameraRefusal | None:

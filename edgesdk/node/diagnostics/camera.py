@@ -11,7 +11,7 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.node.diagnostics import vendors
-from edgesdk.node.diagnostics.probing import StreamProbe, at_host, login_of, open_ports
+from edgesdk.node.diagnostics.probing import UDP_ADVICE, StreamProbe, at_host, login_of, open_ports
 from edgesdk.support.records import Check, CheckState
 from edgesdk.support.redaction import split_url
 
@@ -177,7 +177,7 @@ class _Examination:
     def _read_stream(self, source: Source) -> bool:
         """Authenticates, opens the stream and reads frames for a few seconds."""
         from edgesdk.capture import Kind
-        from edgesdk.capture.frames import CameraRefusal, Silent
+        from edgesdk.capture.frames import CameraRefusal, Silent, TcpRefusal
         from edgesdk.capture.worker import open_reader
         from edgesdk.errors import CaptureError
 
@@ -188,12 +188,16 @@ class _Examination:
         try:
             reader = open_reader(source, time.sleep)
             return self._watch(reader)
+        except TcpRefusal as error:
+            self._may_be_wrong_path = False
+            advice = "enable RTSP over TCP on the camera, or use a URL that does not require TCP"
+            return self._step("stream", "broken", error_text(error), advice)
         except CameraRefusal as error:
             return self._explain_refusal(source, error.status, error_text(error))
         except Silent as error:
             advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
-                advice += "; some cameras send over UDP only: add edge.transport=udp"
+                advice += f"; {UDP_ADVICE}"
             return self._step("pictures", "broken", error_text(error), advice)
         except CaptureError as error:
             advice = "check whether another program (VLC, ffplay) can play this URL"
@@ -232,8 +236,9 @@ class _Examination:
 
         advice = "the path after the host is wrong: try the addresses below"
         if status == _UNSUPPORTED_TRANSPORT:
-            other_transport = "udp" if source.transport == "tcp" else "tcp"
-            advice = f"add edge.transport={other_transport} to the URL, after a '?' or '&'"
+            advice = "enable unicast RTSP in the camera's settings"
+            if source.transport == "udp":
+                advice = "set edge.transport=tcp in the URL, after a '?' or '&'"
             self._may_be_wrong_path = False
         return self._step("stream", "broken", message, advice)
 

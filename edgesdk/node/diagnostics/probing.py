@@ -11,6 +11,11 @@ from contextlib import ExitStack, contextmanager
 from edgesdk.errors import EdgeError
 from edgesdk.support.redaction import split_url
 
+UDP_ADVICE = (
+    "some cameras send over UDP only: add edge.transport=udp to the URL, and let UDP through any "
+    "firewall"
+)
+
 _CONNECT_S = 2.0
 _GUESS_TIMEOUT = "3s"  # some cameras ignore a request for an unknown path
 
@@ -26,6 +31,7 @@ class StreamProbe:
 
     def __init__(self, login: str) -> None:
         self._login = login
+        self._has_login_worked = False
         self.is_rejected = False
         self.failure = ""
 
@@ -42,6 +48,7 @@ class StreamProbe:
     def playing(self, url: str, *, is_guess: bool = False) -> Iterator[tuple[int, int] | None]:
         """Like :meth:`frame_size`, and stays connected until the block ends."""
         from edgesdk.capture import parse_source
+        from edgesdk.capture.frames import Silent
         from edgesdk.capture.policies.reconnection import status_of
         from edgesdk.capture.worker import open_reader
 
@@ -55,9 +62,14 @@ class StreamProbe:
                     reader = open_reader(parse_source(self.with_login(url)), time.sleep)
                     stack.callback(reader.close)
                     size = next((frame.size for frame in reader), None)
+                    self._has_login_worked = True
             except EdgeError as error:
-                self.is_rejected = status_of(error) in (401, 403)
+                # A recorder may forbid single channels to a valid account.
+                status = status_of(error)
+                self.is_rejected = status == 401 or (status == 403 and not self._has_login_worked)
                 self.failure = str(error)
+                if isinstance(error, Silent) and url.startswith("rtsp:"):
+                    self.failure += f" ({UDP_ADVICE})"
             yield size
 
 
