@@ -123,13 +123,15 @@ def open_reader(
     qp: bool = True,
     defer: Callable[[], bool] = lambda: False,
     is_still: Callable[[], bool] | None = None,
+    on_keyframe_wait: Callable[[], None] = lambda: None,
 ) -> Reader:
     """Opens a reader for *source*. *sleep* waits between snapshots, and for the frames of HLS.
 
     *recorder* records the stream, except for unencoded sources (raw V4L2, GStreamer, synthetic).
     With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
     :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`. With *is_still*, the frames of a network
-    camera can be decoded later; see :class:`~edgesdk.capture.readers.buffered.BufferedReader`.
+    camera can be decoded later; for that and *on_keyframe_wait*, see
+    :class:`~edgesdk.capture.readers.buffered.BufferedReader`.
 
     Raises:
         CaptureError: the source cannot be opened. CameraRefusal and Silent are more specific.
@@ -177,7 +179,7 @@ def open_reader(
         refuse_private(split_url(source.location).hostname)
     try:
         if is_still is not None:
-            return BufferedReader(source, recorder, sleep, is_still)
+            return BufferedReader(source, recorder, sleep, is_still, on_keyframe_wait)
         return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
     except CaptureError:
         if no_images_message:

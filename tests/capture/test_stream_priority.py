@@ -11,9 +11,12 @@ STEP_S = 0.25
 
 class SimulatedCamera:
     """Runs the policy against a camera that admits *max_viewers*. It refuses another with
-    *refusal*, or drops the first for it if that is None. *ready_s* has each stream's start."""
+    *refusal*, or drops the first for it if that is None. *ready_s* has each stream's start. A new
+    connection to the main stream gets its first keyframe after *keyframe_wait_s*."""
 
-    def __init__(self, max_viewers, refusal, seed=0):
+    def __init__(self, max_viewers, refusal, seed=0, keyframe_wait_s=0):
+        self._keyframe_wait_s = keyframe_wait_s
+        self._keyframe_s = 0.0
         self.priority = StreamPriority()
         self.viewers = []
         self.ready_s = {"main": 0.0, "sub": 0.0}
@@ -29,7 +32,7 @@ class SimulatedCamera:
             self._end(stream, 0)
 
     def run(self, seconds):
-        """Returns the share of the time for which each stream was connected."""
+        """Returns the share of the time for which each stream gave frames."""
         steps = round(seconds / STEP_S)
         shares = {"main": 0.0, "sub": 0.0}
         for _ in range(steps):
@@ -37,10 +40,17 @@ class SimulatedCamera:
             for stream in self._rng.sample(["main", "sub"], 2):
                 self._step(stream)
             for stream in self.viewers:
-                shares[stream] += 1 / steps
+                if not self._awaits_keyframe(stream):
+                    shares[stream] += 1 / steps
         return shares
 
+    def _awaits_keyframe(self, stream):
+        return stream == "main" and self.now_s < self._keyframe_s
+
     def _step(self, stream):
+        if stream in self.viewers and self._awaits_keyframe(stream):
+            self.priority.main_awaits_keyframe(self.now_s)
+            return
         if stream in self.viewers:
             getattr(self.priority, f"{stream}_delivers")(self.now_s)
             if stream == "sub" and self.priority.must_close_sub:
@@ -61,6 +71,8 @@ class SimulatedCamera:
             if is_full:
                 self._end(self.viewers[0], 0)
             self.viewers.append(stream)
+            if stream == "main":
+                self._keyframe_s = self.now_s + self._keyframe_wait_s
             self._step(stream)
 
     def _end(self, stream, status):
@@ -85,6 +97,23 @@ def test_the_camera_is_known_to_admit_one(refusal):
     camera = SimulatedCamera(1, refusal)
     camera.run(20)
     assert camera.priority.is_sub_excluded
+
+
+def test_the_sub_stream_covers_each_wait_for_a_keyframe():
+    camera = SimulatedCamera(2, 453, keyframe_wait_s=45)
+    for _ in range(5):
+        assert camera.run(60)["sub"] > 0.95
+        camera.reboot(0, 0)
+
+
+@pytest.mark.parametrize("refusal", [453, 503, 0, None])
+def test_a_main_stream_with_rare_keyframes_keeps_the_only_connection(refusal):
+    for seed in range(5):
+        camera = SimulatedCamera(1, refusal, seed, keyframe_wait_s=45)
+        for _ in range(2):
+            camera.run(55)
+            assert camera.run(300)["main"] > 0.99
+            camera.reboot(0, 0)
 
 
 def test_both_streams_return_on_a_poor_link():

@@ -61,6 +61,7 @@ class _Stream:
     begun_ns: int = 0
     connected_ns: int = 0
     frames: int = 0
+    awaits_keyframe: bool = False
 
     @property
     def max_silence_ns(self) -> int:
@@ -72,7 +73,7 @@ class _Stream:
 
 class StreamPair:
     """Runs a camera that has ``config.source.substream``. *connect* opens a buffered reader for
-    a source and a ``recorder``.
+    a source, a ``recorder`` and ``on_keyframe_wait``.
 
     Each stream has a thread, and :meth:`run` answers requests. One lock guards everything else.
     """
@@ -159,6 +160,7 @@ class StreamPair:
     def _end_attempt(self, stream: _Stream, error: Exception) -> None:
         with self._lock:
             stream.error = stream.source.describe(error)
+            stream.awaits_keyframe = False
             if stream is self._main:
                 self._priority.main_ended(status_of(error), time.monotonic())
                 self._main_changed.notify_all()
@@ -170,8 +172,11 @@ class StreamPair:
     ) -> Exception:
         """Reads one connection, and returns why it ended."""
         damaged_before = self._control.status.damaged
+        on_wait = partial(self._note_keyframe_wait, stream)
         try:
-            reader = self._connect(stream.source, recorder=stream.recorder)
+            reader = self._connect(
+                stream.source, recorder=stream.recorder, on_keyframe_wait=on_wait
+            )
             with contextlib.closing(reader):
                 for number, frame in enumerate(reader):
                     with self._lock:
@@ -189,12 +194,28 @@ class StreamPair:
             return without_traceback(error)
         return CaptureError(f"{stream.source.redacted}: the server ended the stream")
 
+    def _note_keyframe_wait(self, stream: _Stream) -> None:
+        """Takes a packet that gives no frame. Raises CaptureError to end the connection."""
+        with self._lock:
+            stream.awaits_keyframe = True
+            if stream is self._main:
+                self._priority.main_awaits_keyframe(time.monotonic())
+                self._main_changed.notify_all()
+            else:
+                self._note_sub_packet()
+
+    def _note_sub_packet(self) -> None:
+        self._priority.sub_delivers(time.monotonic())
+        if self._priority.must_close_sub:
+            raise CaptureError("it was closed, in case the camera admits only one connection")
+
     def _note_arrival(self, stream: _Stream, now_ns: int) -> None:
         newest_ns = max(self._main.arrived_ns, self._sub.arrived_ns)
         if newest_ns and now_ns - newest_ns > stream.max_silence_ns:
             # The network or this process has stalled, and the other stream may follow at once.
             self._listening_since_ns = now_ns
         stream.error = ""
+        stream.awaits_keyframe = False
         stream.arrived_ns = now_ns
         stream.frames += 1
 
@@ -211,9 +232,7 @@ class StreamPair:
 
         Raises CaptureError to end the connection.
         """
-        self._priority.sub_delivers(time.monotonic())
-        if self._priority.must_close_sub:
-            raise CaptureError("it was closed, in case the camera admits only one connection")
+        self._note_sub_packet()
         is_frozen = self._freeze.is_frozen
         if is_frozen and self._sub.arrived_ns - self._sub.connected_ns > _THAW_INTERVAL_NS:
             raise CaptureError("it is frozen, and is being connected again")
@@ -283,10 +302,13 @@ class StreamPair:
 
     def _problem_of(self, stream: _Stream, now_ns: int) -> str:
         """Returns why *stream* delivers no new frames; empty while it does, or may begin to."""
+        silence_ns = now_ns - max(stream.arrived_ns, stream.begun_ns, self._listening_since_ns)
+        is_silent = silence_ns > stream.max_silence_ns
+        if stream.awaits_keyframe and (stream.error or is_silent):
+            return f"the {stream.title} waits for a keyframe"
         if stream.error:
             return f"the {stream.title} has failed: {stream.error}"
-        silence_ns = now_ns - max(stream.arrived_ns, stream.begun_ns, self._listening_since_ns)
-        if silence_ns > stream.max_silence_ns:
+        if is_silent:
             return f"the {stream.title} delivers no frames: {stream.source.redacted}"
         return _FROZEN if stream is self._sub and self._freeze.is_frozen else ""
 

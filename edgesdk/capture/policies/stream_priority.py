@@ -27,6 +27,9 @@ _RARE_WITHDRAWAL_S = (30.0, 300.0)
 # The same for the attempts of a sub-stream that the camera does not admit.
 _EXCLUSION_S = (30.0, 3600.0)
 _DROPS_TO_EXCLUDE = 2
+# A camera that drops the main stream for such an attempt is blind until the next keyframe. The
+# attempts are spaced so that this takes about this share of the time.
+_BLIND_SHARE = 0.01
 
 
 class StreamPriority:
@@ -64,7 +67,7 @@ class StreamPriority:
         self._has_sub_followed = self._main_since_s is not None
 
     def sub_delivers(self, now_s: float) -> None:
-        """Takes each frame of the sub-stream."""
+        """Takes each packet of the sub-stream, also before its first keyframe."""
         if self._sub_since_s is None:
             self._sub_since_s = now_s
 
@@ -93,6 +96,17 @@ class StreamPriority:
             self._admits_both = True
             self.is_sub_excluded = False
             self._exclusions = 0
+            self._excluded_until_s = 0.0
+            self._drops = 0
+
+    def main_awaits_keyframe(self, now_s: float) -> None:
+        """Takes each packet of the main stream that gives no frame. It shows that the camera has
+        admitted the main stream, so the sub-stream can cover the wait."""
+        self.main_delivers(now_s)
+
+        if self._main_since_s is not None and self._drops >= _DROPS_TO_EXCLUDE:
+            pause_s = min((now_s - self._main_since_s) / _BLIND_SHARE, max(_EXCLUSION_S))
+            self._excluded_until_s = max(self._excluded_until_s, now_s + pause_s)
 
     def main_ended(self, status: int, now_s: float) -> None:
         if self._main_since_s is not None:

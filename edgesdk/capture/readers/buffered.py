@@ -39,7 +39,7 @@ class BufferedReader:
     Frames may be loaded in any order, by one other thread at a time. Decoding is in software.
 
     While the scene *is_still*, packets are handled and written in batches. Most of their cost is
-    otherwise in waking threads.
+    otherwise in waking threads. *on_keyframe_wait* is called for each packet that gives no frame.
 
     Raises:
         CaptureError: the source cannot be opened or decoded, is not live, or fell silent.
@@ -51,7 +51,9 @@ class BufferedReader:
         recorder: Recorder | None,
         sleep: Callable[[float], None],
         is_still: Callable[[], bool],
+        on_keyframe_wait: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_keyframe_wait = on_keyframe_wait
         self._is_still = is_still
         self._source = source
         self._recorder = recorder
@@ -102,11 +104,14 @@ class BufferedReader:
                     yield frame
                     continue
 
+                if received.size:
+                    self._on_keyframe_wait()
                 packets_without_frame += 1
                 if packets_without_frame > _MAX_PACKETS_WITHOUT_FRAME:
                     raise CaptureError(
                         f"{self._source.redacted}: {packets_without_frame} consecutive packets had "
-                        f"no intact keyframe; the stream is damaged or is not {self.codec}"
+                        f"no intact keyframe; the stream is damaged or is not {self.codec}, or "
+                        "the camera's keyframe interval is too long"
                     )
         except av.error.FFmpegError as error:
             raise capture_error(self._source, error, last_packet_s) from None

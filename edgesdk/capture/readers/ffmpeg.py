@@ -260,7 +260,8 @@ class FFmpegReader:
                 if packets_without_frame > _MAX_PACKETS_WITHOUT_FRAME:
                     raise CaptureError(
                         f"{self._source.redacted}: {packets_without_frame} consecutive packets "
-                        f"produced no frame; the stream is damaged or is not {self._codec}"
+                        f"produced no frame; the stream is damaged or is not {self._codec}, or "
+                        "its keyframe interval is too long"
                     )
         except av.error.FFmpegError as error:
             raise capture_error(self._source, error, last_packet_s) from None
