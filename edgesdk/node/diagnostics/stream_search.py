@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 from urllib.parse import quote
@@ -12,10 +13,17 @@ from edgesdk.capture.onvif import OnvifStream
 from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import StreamProbe, at_host, open_ports
+from edgesdk.node.host.camera_arguments import ALL_CHANNELS
 from edgesdk.support.redaction import redact, redact_url
 
 _ONVIF_TIMEOUT_S = 5.0
 _USEFUL_WIDTH = 480  # a narrower sub-stream hides the motion of distant people
+
+# Without ONVIF, the search for channels ends after a gap that exceeds either of these.
+_MAX_GAP_CHANNELS = 32
+_MAX_GAP_S = 60.0
+# A device that answers this number is taken to ignore it. Some paths have only two digits.
+_UNLIKELY_CHANNEL = 99
 
 
 class CameraAccount(NamedTuple):
@@ -66,6 +74,8 @@ def search_device(
 ) -> DeviceStreams:
     """Returns the streams of the device at *host*: of all its channels, or those with *numbers*.
 
+    Without ONVIF, only the first channel is tried unless *numbers* are given.
+
     *port* is tried first, for ONVIF and for the streams. *services* are the URLs of its ONVIF
     service, if they are known. A rejected password is sent to at most ONVIF and one stream, since
     many cameras have separate accounts for the two. Raises CaptureError.
@@ -85,6 +95,8 @@ def search_device(
         channels = search.try_ports(onvif.PORTS, vendors.PORTS)
     if not channels:
         raise search.failure()
+    if search.scope:
+        search.notes.append(f"{host} lists no channels through ONVIF, and {search.scope}.")
     return DeviceStreams(channels, search.notes)
 
 
@@ -94,6 +106,7 @@ _Channels = dict[int, ChannelStreams]
 class _Search:
     def __init__(self, host: str, account: CameraAccount, numbers: Container[int] | None) -> None:
         self.notes: list[str] = []
+        self.scope = ""  # why a search without ONVIF may have missed channels, and the remedy
         self._numbers = numbers
         self._stream_failure = ""  # of one that ONVIF has listed
         self._host = host
@@ -119,6 +132,8 @@ class _Search:
                 self._stream_failure = self._probe.failure
             else:
                 channels[main.number] = channel
+        if channels:
+            self.scope = ""
         return dict(sorted(channels.items()))
 
     def _wants(self, number: int) -> bool:
@@ -157,10 +172,11 @@ class _Search:
             )
         if self._camera is not None and (cause := self._onvif_cause(self._camera)):
             return CaptureError(f"no stream was found at {host}: {cause}")
-        return CaptureError(
+        message = (
             f"no stream was found at {host}; enable ONVIF and RTSP in the camera's settings, or "
             "give the stream's URL from its manual"
         )
+        return CaptureError(f"{message} ({self.scope})" if self.scope else message)
 
     def _onvif_cause(self, camera: onvif.OnvifCamera) -> str:
         numbers = sorted({stream.number for stream in camera.streams})
@@ -174,7 +190,7 @@ class _Search:
         return ""
 
     def _may_guess(self, scheme: str, port: int) -> bool:
-        if not self._wants(1):  # the usual paths are those of the first channel
+        if not self._wants(1) and self._camera is not None and self._camera.streams:
             return False
         # ONVIF and the camera's web pages usually have the same accounts.
         is_refused = self._camera is not None and self._camera.is_refused
@@ -182,16 +198,79 @@ class _Search:
 
     def _try_usual_paths(self, scheme: str, port: int) -> _Channels:
         make = "" if self._camera is None else self._camera.make
-        channels = []
-        for urls in vendors.usual_urls(scheme, self._host, port, make).values():
-            substreams = [urls.substream] if urls.substream else []
-            channel = self._verified(urls.main, substreams, is_guess=True)
-            if channel is not None and channel.substream:
-                return {1: channel}
-            # Some cameras answer any path with one stream, so another vendor's may still fit.
-            if channel is not None:
-                channels.append(channel)
-        return {1: channels[0]} if channels else {}
+        urls_by_make = vendors.usual_urls(scheme, self._host, port, make)
+        first_by_make = self._try_first_channel(urls_by_make) if self._wants(1) else {}
+        channels = {}
+        if first_by_make:
+            channels[1] = max(first_by_make.values(), key=lambda channel: bool(channel.substream))
+
+        patterns = vendors.channel_patterns(scheme, self._host, port, first_by_make or urls_by_make)
+        numbers = [number for number in filter(self._wants, ALL_CHANNELS) if number not in channels]
+        if channels:
+            self.scope = ""  # of another port
+        if self._numbers is None:
+            advice = f"only channel 1 was tried; for a recorder, give {self._host}#all"
+            self.scope = advice if patterns else ""
+        elif patterns:
+            channels |= self._try_further_channels(patterns, numbers)
+        elif numbers:
+            self.scope = "the paths of further channels are unknown; give their URLs"
+        return channels
+
+    def _try_first_channel(
+        self, urls_by_make: dict[str, vendors.VendorPaths]
+    ) -> dict[str, ChannelStreams]:
+        """Returns the streams that work, by manufacturer."""
+        channels = {}
+        for make, urls in urls_by_make.items():
+            if channel := self._guess(urls):
+                channels[make] = channel
+                # Some cameras answer any path with one stream, so only a pair ends the search.
+                if channel.substream:
+                    break
+        return channels
+
+    def _try_further_channels(
+        self, patterns: list[vendors.VendorPaths], numbers: Sequence[int]
+    ) -> _Channels:
+        """Tries *numbers* in order with each of *patterns*, and keeps to the first that works."""
+        channels: _Channels = {}
+        gap = 0
+        gap_start_s = time.monotonic()
+        for number in numbers:
+            if gap > _MAX_GAP_CHANNELS or time.monotonic() - gap_start_s > _MAX_GAP_S:
+                example = f"{self._host}#{number}"
+                self.scope = f"channels from {number} on were not tried; name them, as in {example}"
+                break
+
+            gap += 1
+            ignores_number = False
+            for pattern in patterns:
+                channel = self._guess(pattern.of_channel(number))
+                if channel and not channels and self._answers_any_number(pattern):
+                    ignores_number = True
+                elif channel:
+                    channels[number] = channel
+                    patterns = [pattern]
+                    gap = 0
+                    gap_start_s = time.monotonic()
+                    break
+
+            if ignores_number and not channels:
+                self.scope = "it answers any channel number; for a recorder, give each one's URL"
+                break
+            if self._probe.is_rejected:
+                self.scope = f"it rejects the login for channel {number}; give any further URLs"
+                break
+        return channels
+
+    def _answers_any_number(self, pattern: vendors.VendorPaths) -> bool:
+        probe = StreamProbe(self._account.in_url)  # so that a refusal does not end the search
+        url = pattern.of_channel(_UNLIKELY_CHANNEL).main
+        return probe.frame_size(url, is_guess=True) is not None
+
+    def _guess(self, urls: vendors.VendorPaths) -> ChannelStreams | None:
+        return self._verified(urls.main, [urls.substream] if urls.substream else [], is_guess=True)
 
     def _verified(
         self, main: str, substreams: Sequence[str], *, is_guess: bool = False

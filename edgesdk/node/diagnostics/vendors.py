@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 PortsByScheme = Mapping[str, Sequence[int]]
@@ -14,6 +14,10 @@ class VendorPaths(NamedTuple):
 
     main: str
     substream: str = ""
+
+    def of_channel(self, number: int) -> VendorPaths:
+        """Fills in one of :func:`channel_patterns`."""
+        return VendorPaths(*(path.format(number=number, index=number - 1) for path in self))
 
 
 PATHS = {
@@ -29,6 +33,7 @@ PATHS = {
         "TP-Link Tapo, VIGI": VendorPaths("/stream1", "/stream2"),
         "Axis": VendorPaths("/axis-media/media.amp", "/axis-media/media.amp?resolution=640x360"),
         "Uniview": VendorPaths("/media/video1", "/media/video2"),
+        "Uniview recorders": VendorPaths("/unicast/c1/s0/live", "/unicast/c1/s1/live"),
         "Hanwha, Samsung": VendorPaths("/profile2/media.smp"),
         "Foscam": VendorPaths("/videoMain", "/videoSub"),
         "Vivotek, D-Link": VendorPaths("/live.sdp", "/live2.sdp"),
@@ -45,6 +50,36 @@ PATHS = {
     },
 }
 """By protocol and manufacturer."""
+
+# The paths of further channels, with the keys of PATHS. A number begins at 1, and an index at 0.
+_CHANNEL_PATHS = {
+    "rtsp": {
+        "Hikvision, Annke, EZVIZ": VendorPaths(
+            "/Streaming/Channels/{number}01", "/Streaming/Channels/{number}02"
+        ),
+        "Dahua, Amcrest, Imou": VendorPaths(
+            "/cam/realmonitor?channel={number}&subtype=0",
+            "/cam/realmonitor?channel={number}&subtype=1",
+        ),
+        "Reolink": VendorPaths("/Preview_{number:02}_main", "/Preview_{number:02}_sub"),
+        "older Reolink": VendorPaths(
+            "/h264Preview_{number:02}_main", "/h264Preview_{number:02}_sub"
+        ),
+        "Axis": VendorPaths(
+            "/axis-media/media.amp?camera={number}",
+            "/axis-media/media.amp?camera={number}&resolution=640x360",
+        ),
+        "Uniview recorders": VendorPaths(
+            "/unicast/c{number}/s0/live", "/unicast/c{number}/s1/live"
+        ),
+        "Hanwha, Samsung": VendorPaths("/{index}/profile2/media.smp"),
+    },
+    "http": {
+        "Hikvision": VendorPaths("/ISAPI/Streaming/channels/{number}01/picture"),
+        "Dahua, Amcrest": VendorPaths("/cgi-bin/snapshot.cgi?channel={number}"),
+        "Axis": VendorPaths("/axis-cgi/mjpg/video.cgi?camera={number}"),
+    },
+}
 
 UNIFI_PORTS = {"rtsps": 7441, "rtsp": 7447}
 UNIFI_ADVICE = (
@@ -75,6 +110,16 @@ def usual_urls(scheme: str, host: str, port: int, make: str = "") -> dict[str, V
         base = origin(scheme, host, None if has_port else port)
         urls[makes] = VendorPaths(base + paths.main, paths.substream and base + paths.substream)
     return urls
+
+
+def channel_patterns(scheme: str, host: str, port: int, makes: Container[str]) -> list[VendorPaths]:
+    """Returns the URL patterns at *host* of those *makes* whose paths have a channel's number."""
+    base = origin(scheme, host, port)
+    patterns = []
+    for make, paths in _CHANNEL_PATHS[scheme].items():
+        if make in makes:
+            patterns.append(VendorPaths(*(path and base + path for path in paths)))
+    return patterns
 
 
 def origin(scheme: str, host: str, port: int | None) -> str:
