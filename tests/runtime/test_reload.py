@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +14,13 @@ import pytest
 from edgesdk.config import Config, parse_config
 from edgesdk.errors import AdmissionRefused, CaptureError, EdgeError, GraphError, UsageError
 from edgesdk.runtime import Node
+from edgesdk.runtime.pipeline_manager import _LEAVE_NS
 from tests.waiting import PATIENCE
 
 LIVE = "synthetic:?width=128&height=96&fps=15&seed={seed}"
 APPLICATION = """
 import time
+from pathlib import Path
 import edgesdk as edge
 import numpy as np
 
@@ -53,6 +57,16 @@ def linger(frame: edge.FrameView) -> int:
 @edge.app(deadline="60s")
 def lingering(camera: edge.Camera):
     return camera.apply(linger)
+
+@edge.operator(version=1)
+def await_release(frame: edge.FrameView) -> int:
+    while Path(__file__).with_name("hold").exists():
+        time.sleep(0.01)
+    return 0
+
+@edge.app(deadline="60s")
+def held(camera: edge.Camera):
+    return camera.apply(await_release)
 
 @edge.app(deadline="1ms")
 def impossible(camera: edge.Camera):
@@ -165,11 +179,31 @@ def test_a_reload_does_not_repeat_the_warning_about_low_scores(bench, wait_for, 
 
 
 @pytest.mark.slow
-def test_unchanged_streams_lose_no_frame_and_no_state(
-    bench: Bench, wait_for: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A reload drops the frames that are in flight for longer, as they may be on a busy machine.
-    monkeypatch.setattr("edgesdk.runtime.pipeline_manager._LEAVE_NS", 5_000_000_000)
+@pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
+def test_a_reload_waits_for_a_slow_frame_only_if_its_application_stays(bench, wait_for, is_kept):
+    hold = bench.folder / "hold"
+    hold.touch()
+    node = bench.start(bench.config(CAMERAS, {"held": ["a"]}))
+    feed = node.feeds["a"]
+    apps = {"held": ["a"], "untracked": ["a"]} if is_kept else {"untracked": ["a"]}
+    with ThreadPoolExecutor() as pool:
+        try:
+            wait_for(lambda: feed.pipeline.open_tasks, "a frame in flight")
+            reload = pool.submit(node.apply, bench.config(CAMERAS, apps))
+            wait_for(lambda: not feed.replaced or bench.records(app="untracked"), "the switch")
+            limit_ns = time.monotonic_ns() + _LEAVE_NS
+            wait_for(lambda: feed.polled_ns > limit_ns, "the limit for removed applications")
+        finally:
+            hold.unlink()
+        reload.result()
+
+    wait_for(lambda: bench.records(app="untracked"), "results after the reload")
+    reasons = {record["reason"] for record in bench.records(app="held")}
+    assert ("shutdown" not in reasons) == is_kept
+
+
+@pytest.mark.slow
+def test_unchanged_streams_lose_no_frame_and_no_state(bench: Bench, wait_for: Any) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     turns: list[dict[str, list[str]]] = [
         {"first": ["a"], "cascade": ["a", "b"]},

@@ -57,6 +57,9 @@ _NEWLY_MISSING_POLL_NS = 4 * MILLISECOND
 _LONG_MISSING_POLL_NS = 50 * MILLISECOND
 _LONG_MISSING_NS = 10 * SECOND
 
+# The extra time for the frames of applications that continue after a reload. It must end before
+# the reload stops waiting for the previous plan.
+_CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
 _MAX_FRAMES_PER_POLL = 4
@@ -269,7 +272,7 @@ class CameraFeed:
         self.pipeline.touched = False
         self._details.poll(now_ns, bell)
         self.pipeline.tick(now_ns)
-        if self._abandon_at_ns and now_ns >= self._abandon_at_ns:
+        if self._abandon_at_ns and self._must_abandon(now_ns):
             self.pipeline.abandon()
 
         if self._successor is not None:
@@ -285,7 +288,8 @@ class CameraFeed:
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
         """Switches to *pipeline* once no frames are in flight. It inherits the operators' states.
 
-        Frames still in flight at *until_ns* are dropped (``shutdown``).
+        Frames still in flight at *until_ns* are dropped (``shutdown``). That is put off by up to
+        4 s while an application of *pipeline* has one that can still meet its deadline.
         """
         self._successor = pipeline
         self._abandon_at_ns = until_ns
@@ -343,6 +347,13 @@ class CameraFeed:
             self._count_trailing_unpublished(self._read_status())
         self._close_ring()
         self._details.close()
+
+    def _must_abandon(self, now_ns: int) -> bool:
+        if now_ns < self._abandon_at_ns:
+            return False
+        if self._successor is None or now_ns >= self._abandon_at_ns + _CONTINUING_GRACE_NS:
+            return True
+        return not self.pipeline.has_timely_frames(self._successor.result_streams, now_ns)
 
     def _switch_to(self, successor: CameraPipeline) -> None:
         successor.take_over(self.pipeline)

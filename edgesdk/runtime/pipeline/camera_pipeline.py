@@ -14,7 +14,7 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -219,6 +219,14 @@ class CameraPipeline:
         """Returns the oldest frame in flight, or None."""
         task = next(iter(self._tasks.values()), None)
         return None if task is None else task.info
+
+    def has_timely_frames(self, apps: Container[str], now_ns: int) -> bool:
+        """Returns whether one of *apps* has a frame in flight that can still meet its deadline."""
+        for task in self._tasks.values():
+            for pending in task.pending_results:
+                if pending.requested.app in apps and now_ns < pending.deadline_ns:
+                    return True
+        return False
 
     def count_skipped(self, frames: int) -> None:
         """Counts *frames* that the capture worker left out because no sampler picks them."""
