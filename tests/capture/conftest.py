@@ -23,9 +23,12 @@ from numpy.typing import NDArray
 from edgesdk.capture import CameraStatus, CaptureSupervisor, parse_source, supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, row_bytes
+from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.readers.synthetic import scene
+from edgesdk.capture.status import WorkerConfig
 from edgesdk.capture.worker import open_reader
-from edgesdk.core.ring import Frame, RingMissing, RingReader
+from edgesdk.capture.worker_control import WorkerControl
+from edgesdk.core.ring import Frame, RingMissing, RingReader, unlink
 from edgesdk.errors import RingStale
 from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
@@ -110,6 +113,21 @@ def decode(uri: str, count: int | None = None) -> tuple[list[NDArray[np.uint8]],
     finally:
         reader.close()
     return images, reader
+
+
+@contextlib.contextmanager
+def local_worker(uri: str) -> Iterator[tuple[WorkerConfig, WorkerControl, Publisher]]:
+    """The parts of a worker, with a ring of four slots; without its process."""
+    name = f"test-{os.getpid()}-{next(_numbers)}"
+    config = WorkerConfig(name=name, source=parse_source(uri), ring=name, parent=os.getppid())
+    with open(os.devnull, "r+b") as null:
+        control = WorkerControl(null.fileno(), null.fileno(), config, b"")
+        publisher = Publisher(config, control)
+        try:
+            yield config, control, publisher
+        finally:
+            publisher.end()
+            unlink(name)
 
 
 class Cameras:

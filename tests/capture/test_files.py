@@ -7,6 +7,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from fractions import Fraction
 from pathlib import Path
 
@@ -16,11 +17,12 @@ import pytest
 
 from edgesdk.capture.readers.synthetic import read_index, scene
 from edgesdk.capture.status import CameraState
+from edgesdk.capture.worker import open_reader
 from edgesdk.core.ring import ColourRange, ColourSpace, Frame, PixelFormat, RingReader
 from edgesdk.errors import CaptureError
 from tests.waiting import wait_for
 
-from .conftest import Cameras, decode, pictures
+from .conftest import Cameras, decode, local_worker, pictures
 
 FRAMES = 40
 
@@ -277,14 +279,34 @@ def test_a_file_may_have_any_name(file: str, videos: dict[str, Path], tmp_path: 
     assert len(pictures(f"{tmp_path / file}?pace=fast", 100)) == FRAMES
 
 
-@pytest.mark.slow
-def test_no_frame_is_missed_at_the_start_of_a_file_however_late_its_reader_comes(
-    videos: dict[str, Path], cameras: Cameras
+def test_no_frame_is_missed_at_the_start_of_a_file_whose_reader_is_late(
+    videos: dict[str, Path],
 ) -> None:
-    name = cameras.add(f"{videos['h264']}?fps=50", slots=64)
-    cameras.wait_state(name, "streaming")
-    threading.Event().wait(0.3)
-    assert cameras.read(name, count=10, visit=index_of) == list(range(10))
+    """The reader comes after 0.5 s of simulated time, for which the ring has too few slots."""
+    reader_delay_s = 0.5
+    elapsed_s = 0.0
+    indices = []
+
+    def mock_wait(sequence: int, timeout: float) -> None:
+        nonlocal elapsed_s
+        elapsed_s += min(timeout, reader_delay_s)
+
+    with ExitStack() as stack:
+        config, control, publisher = stack.enter_context(local_worker(str(videos["h264"])))
+        control.sleep = lambda seconds: None
+        control.wait_acknowledged = mock_wait
+        ring = None
+        for decoded in stack.enter_context(closing(open_reader(config.source, control.sleep))):
+            publisher.publish(decoded)
+            elapsed_s += 1 / decoded.frame_rate
+            if elapsed_s < reader_delay_s:
+                continue
+
+            ring = ring or stack.enter_context(RingReader(config.ring))
+            while frames := ring.take(1):
+                indices.append(index_of(frames[0]))
+                frames[0].release()
+    assert indices == list(range(FRAMES))
 
 
 @pytest.mark.slow

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 
-import numpy as np
 import pytest
 
+from edgesdk.capture import parse_source
 from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.readers.synthetic import read_index
-from edgesdk.core.ring import ColourRange, ColourSpace
+from edgesdk.capture.worker import open_reader
+from edgesdk.core.ring import ColourRange, ColourSpace, RingReader
 from edgesdk.errors import CaptureError
 
-from .conftest import Cameras, Server, pictures
+from .conftest import Cameras, Server, decode, local_worker, pictures
 
 pytestmark = pytest.mark.slow
 
@@ -37,20 +39,62 @@ def test_frames_of_an_mjpeg_camera_arrive_in_order(
         ColourRange.FULL,
     )
     assert 1 <= properties.qp <= 255
-    assert 15 < properties.frame_rate < 35
     for path in ("stream?bare", "chunked"):
         assert {(p.width, p.height) for p in pictures(uri(lasting_server, path), 5)} == {(320, 240)}
 
 
-def test_a_snapshot_is_fetched_at_each_interval(camera_server: Server, cameras: Cameras) -> None:
-    camera_server.start()
-    name = cameras.add(uri(camera_server, "shot?edge.interval=200ms"))
-    seen = cameras.read(
-        name, count=8, visit=lambda f: (read_index(f.pixels()), f.properties.capture_mono_ns)
-    )
-    assert [index for index, _ in seen] == list(range(8)), "one request a frame"
-    gaps = np.diff([at for _, at in seen]) / 1e6
-    assert abs(np.mean(gaps) - 200) < 15
+class MockClock:
+    """Replaces the module ``time``, and advances only by :meth:`sleep`."""
+
+    def __init__(self) -> None:
+        self._now_ns = 0
+
+    def monotonic_ns(self) -> int:
+        return self._now_ns
+
+    def monotonic(self) -> float:
+        return self._now_ns / 1e9
+
+    def sleep(self, seconds: float) -> None:
+        self._now_ns += round(seconds * 1e9)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(time, name)
+
+
+def test_the_rate_of_an_mjpeg_camera_is_measured(
+    lasting_server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = MockClock()
+    monkeypatch.setattr("edgesdk.capture.publisher.time", clock)
+    with (
+        local_worker(uri(lasting_server, "stream")) as (config, _, publisher),
+        closing(open_reader(config.source, time.sleep)) as reader,
+    ):
+        decoded = next(iter(reader))
+        for _ in range(5):
+            clock.sleep(1 / 8)
+            publisher.publish(decoded)
+        with RingReader(config.ring) as ring:
+            assert ring.take(1, latest=True)[0].properties.frame_rate == 8
+
+
+def test_a_snapshot_is_fetched_at_each_interval(
+    camera_server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = MockClock()
+    monkeypatch.setattr("edgesdk.capture.readers.http.time", clock)
+    url = uri(camera_server.start(), "shot?edge.interval=200ms")
+    taken_ms = []
+    with closing(open_reader(parse_source(url), clock.sleep)) as reader:
+        for work_s, frame in zip((0.05, 0.15, 0.5, 0.05, 0), reader, strict=False):
+            taken_ms.append(round(frame.taken_ns / 1e6))
+            clock.sleep(work_s)
+
+    # The schedule does not drift, and the snapshot at 600 ms is not made up for.
+    assert taken_ms == [0, 200, 400, 900, 1000]
+    next_images, _ = decode(url, 1)
+    assert read_index(next_images[0]) == len(taken_ms), "one request per frame"
 
 
 @pytest.mark.parametrize("kind", ["basic", "digest"])
