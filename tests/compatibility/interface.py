@@ -355,6 +355,7 @@ def sharing_protocol() -> Facts:
     """Verbs, claim states and message fields of the nodes that share cameras."""
     import msgspec
 
+    from edgesdk.history.counts import exchange
     from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
     from edgesdk.history.operations import NodeEvents
     from edgesdk.integrations.clients import relay
@@ -368,7 +369,7 @@ def sharing_protocol() -> Facts:
 
     requests = (
         *(handover.HANDOVER, edits._INDEX, edits._BLOB, relay.FRAMES),
-        *(peer_cameras._CAMERAS, peer_cameras._IMAGES, watch_editor._READ),
+        *(peer_cameras._CAMERAS, peer_cameras._IMAGES, watch_editor._READ, exchange._FETCH),
     )
     facts |= {f"verb {request.verb}": None for request in requests}
 
@@ -387,6 +388,8 @@ def sharing_protocol() -> Facts:
         "watch settings": watch_editor.WatchSettings,
         "count request": CountRequest,
         "counts": NodeCounts,
+        "copies request": exchange._Request,
+        "copies": exchange._Reply,
         "events": NodeEvents,
     }
     for name, kind in messages.items():

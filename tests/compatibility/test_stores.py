@@ -32,6 +32,7 @@ from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
+from edgesdk.history.counts.copies import read_copies, read_sharing
 from edgesdk.history.counts.silences import read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.frame_annotations import read_verdicts
@@ -47,6 +48,7 @@ from edgesdk.node.site.entries import decode_entry
 from edgesdk.node.site.entry_store import EntryStore
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.agent import recall
 from edgesdk.runtime.pipeline.identities import NodeIdentities
@@ -78,6 +80,7 @@ def except_releases(*releases: str) -> pytest.MarkDecorator:
 since_7956fbe8 = except_releases("9540f5f")
 since_c324fc69 = except_releases("9540f5f", "7956fbe8")
 since_0cce74c7 = except_releases("9540f5f", "7956fbe8", "c324fc69")
+since_0169e1ae = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7")
 
 
 @pytest.fixture(params=ARCHIVES, ids=release_of)
@@ -465,3 +468,26 @@ def test_silences_of_a_clients_camera(written) -> None:
 @since_0cce74c7
 def test_web_accounts_keep_the_right_to_edit(written) -> None:
     assert existing_accounts(Path("state")).rights() == {"admin": True, "guard": False}
+
+
+@since_0169e1ae
+def test_copied_counts_and_forgotten_spans(written) -> None:
+    was = written["copied_counts"]
+    assert_whole({hour: read_copies(hour) for hour in was["hours"]}, was["hours"])
+    assert_whole(read_sharing(Path("shared/standby/history/door")), was["sharing"])
+
+
+@since_0169e1ae
+def test_a_takeover_keeps_the_site_and_its_revisions(written) -> None:
+    was = written["takeover"]
+    store = EntryStore(Path("shared/standby/state"), Credentials.read("state/pool/node.bundle"))
+    assert store.site_id == was["site"] != store.cluster
+    assert store.has_seen(was["revision"])
+
+
+@since_0169e1ae
+def test_notified_problems(written) -> None:
+    log = ProblemLog(Path("state"))
+    assert_whole(log.entries(), written["problems"]["entries"])
+    assert log.is_open("phone", "door")
+    assert not log.is_open("phone", "node:cam2")

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``0cce74c7`` or later, with its
+Run it with the Python of an installation of the release, ``0169e1ae`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -57,6 +57,7 @@ from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
+from edgesdk.history.counts.copies import note_forgotten, read_copies, read_sharing
 from edgesdk.history.counts.silences import SilenceStore, read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.location import HistoryNote, leave_note
@@ -72,7 +73,8 @@ from edgesdk.node.site.entry_store import EntryStore
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal
-from edgesdk.runtime.accounting.totals import saved_totals
+from edgesdk.runtime.accounting.problem_log import ProblemLog
+from edgesdk.runtime.accounting.totals import TotalsStore, saved_totals
 from edgesdk.runtime.pipeline import ladders, score_heads
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_state import OperatorState, StateBundle
@@ -463,6 +465,7 @@ def run_shared_camera(folder: Path) -> None:
                 wait_for(lambda: crossings("standby") >= 3)
                 editor.close()
                 wait_for(lambda: crossings("standby") >= crossings("editor") + 2)
+                wait_for(lambda: list(folder.glob("standby/history/**/copies.counts")))
 
 
 def shared_cameras() -> dict[str, Any]:
@@ -473,12 +476,15 @@ def shared_cameras() -> dict[str, Any]:
     state = folder / "standby/state"
     revision = EntryStore(state, Credentials.load(folder / "authority/standby.bundle")).applied
     index = revision.signed.index()
+    totals = TotalsStore(state)
+    totals.open()
+    totals.close(PATIENCE)
     found = {
         "now": datetime.now(timezone.utc),
         "index": index,
         "entry": decode_entry(revision.blobs, index.cameras["door"].entry),
         "owners": OwnerLog(state).periods(),
-        "totals": saved_totals(state),
+        "totals": totals.totals(),
         "sql": CROSSINGS_SQL,
         "days": ["--from", moment(time.time() - 86_400), "--to", moment(time.time() + 86_400)],
     }
@@ -493,6 +499,32 @@ def shared_cameras() -> dict[str, Any]:
             ],
         }
     return found
+
+
+def copied_counts() -> dict[str, Any]:
+    """The standby's copies of the editor's counts, and a span that it has forgotten."""
+    folder = Path("shared/standby/history/door")
+    note_forgotten(folder, [(10**15, 10**15 + 10**9)])
+    hours = {str(file.parent): read_copies(file.parent) for file in folder.rglob("copies.counts")}
+    return {"hours": hours, "sharing": read_sharing(folder)}
+
+
+def takeover() -> dict[str, Any]:
+    """The standby's note that it edits the site's cameras, in the cluster of the pool."""
+    store = EntryStore(
+        Path("shared/standby/state"), Credentials.load("shared/authority/standby.bundle")
+    )
+    store.note_takeover(Credentials.load("state/pool/node.bundle").fingerprint)
+    return {"site": store.site_id, "revision": store.latest.signed.index().revision}
+
+
+def problems() -> dict[str, Any]:
+    """A notified problem that lasts, and one that has ended."""
+    log = ProblemLog(Path("state"))
+    for subject in ("door", "node:cam2", "node:cam2"):
+        log.note_notification("phone", subject)
+    log.save()
+    return {"entries": log.entries()}
 
 
 def silences() -> dict[str, Any]:
@@ -632,8 +664,8 @@ def main(archive: Path) -> None:
         Path("name.toml").write_text('schema = 1\n[node]\nname = "cam1"\n')
         parts = (
             history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
-            programs, roster, shared_cameras, silences, web_accounts, home_assistant, kubernetes,
-            portal,
+            programs, roster, shared_cameras, copied_counts, takeover, problems, silences,
+            web_accounts, home_assistant, kubernetes, portal,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
