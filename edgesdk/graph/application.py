@@ -19,7 +19,6 @@ from edgesdk.graph.node import Build, DeclaredSink, GraphNode
 from edgesdk.graph.place import Place, format_user_error, graph_error
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
-from edgesdk.support import aliases
 from edgesdk.support.toml.places import LocatedTable
 
 Returned = TypeVar("Returned", covariant=True)
@@ -391,6 +390,3 @@ def _check_takes_one_camera(function: FunctionType, place: Place) -> None:
         text = f"takes {required_count} parameters; expected one, the camera"
         remedy = "; give the others defaults, or put them after a *" if required_count else ""
         raise graph_error(function.__name__, text + remedy, place)
-
-
-aliases.forward_moved_names(__name__)

@@ -130,7 +130,7 @@ class ModelRegistry:
         return [*added, *(RegisteredModel(c.name, "catalogue", c.path, c) for c in built_in)]
 
     def _catalogue(self) -> Iterator[ModelCard]:
-        return (_read_card(path, directory=self._models / path.stem) for path in _catalogue_cards())
+        return (_read_card(path, directory=self._models / path.stem) for path in card_paths())
 
     def unnamed_folder(self, digest: str) -> Path:
         """Returns the folder for a peer's model whose name belongs to another model here.
@@ -618,8 +618,8 @@ class Asset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     source: PackageSource
 
 
-def _catalogue_cards() -> list[Path]:
-    """The built-in cards, in the order in which requirements prefer them."""
+def card_paths() -> list[Path]:
+    """Returns the built-in cards, in the order in which requirements prefer them."""
     paths = sorted(p for p in CATALOGUE.glob("*.toml") if p.name != "assets.toml")
     return sorted(paths, key=lambda p: p.stem != "person-ssdlite")
 

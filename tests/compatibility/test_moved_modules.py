@@ -1,20 +1,37 @@
 """The former path of each moved module still imports, and only private ones warn."""
 
 import importlib
+import json
 import pickle
 import subprocess
 import sys
 import warnings
+from pathlib import Path
 
 import pytest
 
 from edgesdk.graph.source_digest import _library_name
-from edgesdk.support.aliases import new_paths
+from edgesdk.support.aliases import new_paths, released_path
 from edgesdk.support.moved_modules import MOVED_MODULES, PUBLIC_PATHS
+
+RELEASED = json.loads(Path(__file__).with_name("modules.json").read_text())
 
 
 def run_python(*arguments, cwd="/"):
     return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_each_released_path_keeps_its_names_and_its_place_in_operator_ids():
+    faults = []
+    for path, entry in RELEASED.items():
+        module = importlib.import_module(path)
+        for name in entry.get("names", ()):
+            if not hasattr(module, name):
+                faults.append(f"{path}.{name} is gone")
+        if "id" in entry and released_path(module.__name__) != entry["id"]:
+            faults.append(f"operator ids no longer name {path} as {entry['id']}")
+    assert faults == []
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -37,6 +54,9 @@ def test_each_former_path_has_the_names_of_its_new_modules():
         ("from edgesdk import durations", "edgesdk.support.durations"),
         ("from edgesdk.assembly.node import start_node", "edgesdk.node.running"),
         ("from edgesdk.redaction import *", "edgesdk.support.redaction"),
+        ("from edgesdk.cluster.pki import Credentials", "edgesdk.cluster.pki.credentials"),
+        ("from edgesdk.inference.host import *; memory_limit", "edgesdk.core.limits"),
+        ("from edgesdk.balance import Send", "edgesdk.balance.SendMessage"),
     ],
 )
 def test_a_private_path_warns_at_the_line_that_imports_it(tmp_path, statement, warning):
@@ -66,6 +86,14 @@ def test_a_former_path_is_the_same_module():
     former = importlib.import_module("edgesdk.host.unit")
     assert former is importlib.import_module("edgesdk.node.host.unit")
     assert former.__name__ == "edgesdk.node.host.unit"
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_former_path_hides_no_new_package():
+    from edgesdk.fleet.portal import jobs
+
+    assert importlib.import_module("edgesdk.portal.jobs") is not jobs
+    assert sys.modules["edgesdk.fleet.portal"].jobs is jobs
 
 
 def test_a_pickle_with_a_former_path_loads():

@@ -1,0 +1,1 @@
+"""The built-in model cards, which ``edgesdk.models.registry`` reads."""
