@@ -90,8 +90,8 @@ def accelerator_files() -> list[Path]:
 
 
 def installation_id() -> str:
-    """Returns a digest that changes with the installed packages, the accelerators' drivers, and the
-    choice of backends and devices. It imports no runtime."""
+    """Returns a digest that changes with the installed packages, the accelerators' device files,
+    and the choice of backends and devices. It imports no runtime."""
     folders = [Path(entry) for entry in sys.path if entry.endswith("-packages")]
     modified_ns = [folder.stat().st_mtime_ns for folder in folders if folder.is_dir()]
     choice = _allowed_backends(), sorted(_registered), all_declared_devices()

@@ -1,4 +1,4 @@
-"""Times a model's runtimes in a child process, so that the node imports only the fastest.
+"""Examines a model's runtimes in a child process, so that the node imports only the fastest.
 
 A runtime cannot be unloaded, and one that has lost would keep up to 100 MB until the next start.
 """
@@ -15,7 +15,9 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
+from edgesdk.errors import EdgeError
 from edgesdk.inference import discover
+from edgesdk.inference.backend import device_errors
 from edgesdk.inference.discovery import CPU_RUNTIMES, accelerator_files, all_declared_devices
 from edgesdk.models.card import ModelCard
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
@@ -23,6 +25,7 @@ from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 log = logging.getLogger(__name__)
 
 _CANCEL_POLL_S = 0.1
+_LISTING_TIMEOUT_S = 20.0
 
 
 def may_spare_an_import(card: ModelCard) -> bool:
@@ -64,3 +67,31 @@ def _load(request: bytes) -> bytes:
     new_loader, card = pickle.loads(request)  # noqa: S301 (from the parent)
     new_loader().load(card)
     return b""
+
+
+def may_have_accelerator(backend: str) -> bool:
+    """Returns whether *backend* lists more than the CPU, or could not be asked.
+
+    Only the runtime can tell: a GPU's file in ``/dev`` exists before its user-space driver is
+    installed, and before the user may open it.
+    """
+    if backend not in CPU_RUNTIMES or CPU_RUNTIMES[backend] in sys.modules:
+        return bool(_list_accelerators(backend.encode()))
+    if not accelerator_files():
+        return False
+
+    try:
+        child = Child(f"{__name__}:_list_accelerators")
+        return bool(child.call(backend.encode(), _LISTING_TIMEOUT_S))
+    except (ChildFailure, OSError) as error:
+        log.debug("the devices of %s were not listed in a child: %s", backend, error)
+        return True
+
+
+def _list_accelerators(backend: bytes) -> bytes:
+    names = []
+    for entry in discover():
+        if entry.name == backend.decode() and entry.backend is not None:
+            with suppress(EdgeError), device_errors(entry.name):
+                names = [device.name for device in entry.backend.devices() if device.kind != "cpu"]
+    return " ".join(names).encode()

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -47,7 +47,11 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.cpu_comparison import CpuComparison
 from edgesdk.runtime.models.device_report import DeviceReport
-from edgesdk.runtime.models.runtime_comparison import load_in_child, may_spare_an_import
+from edgesdk.runtime.models.runtime_comparison import (
+    load_in_child,
+    may_have_accelerator,
+    may_spare_an_import,
+)
 
 log = logging.getLogger(__name__)
 
@@ -299,6 +303,7 @@ class ModelLoader:
         self._speeds_file = speeds or Path(os.devnull)
         self._speeds = BenchmarkCache(self._speeds_file)
         self._loaded: dict[str, LoadedModel] = {}
+        self._may_have_accelerator = cache(may_have_accelerator)
         self._comparison = CpuComparison()
         self.devices = DeviceReport(self._preferred)
         self.failures: Mapping[str, Mapping[str, str]] = {}
@@ -326,6 +331,9 @@ class ModelLoader:
         """
         if card.digest in self._loaded:
             return self._loaded[card.digest]
+
+        if not self._preferred and any(map(self._may_have_accelerator, self._losers(card))):
+            self._forget_losers(card)
 
         refusals: _Refusals = []
         instances: list[LoadedModel] = []
@@ -488,10 +496,13 @@ class ModelLoader:
 
     def _forget_losers(self, card: ModelCard) -> bool:
         """Lets all runtimes compete for *card* again. Returns whether any had been left out."""
-        losers = [entry.name for entry in discover() if self._has_lost(card, entry.name)]
+        losers = self._losers(card)
         for backend in losers:
             self._speeds.put(self._loser_key(card, backend), 0)
         return bool(losers)
+
+    def _losers(self, card: ModelCard) -> list[str]:
+        return [entry.name for entry in discover() if self._has_lost(card, entry.name)]
 
     def _has_lost(self, card: ModelCard, backend: str) -> bool:
         return bool(self._speeds.get(self._loser_key(card, backend)))

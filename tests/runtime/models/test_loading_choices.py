@@ -2,6 +2,7 @@
 
 import queue
 import subprocess
+import sys
 import threading
 
 import pytest
@@ -10,7 +11,7 @@ from edgesdk.backends import onnxruntime, openvino
 from edgesdk.errors import OutOfMemory
 from edgesdk.inference import Device, discovery
 from edgesdk.models import load_card, memory
-from edgesdk.runtime.models import session
+from edgesdk.runtime.models import runtime_comparison, session
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
 from edgesdk.support.child import python_command
@@ -56,6 +57,45 @@ def test_a_runtime_that_lost_is_left_alone_until_it_is_needed(cards, tmp_path, m
 
     monkeypatch.setattr(BACKENDS[winner], "load", fail)
     assert backend_of(card, speeds) == loser
+
+
+def test_a_runtime_that_lost_is_used_for_a_gpu_that_it_lists_later(cards, tmp_path, monkeypatch):
+    card = card_for(cards, tmp_path, '["onnxruntime", "openvino"]')
+    speeds = tmp_path / "speeds.json"
+    (loser,) = BACKENDS.keys() - {backend_of(card, speeds)}
+    backend = BACKENDS[loser]
+    mock_devices = [*backend.devices(), Device("GPU", "gpu")]
+    load = backend.load
+    monkeypatch.setattr(backend, "devices", lambda: mock_devices)
+    monkeypatch.setattr(backend, "require", lambda device: None)
+    monkeypatch.setattr(backend, "supports", lambda file, device: True)
+    monkeypatch.setattr(
+        backend, "load", lambda artifact, _, options: load(artifact, "CPU", options)
+    )
+    monkeypatch.setattr(session, "require_correct", lambda *arguments: None)
+
+    loader = ModelLoader(threads=1, speeds=speeds)
+    devices = {instance.runs_on for instance in loader.load(card).instances}
+    loader.close()
+    assert devices == {"CPU", f"{loser}:GPU"}
+
+
+MOCK_RUNTIME = """\
+from edgesdk.backends import openvino
+from edgesdk.inference import Device
+openvino.OpenVino.devices = lambda self: [Device("mock", "{kind}")]
+"""
+
+
+@pytest.mark.cold_start
+@pytest.mark.parametrize("kind", ["cpu", "gpu"])
+def test_a_child_lists_the_devices_of_a_runtime_that_is_not_imported(kind, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(MOCK_RUNTIME.format(kind=kind))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.delitem(sys.modules, "openvino", raising=False)
+    monkeypatch.setattr(runtime_comparison, "accelerator_files", lambda: ["/dev/dri/renderD128"])
+    assert runtime_comparison.may_have_accelerator("openvino") == (kind == "gpu")
+    assert "openvino" not in sys.modules
 
 
 FIRST_START = """\
