@@ -60,13 +60,13 @@ def adapt(
       edgesdk models adapt yolox-nano --camera yard --from 7d
     """
     from edgesdk.cli.display import progress_display
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.tuning.adapt_model import adapt_model
-    from edgesdk.node.host.settings import run_settings
 
     if pictures < 10:
         raise UsageError(f"--frames is {pictures}; expected 10 or more")
 
-    settings = run_settings(config)
+    settings = settings_in_site_time(config)
     if not undo:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.
     with progress_display(as_json) as show_progress:

@@ -49,8 +49,8 @@ def counts(
       edgesdk counts --config node.toml
       edgesdk counts --config node.toml --from 30d --csv
     """
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.counts.report import report_csv
-    from edgesdk.node.host.settings import run_settings
     from edgesdk.support.records import print_line
 
     if as_csv and as_json:
@@ -58,8 +58,7 @@ def counts(
     if step not in (None, "hour", "day"):
         raise UsageError(f"--by {step}: expected hour or day")
 
-    settings = run_settings(config)
-    _use_site_time_zone(settings)
+    settings = settings_in_site_time(config)
     query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
     report = None if history else _from_cluster(settings, query)
     report = report or _from_folder(settings, history, query)
@@ -74,18 +73,6 @@ def counts(
         sys.stdout.buffer.writelines(report_csv(report))
     else:
         _print_report(report)
-
-
-def _use_site_time_zone(settings: Config) -> None:
-    from edgesdk.config.time_zones import use_time_zone
-
-    zone = settings.node.time_zone
-    if settings.cluster is not None:
-        from edgesdk.node.site.entry_store import open_entry_store
-
-        if (entries := open_entry_store(settings)) is not None:
-            zone = entries.time_zone(settings)
-    use_time_zone(zone)
 
 
 def _day(text: str | None) -> str | None:

@@ -42,15 +42,15 @@ def export(
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.cli.replay import find_span
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.video.export import export_clip
-    from edgesdk.node.host.settings import run_settings
 
     def progress(share: float) -> None:
         if interrupts.requested.is_set():
             raise typer.Exit(130)
         show_progress("exporting", share)
 
-    settings = run_settings(config)
+    settings = settings_in_site_time(config)
     span = find_span(settings, since, until, history)
     _warn_of_other_nodes(settings, camera, span.end_ns)
     with interrupts, progress_display(False) as show_progress:

@@ -51,12 +51,13 @@ def forget(
     Example:
       edgesdk forget door "yesterday 15:00" "yesterday 16:00" --dry-run
     """
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.retention.deletion import folders_to_forget, forget_span
     from edgesdk.history.store.archive import Archive
     from edgesdk.history.store.location import history_root
     from edgesdk.history.store.spans import parse_span
-    from edgesdk.node.host.settings import run_settings
 
+    settings = settings_in_site_time(config)
     span = parse_span(since, until)
     print(f"{camera}: from {format_time(span[0])} to {format_time(span[1])}")
     needs_confirmation = not yes and sys.stdin is not None and sys.stdin.isatty()
@@ -70,7 +71,6 @@ def forget(
         )
         return
 
-    settings = run_settings(config)
     archive = Archive(history_root(settings, history))
     folders, warning = folders_to_forget(
         archive, camera, settings, any_owner=any_owner, as_node=config is not None

@@ -59,10 +59,10 @@ def query(
     Example:
       edgesdk query "SELECT count(*) FROM people" --results results.jsonl
     """
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.sql.query import ResultTables
     from edgesdk.history.sql.query_csv import table_csv
     from edgesdk.history.store.location import history_root
-    from edgesdk.node.host.settings import run_settings
 
     missing: list[str] = []
     if as_csv and as_json:
@@ -71,6 +71,7 @@ def query(
         if not file.is_file():
             raise UsageError(f"--results {file}: no such file")
 
+    settings = settings_in_site_time(config)
     if cluster or bundle:
         from edgesdk.history.cluster_wide import query_cluster
 
@@ -78,7 +79,7 @@ def query(
         for node, note in notes.items():
             print(f"{node}: {note}", file=sys.stderr)
     else:
-        answer = ResultTables(results or history_root(run_settings(config), history)).query(sql)
+        answer = ResultTables(results or history_root(settings, history)).query(sql)
         for warning in answer.warnings:
             print(f"warning: {warning}", file=sys.stderr)
 
@@ -145,10 +146,11 @@ def why(
     """
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.cli.replay import open_span, run_over
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.replay.missed_object import AFTER_NS, BEFORE_NS, trace_object
     from edgesdk.history.store.archive import parse_moment
     from edgesdk.history.store.location import recorded_applications
-    from edgesdk.node.host.settings import parse_params, run_settings
+    from edgesdk.node.host.settings import parse_params
     from edgesdk.runtime.isolation.applications import ApplicationWorkers
     from edgesdk.runtime.loader import load_entry, with_params
 
@@ -160,7 +162,7 @@ def why(
         return node.plan
 
     position = _parse_position(at)
-    settings = run_settings(config)
+    settings = settings_in_site_time(config)
     parsed_moment = parse_moment(moment, time.time_ns())
     archive = open_span(
         settings, parsed_moment - BEFORE_NS, parsed_moment + AFTER_NS, history

@@ -64,16 +64,17 @@ def ladder(
       edgesdk ladder people.py:people --camera yard=yard.mp4
     """
     from edgesdk.cli.display import progress_display
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.store.spans import parse_span
     from edgesdk.history.tuning.camera_ladders import measure_ladders
-    from edgesdk.node.host.settings import named_cameras, parse_params, run_settings
+    from edgesdk.node.host.settings import named_cameras, parse_params
     from edgesdk.support.records import print_line
 
     if pictures < 1:
         raise UsageError(f"--frames is {pictures}; expected a number above 0")
     os.nice(10)  # Live cameras have priority. Threads started later inherit this.
 
-    settings = run_settings(config)
+    settings = settings_in_site_time(config)
     name, equals_sign, _ = camera.partition("=")
     span = parse_span(since, until)
     source = named_cameras([camera])[name] if equals_sign else span

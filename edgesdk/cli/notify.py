@@ -39,11 +39,11 @@ def notify(
     Example:
       edgesdk notify porch --config node.toml
     """
-    from edgesdk.config import load_config
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.node.check import check_rules
     from edgesdk.runtime.node_spec import node_name
 
-    settings = load_config(config)
+    settings = settings_in_site_time(config)
     rules = settings.notifications
     if not rules:
         raise UsageError(f"{config} has no [notifications.NAME] table; add one with a url")

@@ -19,10 +19,11 @@ from edgesdk.cli.options import (
     Until,
     duration_option,
 )
+from edgesdk.cli.site_time import settings_in_site_time
 from edgesdk.config import NodeConfig, load_config
 from edgesdk.errors import UsageError
 from edgesdk.fleet.profiling.profile import Profile, read_published
-from edgesdk.node.host.settings import named_cameras, parse_params, run_settings
+from edgesdk.node.host.settings import named_cameras, parse_params
 from edgesdk.support.records import encode_line, print_line
 
 _DEFAULT_RATES = (5.0, 10.0)
@@ -91,7 +92,7 @@ def profile(
         from edgesdk.cli.interrupts import interrupts
         from edgesdk.cli.replay import compare_over, find_span
 
-        span = find_span(run_settings(config), since, until, history, quiet=as_json)
+        span = find_span(settings_in_site_time(config), since, until, history, quiet=as_json)
         with interrupts:
             compare_over(span, apps or (), camera or (), as_json=as_json, params=params)
         return

@@ -23,7 +23,7 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
-from edgesdk.node.host.settings import at_rate, named_cameras, parse_params, run_settings
+from edgesdk.node.host.settings import at_rate, named_cameras, parse_params
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node
@@ -103,6 +103,7 @@ def run(
       edgesdk run edgesdk.programs:watch --camera street=clip.mp4 --param classes=car
       edgesdk run people.py:people --from 1d --history recordings
     """
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.support.log import log_to_stderr
 
     _check_positive("--duration", duration)
@@ -111,7 +112,7 @@ def run(
     load_applications = partial(at_rate, apps or (), fps, parse_params(param))
     if verbose:
         log_to_stderr(verbose=True)
-    settings = run_settings(config, state, web)
+    settings = settings_in_site_time(config, state, web)
 
     if since is None:
         from edgesdk.cli.live import run_live

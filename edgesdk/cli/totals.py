@@ -27,11 +27,11 @@ def totals(
     Example:
       edgesdk totals --config node.toml --camera door --reset
     """
+    from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.config import state_directory
-    from edgesdk.node.host.settings import run_settings
     from edgesdk.runtime.accounting.totals import TotalSelection, reset_totals, saved_totals
 
-    state = state_directory(run_settings(config).node)
+    state = state_directory(settings_in_site_time(config).node)
     selection = TotalSelection(camera, app, output)
     saved = sorted(saved_totals(state), key=lambda total: total.name)
     if not saved:

@@ -109,7 +109,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             ``$XDG_STATE_HOME/edgesdk``.
         cache: Folder for downloaded and compiled models. Default: ``$XDG_CACHE_HOME/edgesdk``.
         programs: Accept and run programs that the cluster's administrators upload.
-        time_zone: The time zone of notification hours, days and reports, such as
+        time_zone: The time zone of notification hours, reports and commands, such as
             ``"Europe/Berlin"``. Default: the machine's; with shared cameras, their editor's.
     """
 

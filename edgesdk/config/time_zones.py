@@ -11,12 +11,17 @@ import re
 import time
 import zoneinfo
 from contextlib import suppress
+from datetime import datetime
+from functools import cache
 from pathlib import Path
 
 TIME_ZONE_FORM = 'a time zone that this machine has, such as "Europe/Berlin"'
 
 _NAME = re.compile(r"[\w+-]+(/[\w+-]+)*", re.ASCII)
 _RULE = re.compile(r"(<[\w+-]{3,}>|[A-Za-z]{3,})[+-]?\d[\w<>+:,./-]*", re.ASCII)
+_OFFSET = re.compile(
+    r"(?:Etc/)?[A-Za-z]{3,}([+-]?)(\d\d??)(?:[:.,]?(\d\d))?(?:[:.,]\d+)?", re.ASCII
+)
 _UTC = "UTC0"  # what the C library makes of a zone that it does not know
 _MAX_FILE_BYTES = 1 << 20
 
@@ -38,6 +43,52 @@ def _rule_in(file: Path) -> str:
         last_line = stream.read(_MAX_FILE_BYTES).removesuffix(b"\n").rpartition(b"\n")[2]
         rule = last_line.decode("ascii", "replace")
         return rule if _RULE.fullmatch(rule) else ""
+    return ""
+
+
+@cache
+def _names_by_rule() -> dict[str, str]:
+    names = sorted(name for name in zoneinfo.available_timezones() if "/" in name)
+    return {rule_of(name): name for name in names if rule_of(name)}
+
+
+def offset_warning(zone: str) -> str:
+    """Returns a warning if *zone* reads like an offset, as ``UTC+2`` does; otherwise nothing.
+
+    Its sign means the reverse (tzset(3)). The rule of a real zone, such as ``JST-9``, is intended.
+    """
+    match = _OFFSET.fullmatch(zone)
+    if match is None or not re.search("[1-9]", zone) or zone in _names_by_rule():
+        return ""
+
+    sign, hours, minutes = match.groups("00")
+    side = "east" if sign == "-" else "west"
+    written_sign = sign or "+"
+    posix_sign = "+" if sign == "-" else "-"
+    return (
+        f'node.time_zone = "{zone}" is {side} of Greenwich, because POSIX reverses the sign; '
+        f'write a name such as "Europe/Berlin", or for UTC{written_sign}{hours:0>2}:{minutes} all '
+        f'year "<{written_sign}{hours:0>2}{minutes}>{posix_sign}{hours}:{minutes}"'
+    )
+
+
+def local_zone_name() -> str:
+    """Returns a name for the zone in ``TZ``, for libraries that read no rules; or nothing.
+
+    A rule that no zone has gets a zone with its current offset.
+    """
+    zone = os.environ.get("TZ", "")
+    rule = rule_of(zone)
+    if rule != zone or not rule:
+        return zone if rule else ""
+    if rule in _names_by_rule():
+        return _names_by_rule()[rule]
+
+    now = datetime.now().astimezone()
+    for other_rule, name in _names_by_rule().items():
+        is_fixed = "," not in other_rule
+        if is_fixed and now.astimezone(zoneinfo.ZoneInfo(name)).utcoffset() == now.utcoffset():
+            return name
     return ""
 
 

@@ -12,7 +12,7 @@ from edgesdk.config.schema import (
     ResultsConfig,
     WebConfig,
 )
-from edgesdk.config.time_zones import TIME_ZONE_FORM, rule_of
+from edgesdk.config.time_zones import TIME_ZONE_FORM, offset_warning, rule_of
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.durations import (
     SIZE_FORM,
@@ -38,6 +38,9 @@ _MAX_PORT = 65535
 
 def config_warnings(config: Config) -> Iterator[str]:
     """Yields settings that are valid, and probably not what their author meant."""
+    if warning := offset_warning(config.node.time_zone or ""):
+        yield warning
+
     if config.cluster is not None and config.cluster.data is not None:
         yield (
             "[cluster] data is deprecated and ignored, and can be left out: "

@@ -419,6 +419,7 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
         [json.dumps(app.params or {}, default=str) for app in config.apps.values()],
         [app.cameras for app in config.apps.values()],
         encode_entries(config.apps),
+        config.node.time_zone,
     )
 
 

@@ -1,7 +1,8 @@
-"""A node takes its time zone from its configuration, by name or as a POSIX rule."""
+"""A node and the commands take the time zone from the configuration, by name or as a POSIX rule."""
 
 import os
 import time
+from contextlib import closing
 
 import pytest
 
@@ -9,6 +10,8 @@ from edgesdk import start_node
 from edgesdk.config import parse_config
 from edgesdk.config.time_zones import machine_time_zone, rule_of, use_time_zone
 from edgesdk.errors import ConfigError, EdgeError
+from edgesdk.history.sql.result_sql import connect
+from tests.waiting import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -48,3 +51,43 @@ def test_a_reload_changes_the_zone_and_a_refused_one_does_not(tmp_path):
         assert time.localtime().tm_gmtoff == 9 * 3600
         node.reload(config())
         assert (time.localtime().tm_gmtoff, os.environ["TZ"]) == (0, "UTC0")
+
+
+@pytest.mark.parametrize(
+    ("zone", "meant_hours"),
+    [("UTC+2", 2), ("gmt-05:00", -5), ("UTC+0530", 5.5), ("Etc/GMT+10", 10), ("CET+1", 1)],
+)
+def test_an_offset_gets_a_warning_whose_remedy_works(zone, meant_hours, caplog):
+    assert parse_config(f'node.time_zone = "{zone}"').node.time_zone == zone
+    remedy = caplog.messages[0].split('"')[-2]
+    use_time_zone(parse_config(f'node.time_zone = "{remedy}"').node.time_zone)
+    assert time.localtime().tm_gmtoff == meant_hours * 3600
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("zone", ["UTC", "UTC+0", "Asia/Tokyo", "JST-9", "EST5EDT", "<+02>-2"])
+def test_other_zones_get_no_warning(zone, caplog):
+    parse_config(f'node.time_zone = "{zone}"')
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "CET-1CEST,M3.5.0,M10.5.0/3", "GMT+2", "UTC-5:30"])
+def test_sql_has_the_local_time_of_the_process(zone):
+    use_time_zone(zone)
+    with closing(connect()) as database:
+        for unix_s in (1_767_261_600, 1_782_900_000):  # winter and summer
+            (moment,) = database.execute(f"SELECT to_timestamp({unix_s})").fetchone()
+            assert moment.utcoffset().total_seconds() == time.localtime(unix_s).tm_gmtoff
+
+
+@pytest.mark.slow
+def test_commands_use_the_nodes_zone_with_and_without_its_file(tmp_path, in_process):
+    file = tmp_path / "node.toml"
+    file.write_text('node.time_zone = "Asia/Tokyo"\nhistory = { path = "history", free = "0%" }')
+    with start_node(file):
+        wait_for((tmp_path / "state/edgesdk/history.json").exists)
+
+    for options in (("--config", file), ()):
+        use_time_zone(None)
+        _, out, _ = in_process("forget", "door", "2026-07-01 15:00", "2026-07-01 07:00Z", *options)
+        assert "from 2026-07-01 15:00:00+09:00 to 2026-07-01 16:00:00+09:00" in out

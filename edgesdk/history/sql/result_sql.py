@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -96,6 +98,11 @@ def connect(threads: int = 2) -> DuckDBPyConnection:
     }
     database = duckdb.connect(config=settings)
     database.execute("SET enable_progress_bar=false")
+    if "TZ" in os.environ:  # DuckDB reads it only once, and ignores or misreads a POSIX rule
+        from edgesdk.config.time_zones import local_zone_name
+
+        with suppress(duckdb.Error):  # it does not know the name
+            database.execute(f"SET GLOBAL TimeZone={sql_text(local_zone_name())}")
     return database
 
 

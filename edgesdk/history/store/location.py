@@ -35,6 +35,7 @@ class HistoryNote(msgspec.Struct):
     params: list[str] = []
     cameras: list[tuple[str, ...] | None] = []
     entries: str = ""
+    time_zone: str | None = None
 
 
 def read_note(config: Config) -> HistoryNote | None:
