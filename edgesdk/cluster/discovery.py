@@ -5,7 +5,7 @@ A discovered address is only a hint: membership is decided by certificates.
 A node announces ``_edgesdk._tcp``. Its TXT record contains the version, node id, cluster
 fingerprint and port, but never load, models or secrets. Multicast DNS does not detect crashes. The
 library does not detect address changes either, so this module monitors the local addresses and
-restarts it when they change.
+restarts it when they change. It also stops querying after 14 s, so this module repeats the query.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ _MAX_ADDRESSES_KEPT = 16
 _LOOKUP_ATTEMPTS = 3
 _LOOKUP_TIMEOUT_MS = 3000
 _POLL_SECONDS = 1.0
-_REMIND_POLLS = 15  # known nodes are reported again after this many polls
+_REMIND_POLLS = 15  # after this many polls, the query is repeated and known nodes are reported
+_DNS_QUERY = 0  # RFC 1035: the flags of a query, and the numbers of PTR and IN
+_DNS_POINTER = 12
+_DNS_INTERNET = 1
 _LINK_AND_ADDRESS_EVENTS = 0x1 | 0x10  # rtnetlink(7): RTMGRP_LINK and RTMGRP_IPV4_IFADDR
 _OMITTED = (
     "discovery uses %d of this machine's %d addresses, and none of %s. Nodes and clients there "
@@ -148,6 +151,8 @@ class Discovery:
         self._bindings = self._follow_addresses(self._bindings)
         if loop_time() >= self._remind_at_s:
             self._remind_at_s = loop_time() + _REMIND_POLLS * self._poll_seconds
+            if self._session is not None:
+                self._session.query()
             for node in self.members():
                 self._notify(node)
 
@@ -277,6 +282,24 @@ class _Session:
             self._zeroconf.close()
         except Exception as error:
             log.debug("error while stopping discovery: %s", error)
+
+    def query(self) -> None:
+        """Asks for the nodes that are not known yet; the others stay silent (RFC 6762, 7.1).
+
+        No local event shows that a switch has begun to forward, or that a distant one is back.
+        """
+        self._spawn(self._query())
+
+    async def _query(self) -> None:
+        from zeroconf import DNSOutgoing, DNSQuestion, current_time_millis  # type: ignore[attr-defined]
+
+        now_ms = current_time_millis()
+        query = DNSOutgoing(_DNS_QUERY)
+        query.add_question(DNSQuestion(SERVICE, _DNS_POINTER, _DNS_INTERNET))
+        for known in self._zeroconf.cache.get_all_by_details(SERVICE, _DNS_POINTER, _DNS_INTERNET):
+            if not known.is_stale(now_ms):
+                query.add_answer_at_time(known, now_ms)
+        self._zeroconf.async_send(query)
 
     def _on_service_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any

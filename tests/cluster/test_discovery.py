@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 import threading
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -91,6 +92,31 @@ def test_a_network_without_multicast_is_reported_once(cluster, looking, monkeypa
     looking(cluster.credentials(1))
     wait_for(lambda: len(tries) > 3, "that it is tried again")
     assert caplog.text.count("Protocol not available; use [cluster] seeds instead") == 1
+
+
+@pytest.mark.slow
+def test_nodes_meet_although_their_first_queries_and_announcements_were_lost(
+    cluster, looking, monkeypatch
+):
+    send = Zeroconf.async_send
+    query = discovery._Session._query
+    is_switch_on = threading.Event()
+
+    def mock_switch(zeroconf, message, *args, **options):
+        if is_switch_on.is_set() and not message.is_query():
+            send(zeroconf, message, *args, **options)
+
+    async def repeated_query(session):
+        is_switch_on.set()
+        with monkeypatch.context() as patch:
+            patch.setattr(session._zeroconf, "async_send", partial(send, session._zeroconf))
+            await query(session)
+
+    monkeypatch.setattr(Zeroconf, "async_send", mock_switch)
+    monkeypatch.setattr(discovery._Session, "_query", repeated_query)
+    one = looking(cluster.credentials(1), 7001)
+    looking(cluster.credentials(2), 7002)
+    one.wait(lambda: one.found)
 
 
 def test_the_record_contains_only_version_id_cluster_and_port(cluster):
