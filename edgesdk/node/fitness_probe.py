@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from edgesdk.node.sharing.fitness import Fault, Fitness
@@ -30,14 +30,14 @@ class FitnessProbe:
     """Judges *node*. Create it before the node starts. For one thread besides the dispatcher.
 
     *entry_faults* returns the flags of :class:`Fault` that follow from each camera's entry, and
-    *unsent_rules* the notification rules that cannot be delivered now.
+    *unsent_rules* the notification rules that cannot be delivered now, with the peers that can.
     """
 
     def __init__(
         self,
         node: Node,
         entry_faults: Callable[[], Mapping[str, int]],
-        unsent_rules: Callable[[], Collection[str]],
+        unsent_rules: Callable[[], Mapping[str, frozenset[str] | None]],
     ) -> None:
         self._node = node
         self._entry_faults = entry_faults
@@ -58,6 +58,7 @@ class FitnessProbe:
                 del self._runs[app, camera]
 
         known = self._known_faults()
+        unsent_rules = self._unsent_rules()
         fitness = {}
         for camera in known:
             camera_runs = runs.get(camera, [])
@@ -68,23 +69,34 @@ class FitnessProbe:
                 observed |= Fault.RECORDING
             has_results = bool(camera_runs) or camera not in pipelines.feeds
             is_working = has_results and not any(camera_runs)
-            fitness[camera] = Fitness(int(known[camera]), int(observed), is_working)
+            measured = Fitness(int(known[camera]), int(observed), is_working)
+            fitness[camera] = self._with_notifications(measured, camera, unsent_rules)
+        return fitness
+
+    def _with_notifications(
+        self, fitness: Fitness, camera: str, unsent_rules: Mapping[str, frozenset[str] | None]
+    ) -> Fitness:
+        rules = self._node.spec.config.notifications
+        for name, peers in unsent_rules.items():
+            if name not in rules or not rules[name].covers(camera):
+                continue
+            fitness = fitness._replace(known=int(fitness.known | Fault.NOTIFICATIONS))
+            if peers is not None:
+                fitness = fitness._replace(
+                    notifying_peers=peers.union(fitness.notifying_peers or ())
+                )
         return fitness
 
     def _known_faults(self) -> dict[str, int]:
         node = self._node
         spec = node.spec
         entry_faults = self._entry_faults()
-        rules = spec.config.notifications
-        unsent_rules = [rules[name] for name in self._unsent_rules() if name in rules]
         is_unpublished = bool(node.host.publish_error())
 
         known = {}
         for camera in node.pipeline_manager.shared.keys() & spec.cameras.keys():
             faults = entry_faults.get(camera, 0)
             faults |= self._storage_faults(camera, is_recorded=bool(spec.cameras[camera].keep))
-            if any(rule.covers(camera) for rule in unsent_rules):
-                faults |= Fault.NOTIFICATIONS
             if is_unpublished:
                 faults |= Fault.HOME_ASSISTANT
             known[camera] = faults

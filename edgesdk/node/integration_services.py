@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import EdgeError
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
     from edgesdk.runtime.accounting.problem_log import ProblemLog
     from edgesdk.runtime.agent import Agent
     from edgesdk.support.snapshot import HistogramView, PoolView
+
+_RELAY = NodeRequest[bytes, str]("notifications.send", str, timeout_s=LONG_REQUEST_S)
+_MAX_NOTIFICATION_BYTES = 4 << 20
 
 
 class PoolService(NodeService):
@@ -99,9 +104,10 @@ class HomeAssistantService(NodeService):
 class NotificationService(NodeService):
     """Sends the notifications of *agent*, once it has a rule. A trial run sends none."""
 
-    def __init__(self, agent: Agent, notified: ProblemLog) -> None:
+    def __init__(self, agent: Agent, notified: ProblemLog, member: Member | None = None) -> None:
         self._agent = agent
         self._notified = notified
+        self._member = member
         self._notifier = self._create_notifier()  # now, so that it sees the first results
 
     def start(self) -> None:
@@ -119,15 +125,30 @@ class NotificationService(NodeService):
     def warnings(self) -> list[str]:
         return [] if self._notifier is None else self._notifier.warnings()
 
-    def unsent_rules(self) -> frozenset[str]:
-        return frozenset() if self._notifier is None else self._notifier.unsent_rules()
+    def unsent_rules(self) -> Mapping[str, frozenset[str] | None]:
+        return {} if self._notifier is None else self._notifier.unsent_rules()
+
+    def verbs(self) -> Mapping[str, Verb]:
+        verb = Verb(
+            self._send_for_peer, for_nodes=True, max_bytes=_MAX_NOTIFICATION_BYTES, with_caller=True
+        )
+        return {_RELAY.verb: verb}
+
+    def _send_for_peer(self, request: tuple[str, Any]) -> str:
+        from edgesdk.integrations.notifications.relay import send_for_peer
+
+        return send_for_peer(self._agent.node, *request)
+
+    def _ask_peer(self, node: str, notification: bytes) -> str:
+        assert self._member is not None
+        return self._member.peer_requests.ask(node, _RELAY, notification)
 
     def _create_notifier(self) -> Notifier | None:
         if not self._agent.node.config.notifications or not self._agent.standing:
             return None
         from edgesdk.integrations.notifications.notifier import Notifier
 
-        return Notifier(self._agent.node, self._notified)
+        return Notifier(self._agent.node, self._notified, self._ask_peer if self._member else None)
 
 
 def check_notifications(config: Config) -> None:

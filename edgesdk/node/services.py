@@ -105,7 +105,7 @@ class NodeServices(NodeHost):
         self._pool = PoolService(node, member)
         self._home_assistant = HomeAssistantService(agent, self.source.site_id)
         self._problems = ProblemLog(state_directory(node.config.node))
-        self._notifications = NotificationService(agent, self._problems)
+        self._notifications = NotificationService(agent, self._problems, member)
         self._config_warnings = ConfigWarnings(node, self.source)
         overview = ClusterOverview(node, member, self._pool.latency)
         editor = WatchEditor(agent, self.source, member)

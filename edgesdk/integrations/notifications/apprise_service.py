@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import re
 import weakref
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from apprise import AppriseResult
     from apprise.attachment.base import AttachBase
 
-Receipts = set[Hashable]
+Receipts = set[str]
 """The parts of one notification that recipients have accepted."""
 
 _ANSWER_S = 30.0  # Apprise's own 4 s are too short for a service that stores an image
@@ -71,7 +72,9 @@ class AppriseService:
         """
         from apprise import NotifyFormat
 
-        checklists = [_Checklist(plugin, receipts) for plugin in self._plugins]
+        checklists = [
+            _Checklist(plugin, place, receipts) for place, plugin in enumerate(self._plugins)
+        ]
         image, close_image = _attachment(notification.jpeg) if notification.jpeg else (None, None)
         result = self._apprise.notify(
             body=notification.message,
@@ -123,11 +126,11 @@ class _Checklist:
     the record, a later call skips that recipient too.
     """
 
-    def __init__(self, plugin: Any, receipts: Receipts) -> None:
-        self._plugin_id = id(plugin)
+    def __init__(self, plugin: Any, place: int, receipts: Receipts) -> None:
+        self._plugin_id = place, plugin.url_id()
         self._receipts = receipts
         self._piece = 0  # of a long message that is split
-        self._keys: dict[Hashable, object] = {}  # by receipt
+        self._keys: dict[str, object] = {}  # by receipt
         plugin.is_delivered = self._is_delivered
         plugin.mark_delivered = self._mark_delivered
 
@@ -145,8 +148,11 @@ class _Checklist:
     def _mark_delivered(self, key: object, per_message: bool = False) -> None:
         self._receipts.add(self._receipt(key, per_message))
 
-    def _receipt(self, key: object, per_message: bool) -> Hashable:
-        return self._plugin_id, None if per_message else self._piece, repr(key)
+    def _receipt(self, key: object, per_message: bool) -> str:
+        """Returns a text that is the same after a restart, and does not show the recipient."""
+        name = "" if type(key) is object else repr(key)
+        part = self._plugin_id, None if per_message else self._piece, name
+        return hashlib.blake2b(repr(part).encode(), digest_size=8).hexdigest()
 
 
 def _offset_in(url: str, key: object) -> int | None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 from urllib.parse import unquote
 
 import msgspec
@@ -16,6 +16,7 @@ from edgesdk.integrations.notifications.message import Notification, summary_of
 from edgesdk.sinks.base import DeliveryReport, OutcomeUnknown, RecordWriter, WriterUnavailable
 from edgesdk.sinks.outbox import OutboxEntry, OutboxLimits
 from edgesdk.sinks.webhook import WebhookWriter
+from edgesdk.support.background import loop_time
 from edgesdk.support.redaction import HIDDEN, credentials, redact
 
 log = logging.getLogger(__name__)
@@ -24,35 +25,38 @@ BACKLOG = OutboxLimits(records=1000, bytes=32 << 20)
 
 _MAX_BURST = 5  # more waiting notifications than this are sent as one
 _MIN_SECRET_LENGTH = 4
-# Each attempt without an answer may have delivered a copy. The pauses outlast a service's restart.
-_UNANSWERED_PAUSES_S = (10.0, 60.0)
-_MAX_INCOMPLETE = 5
+# Each attempt without an answer may have delivered a copy, so the pauses grow with the outage.
+_FIRST_UNANSWERED_PAUSE_S = 10.0
+_UNANSWERED_PAUSE_S = 60.0
+_PAUSE_SHARE_OF_OUTAGE = 0.5
+_RELAY_AFTER_S = 20.0  # a brief failure must not move a camera
+_DOWN_MEMORY_S = 300.0  # once a peer has sent the backlog, no attempt can show the outage's end
 
 
-@dataclass
-class _Message:
-    """Holds what is sent for the entries with these *sequences*, and how far that has got."""
+class Unsent(NamedTuple):
+    """Holds a waiting *notification* without its image, and the *receipts* that it has."""
 
     notification: Notification
-    sequences: list[int]
-    receipts: Receipts = field(default_factory=set)
-    unanswered: int = 0
+    receipts: frozenset[str]
 
-    @property
-    def may_have_arrived(self) -> bool:
-        return bool(self.receipts or self.unanswered)
+
+class _Progress(NamedTuple):
+    """Holds the *receipts* of a notification that has failed, and when to repeat it."""
+
+    receipts: frozenset[str] = frozenset()
+    due_s: float = 0.0
 
 
 class NotificationWriter(RecordWriter):
     """Sends the notifications of the rule *name* to *url*, and a backlog as one summary.
 
-    A message that some recipient may have is incomplete. It joins no summary, delays no later
-    message, and is repeated only to those who lack it.
+    The notifications that the same recipients lack join one summary, which is repeated only to
+    those. *restored* are the entries that an earlier writer has left. *relay* is ``Relay.send``.
 
     Any part of a URL may be its secret, so only the scheme is ever shown. Raises ConfigError.
 
     Attributes:
-        is_down: Whether the newest message has reached nobody.
+        working_peers: The nodes that have reached the service since this one has failed to.
         warning: Says why the last image was dropped; empty if it was delivered.
     """
 
@@ -61,15 +65,28 @@ class NotificationWriter(RecordWriter):
     batch_bytes = BACKLOG.bytes
     longest_pause_s = 60.0
 
-    def __init__(self, name: str, url: str) -> None:
+    def __init__(
+        self,
+        name: str,
+        url: str,
+        *,
+        restored: Sequence[Unsent] = (),
+        relay: Callable[[Notification, set[str]], bool] | None = None,
+    ) -> None:
         scheme, _, rest = url.partition("://")
         self.target = f"{scheme}://{HIDDEN}"
         parts = [part for part in re.split(r"[/?&=:@,]", rest) if len(part) >= _MIN_SECRET_LENGTH]
         self.secrets = frozenset({*parts, *map(unquote, parts), *credentials(url)})
-        self.is_down = False
+        self.working_peers: set[str] = set()
         self.warning = ""
         self._name = name
-        self._incomplete: list[_Message] = []  # the oldest first
+        self._relay = relay
+        self._progress = {one.notification.id: _Progress(one.receipts) for one in restored}
+        self._texts: dict[str, Notification] = {}  # by id
+        self._failure = ""
+        self._unanswered_since_s: float | None = None
+        self._down_since_s = 0.0
+        self._down_until_s = 0.0
         try:
             is_web_server = scheme.lower() in ("http", "https")
             self._service = WebhookWriter(url, 1, {}) if is_web_server else AppriseService(url)
@@ -77,57 +94,111 @@ class NotificationWriter(RecordWriter):
             reason = redact(str(error), self.secrets)
             raise ConfigError(f"notifications.{name}.url: {reason}") from None
 
+    @property
+    def is_down(self) -> bool:
+        """Returns whether the latest attempt has certainly reached nobody."""
+        return loop_time() < self._down_until_s
+
+    def unsent(self, entries: Sequence[OutboxEntry]) -> list[Unsent]:
+        """Describes the waiting *entries*, if one has failed. For one thread besides the sink's."""
+        progress = self._progress.copy()
+        texts = {}
+        for entry in entries if progress else ():
+            notification = self._texts.get(entry.id) or _decode(entry)
+            texts[entry.id] = msgspec.structs.replace(notification, jpeg=None)
+        self._texts = texts
+        return [
+            Unsent(text, progress.get(text.id, _Progress()).receipts) for text in texts.values()
+        ]
+
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
-        waiting = {entry.sequence: entry for entry in entries}
         # A full outbox discards its oldest entries.
-        self._incomplete = [one for one in self._incomplete if one.sequences[-1] in waiting]
-        for message in self._incomplete:
-            for sequence in message.sequences:
-                waiting.pop(sequence, None)
+        for discarded in self._progress.keys() - {entry.id for entry in entries}:
+            del self._progress[discarded]
+        has_new_entry = len(self._progress) < len(entries)
 
         report = DeliveryReport()
-        while self._incomplete and self._attempt(self._incomplete[0], report):
-            del self._incomplete[0]
+        for group in self._groups(entries):
+            progress = self._progress.get(group[-1].id, _Progress())
+            if has_new_entry or progress.due_s <= loop_time():
+                self._attempt(group, set(progress.receipts), report)
+            if (failed := self._progress.get(group[-1].id)) and not failed.receipts:
+                break  # the later ones join it
 
-        for message in self._messages_of(list(waiting.values())):
-            has_ended = self._attempt(message, report)
-            self.is_down = not has_ended and not message.may_have_arrived
-            if self.is_down:
-                break
-            if not has_ended:
-                self._incomplete.append(message)
-
-        while len(self._incomplete) > _MAX_INCOMPLETE:
-            report.refused |= dict.fromkeys(self._incomplete.pop(0).sequences, str(report.away))
+        if not self._progress:
+            self._unanswered_since_s = None
+        elif report.away is None:
+            pause_s = min(progress.due_s for progress in self._progress.values()) - loop_time()
+            report.away = WriterUnavailable(self._failure, min(pause_s, self.longest_pause_s))
         return report
 
-    def _messages_of(self, entries: Sequence[OutboxEntry]) -> list[_Message]:
-        is_backlog = bool(entries) and (self.is_down or len(entries) > _MAX_BURST)
-        messages = []
-        for group in [entries] if is_backlog else [[entry] for entry in entries]:
-            backlog = [msgspec.json.decode(entry.payload, type=Notification) for entry in group]
-            messages.append(_Message(summary_of(backlog), [entry.sequence for entry in group]))
-        return messages
+    def _groups(self, entries: Sequence[OutboxEntry]) -> list[list[OutboxEntry]]:
+        """Returns the entries of each message to send, with those that nobody has at the end."""
+        by_receipts: dict[frozenset[str], list[OutboxEntry]] = {}
+        for entry in entries:
+            receipts = self._progress.get(entry.id, _Progress()).receipts
+            by_receipts.setdefault(receipts, []).append(entry)
 
-    def _attempt(self, message: _Message, report: DeliveryReport) -> bool:
-        """Sends *message*, and adds the outcome to *report*. Returns whether that is final."""
+        for_all = by_receipts.pop(frozenset(), [])
+        if len(for_all) > _MAX_BURST or any(entry.id in self._progress for entry in for_all):
+            return [*by_receipts.values(), for_all]
+        return [*by_receipts.values(), *([entry] for entry in for_all)]
+
+    def _attempt(
+        self, group: list[OutboxEntry], receipts: Receipts, report: DeliveryReport
+    ) -> None:
+        """Sends *group* as one message, and adds the outcome to *report*."""
         try:
-            refusal = self.send(message.notification, message.receipts)
+            refusal = self._send_or_relay(summary_of(list(map(_decode, group))), receipts)
         except WriterUnavailable as error:
-            is_unanswered = isinstance(error, OutcomeUnknown)
-            message.unanswered += is_unanswered
-            if message.unanswered <= len(_UNANSWERED_PAUSES_S):
-                if is_unanswered:
-                    error.retry_after = _UNANSWERED_PAUSES_S[message.unanswered - 1]
+            self._failure = str(error)
+            due_s = 0.0
+            if isinstance(error, OutcomeUnknown):
+                due_s = loop_time() + self._unanswered_pause_s()
+            else:
                 report.away = without_traceback(error)
-                return False
-            refusal = f"{message.unanswered} attempts had no answer, but may have arrived: {error}"
+            self._progress |= {entry.id: _Progress(frozenset(receipts), due_s) for entry in group}
+            return
 
-        if refusal:
-            report.refused |= dict.fromkeys(message.sequences, refusal)
-        else:
-            report.done += message.sequences
-        return True
+        for entry in group:
+            self._progress.pop(entry.id, None)
+            if refusal:
+                report.refused[entry.sequence] = refusal
+            else:
+                report.done.append(entry.sequence)
+
+    def _unanswered_pause_s(self) -> float:
+        if self._unanswered_since_s is None:
+            self._unanswered_since_s = loop_time()
+            return _FIRST_UNANSWERED_PAUSE_S
+        outage_s = loop_time() - self._unanswered_since_s
+        return max(_UNANSWERED_PAUSE_S, outage_s * _PAUSE_SHARE_OF_OUTAGE)
+
+    def _send_or_relay(self, notification: Notification, receipts: Receipts) -> str:
+        """Calls :meth:`send`, and turns to the peers if that keeps reaching nobody."""
+        is_for_all = not receipts
+        try:
+            refusal = self.send(notification, receipts)
+        except WriterUnavailable as error:
+            if is_for_all:
+                self._note_down(is_down=not receipts and not isinstance(error, OutcomeUnknown))
+            has_lasted = self.is_down and loop_time() - self._down_since_s >= _RELAY_AFTER_S
+            if (
+                is_for_all
+                and has_lasted
+                and self._relay
+                and self._relay(notification, self.working_peers)
+            ):
+                return ""
+            raise
+        self._note_down(is_down=False)
+        return refusal
+
+    def _note_down(self, *, is_down: bool) -> None:
+        if not self.is_down:
+            self._down_since_s = loop_time()
+            self.working_peers = set()
+        self._down_until_s = loop_time() + _DOWN_MEMORY_S if is_down else 0.0
 
     def send(self, notification: Notification, receipts: Receipts) -> str:
         """Sends *notification* to the recipients without *receipts*, if need be without its image.
@@ -193,3 +264,7 @@ class NotificationWriter(RecordWriter):
     def close(self) -> None:
         if isinstance(self._service, WebhookWriter):
             self._service.close()
+
+
+def _decode(entry: OutboxEntry) -> Notification:
+    return msgspec.json.decode(entry.payload, type=Notification)

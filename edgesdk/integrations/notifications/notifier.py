@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
@@ -13,10 +14,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.config import state_directory
 from edgesdk.errors import ConfigError
 from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detailed
-from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter
+from edgesdk.integrations.notifications.backlog_file import BacklogFile
+from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter, Unsent
 from edgesdk.integrations.notifications.message import Notification, event_message, local_time
+from edgesdk.integrations.notifications.relay import AskPeer, Relay
 from edgesdk.integrations.notifications.rules import (
     Cooldowns,
     EventDelay,
@@ -58,11 +62,15 @@ class Notifier:
 
     Create it before the node starts, so that it sees the first results. The dispatcher only copies
     an image; this class's thread encodes it, and each sink's thread sends. Not thread-safe.
+    With *ask_peer*, other nodes send what this one cannot.
     """
 
-    def __init__(self, node: Node, notified: ProblemLog) -> None:
+    def __init__(self, node: Node, notified: ProblemLog, ask_peer: AskPeer | None = None) -> None:
         self._node = node
         self._notified = notified
+        self._ask_peer = ask_peer
+        self._backlog = BacklogFile(state_directory(node.config.node))
+        self._backlog_lock = threading.RLock()
         self._unusable_rules: frozenset[str] = frozenset()
         self._destinations: Mapping[str, _Destination] = {}  # by rule
         self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
@@ -75,12 +83,20 @@ class Notifier:
         self._loop = BackgroundLoop(
             "notifications",
             self._send_due,
-            lambda: _CHECK_S if self._watches_problems else None,
+            lambda: _CHECK_S if self._watches_problems or self._has_backlog else None,
         )
         node.result_store.listeners.append(self._on_result)
 
     def update(self) -> None:
-        """Applies the configured rules. A rule keeps its backlog unless its URL has changed."""
+        """Applies the configured rules. A rule keeps its backlog, also with a new URL."""
+        with self._backlog_lock:
+            self._save_backlog()
+            self._update_destinations()
+            self._backlog.save(self._unsent())
+        self._loop.wake()
+        self._loop.start()
+
+    def _update_destinations(self) -> None:
         rules = self._node.config.notifications
         sink_set = self._node.result_store.sinks
         destinations = {}
@@ -92,33 +108,60 @@ class Notifier:
 
         for name in rules.keys() - destinations.keys():
             try:
-                writer = NotificationWriter(name, rules[name].url)
+                destinations[name] = self._open(name, rules[name].url)
             except ConfigError as error:  # it came with a shared camera
                 log.error("nothing is sent from this node: %s", error)
                 continue
-            sink = Sink(f"notifications.{name}", writer, Outbox(BACKLOG))
-            sink_set.add(sink)
-            destinations[name] = _Destination(rules[name].url, writer, sink)
+            sink_set.add(destinations[name].sink)
         self._destinations = destinations
         self._unusable_rules = frozenset(rules.keys() - destinations.keys())
         self._node.result_store.service_sinks = [one.sink for one in destinations.values()]
 
-        self._loop.wake()
-        self._loop.start()
+    def _open(self, name: str, url: str) -> _Destination:
+        restored = [one for one in self._backlog.unsent if one.notification.rule == name]
+        relay = None if self._ask_peer is None else Relay(self._node, self._ask_peer).send
+        writer = NotificationWriter(name, url, restored=restored, relay=relay)
+        outbox = Outbox(BACKLOG)
+        for notification, _ in restored:
+            outbox.put(notification.id, "", msgspec.json.encode(notification))
+        return _Destination(url, writer, Sink(f"notifications.{name}", writer, outbox))
+
+    def _unsent(self) -> list[Unsent]:
+        unsent = []
+        for _, writer, sink in self._destinations.values():
+            unsent += writer.unsent(sink.outbox.peek(BACKLOG.records, BACKLOG.bytes))
+        return unsent
+
+    def _save_backlog(self) -> None:
+        with self._backlog_lock:
+            if self._destinations:  # before that, the file's entries are in no outbox
+                self._backlog.save(self._unsent())
+
+    @property
+    def _has_backlog(self) -> bool:
+        outboxes = [one.sink.outbox for one in self._destinations.values()]
+        return bool(self._backlog.unsent) or any(outbox.counts().pending for outbox in outboxes)
 
     def close(self) -> None:
         """Stops. The node closes the sinks."""
         self._loop.stop()
+        self._save_backlog()
 
     def warnings(self) -> list[str]:
         """Returns a warning for each rule whose last image was dropped. Any thread."""
         warnings = [destination.writer.warning for destination in self._destinations.values()]
         return [warning for warning in warnings if warning]
 
-    def unsent_rules(self) -> frozenset[str]:
-        """Returns the rules whose messages reach nobody from this node. Any thread."""
-        destinations = self._destinations.items()
-        return self._unusable_rules | {name for name, one in destinations if one.writer.is_down}
+    def unsent_rules(self) -> dict[str, frozenset[str] | None]:
+        """Returns the rules whose messages reach nobody from this node. Any thread.
+
+        Each has the peers that can send them, or None if the cause is in this node's settings.
+        """
+        rules: dict[str, frozenset[str] | None] = dict.fromkeys(self._unusable_rules)
+        for name, destination in self._destinations.items():
+            if destination.writer.is_down:
+                rules[name] = frozenset(destination.writer.working_peers)
+        return rules
 
     def _on_result(self, result: FrameResult) -> None:
         try:
@@ -187,6 +230,7 @@ class Notifier:
             self._send(*self._unencoded.popleft())
         if self._watches_problems and not self._loop.is_stopped:
             self._check_problems(self._node.config.notifications)
+        self._save_backlog()
 
     def _send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
         if image is not None:

@@ -48,11 +48,13 @@ class Fitness(NamedTuple):
         known: Those that it can tell without running the camera.
         observed: Those that it has found by running it.
         is_working: Its latest frames were analysed.
+        notifying_peers: While it cannot reach a notification service, the only peers that can.
     """
 
     known: int = 0
     observed: int = 0
     is_working: bool = True
+    notifying_peers: frozenset[str] | None = None
 
 
 @dataclass(slots=True)
@@ -64,6 +66,7 @@ class CameraFaults:
         past: Those that it observed when it last ran the camera, at *past_ns*.
         has_worked: It runs the camera, and did so without an observed fault for a while.
         failing_owner: The later owner that has had a *past* fault too.
+        notifying_peers: As in :class:`Fitness`.
     """
 
     present: int = 0
@@ -72,10 +75,12 @@ class CameraFaults:
     past_ns: int = 0
     has_worked: bool = False
     failing_owner: str = ""
+    notifying_peers: frozenset[str] | None = None
 
     def update(
         self, fitness: Fitness, role: CameraRole, claims: Mapping[str, PeerClaim], now_ns: int
     ) -> None:
+        self.notifying_peers = fitness.notifying_peers
         present = fitness.known
         if role.state is ClaimState.RUNNING:
             present |= fitness.observed
@@ -127,6 +132,8 @@ def fitter_node(
         if own.has_worked or age_ns > _RETRY_NS:
             past &= ~own.present  # it may have been repaired, and cannot do worse in that respect
         faults = claim.faults | past
+        if own.notifying_peers is not None and node not in own.notifying_peers:
+            faults |= Fault.NOTIFICATIONS  # a standby sends nothing, so it misses an outage
         if faults < own.present:
             options.append((faults, claim.past_faults, claim.state, rank(camera, node), node))
     return min(options)[-1] if options else None

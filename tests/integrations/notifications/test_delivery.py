@@ -13,6 +13,7 @@ from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification, local_time
 from edgesdk.sinks import webhook
 from edgesdk.sinks.outbox import OutboxEntry
+from edgesdk.support.background import advance_loop_time
 from edgesdk.support.records import encode
 from edgesdk.support.redaction import redact
 
@@ -29,7 +30,7 @@ MATRIX_REPLY = {
 
 class MockService(http.server.ThreadingHTTPServer):
     """Answers as ntfy and Matrix do. *status* takes a request's topic and body, and returns the
-    HTTP status, or None to leave it unanswered. *taken* has those that were not refused."""
+    HTTP status, None to leave it unanswered, or 0 to hang up. *taken* has the accepted ones."""
 
     daemon_threads = True
 
@@ -58,6 +59,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         with suppress(OSError):
             if status is None:
                 self.rfile.read(1)  # until the client gives up
+                return
+            if status == 0:
                 return
             self.send_response(status)
             self.end_headers()
@@ -123,11 +126,12 @@ def test_a_refusing_recipient_is_named_and_catches_up_without_troubling_another(
     assert service.messages("owner") == [f"m{number}" for number in range(7)]
     assert rule.error.startswith("recipient 2 of 2: ")
     assert "blocked" not in rule.error
-    assert len(rule.refusals) == 2
+    assert not rule.refusals
 
     service.status = lambda topic, body: 200
     rule.retry()
-    assert service.messages("blocked") == [f"m{number}" for number in range(2, 7)]
+    (summary,) = service.messages("blocked")
+    assert summary.startswith("m6\n6 earlier")
     assert (len(service.messages("owner")), rule.waiting) == (7, [])
 
 
@@ -151,15 +155,47 @@ def test_an_answer_may_take_longer_than_apprise_allows(service, rule_for, monkey
 
 
 @pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
-def test_a_request_without_an_answer_is_repeated_twice(service, rule_for, url, monkeypatch):
+def test_a_request_without_an_answer_is_not_repeated_at_once(service, rule_for, url, monkeypatch):
     monkeypatch.setattr(apprise_service, "_ANSWER_S", 0.5)
     monkeypatch.setattr(webhook, "_ANSWER_S", 0.5)
     service.status = lambda topic, body: None
     rule = rule_for(url)
     rule.notify("silent", JPEG)
     rule.retry(5)
-    assert len(service.taken) <= 3
-    assert "may have arrived" in rule.refusals[0]
+    assert len(service.taken) <= 2
+    assert (len(rule.waiting), rule.writer.is_down) == (1, False)
+
+
+@pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
+def test_a_long_outage_without_answers_ends_in_one_summary(service, rule_for, url):
+    attempts = []
+    service.status = lambda topic, body: attempts.append(body) or 0
+    rule = rule_for(url)
+    for number in range(8):
+        rule.notify(f"m{number}")
+    for _ in range(360):
+        advance_loop_time(10)
+        rule.retry()
+    assert len(attempts) <= 8 + 11
+
+    service.status = lambda topic, body: 200
+    advance_loop_time(3600)
+    rule.retry()
+    ((_, summary),) = service.taken
+    assert b"7 earlier" in summary
+    assert (rule.waiting, rule.refusals) == ([], [])
+
+
+def test_a_recipient_catches_up_while_another_keeps_refusing(service, rule_for):
+    refusing = {"blocked"}
+    service.status = lambda topic, body: 403 if topic in refusing else 200
+    rule = rule_for("ntfy://{}/owner/other/blocked?mode=private")
+    rule.notify("m0")
+    refusing.add("other")
+    rule.notify("m1")
+    refusing.remove("other")
+    rule.retry(3)
+    assert service.messages("owner") == service.messages("other") == ["m0", "m1"]
 
 
 @pytest.mark.parametrize("url", ["form://{}/x", "matrix://u:p@{}/!r:h?discovery=no&e2ee=no"])

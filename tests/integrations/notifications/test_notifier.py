@@ -21,6 +21,7 @@ from edgesdk.sinks.outbox import Outbox, OutboxLimits
 from edgesdk.support.listen import free_port
 from edgesdk.support.records import encode
 from tests.integrations.home_assistant.mock_camera import PORCH, STREET, MockCamera, people_in
+from tests.integrations.notifications.test_delivery import MockService
 from tests.node.shop import PORCH_ZONE, write_shop
 from tests.waiting import PATIENCE, wait_for
 
@@ -168,6 +169,30 @@ def test_a_camera_that_fails_and_recovers_is_reported(tmp_path, camera, server):
         camera.is_on = True
         wait_for(lambda: server.records[1:], "its end")
     assert [record["event"] for record in server.records[:2]] == ["problem", "resolved"]
+
+
+def test_a_backlog_outlives_a_restart_and_a_corrected_url(tmp_path, camera):
+    def has_failed(node):
+        return node.node.sinks["notifications.phone"].retries
+
+    with closing(MockService()) as service:
+        service.status = lambda topic, body: 403 if topic == "mistyped" else 200
+        url = f"ntfy://{service.address}/owner/mistyped?mode=private"
+        file = write_shop(tmp_path, camera, tables=rule("phone", url))
+        camera.people = [PORCH]
+        with start_node(file) as node:
+            wait_for(lambda: has_failed(node), "the refusal")
+
+        camera.people = []
+        with start_node(file) as node:
+            wait_for(lambda: has_failed(node), "the next refusal")
+            file.write_text(file.read_text().replace("mistyped", "partner"))
+            node.reload()
+            wait_for(lambda: node.node.sinks["notifications.phone"].delivered, "the delivery")
+
+    assert [topic for topic, _ in service.taken] == ["owner", "partner"]
+    (saved,) = tmp_path.rglob("notifications.json")
+    assert json.loads(saved.read_text())["unsent"] == []
 
 
 def test_a_backlog_arrives_as_one_summary(server):

@@ -8,9 +8,11 @@ from datetime import date, timedelta
 
 import pytest
 
+from edgesdk.errors import PeerError
 from edgesdk.history import node_history
+from edgesdk.integrations.notifications import delivery
 from edgesdk.node import fitness_probe
-from edgesdk.node.sharing import node_problems
+from edgesdk.node.sharing import fitness, node_problems
 from tests.integrations.home_assistant.mock_camera import PORCH, STREET
 from tests.integrations.home_assistant.test_publisher import broker, site  # noqa: F401
 from tests.integrations.notifications.test_notifier import WebServer
@@ -89,6 +91,34 @@ def test_an_unusable_standby_is_a_problem_everywhere_until_it_works(nodes, site,
         full_disks.clear()
         wait_for(lambda: notified()[-1] == "resolved" and not alarm(), "the recovery")
         assert notified()[0] == "problem"
+
+
+def test_a_camera_moves_only_to_a_peer_that_can_notify(nodes, monkeypatch):
+    monkeypatch.setattr(fitness, "_MINOR_FAULT_NS", 0)
+    monkeypatch.setattr(delivery, "_RELAY_AFTER_S", 0)
+    monkeypatch.setattr(delivery.NotificationWriter, "longest_pause_s", 0.5)
+    nodes.camera.people = []
+    with closing(WebServer()) as route_of_a, closing(WebServer()) as route_of_b:
+        for name, route in (("a", route_of_a), ("b", route_of_b)):
+            route.status = 503
+            nodes.write(name, nodes.door() + f'notifications.phone.url = "{route.url}"\n')
+            nodes.start(name)
+            nodes.wait_for_owner("a", name)
+        nodes.camera.people = [PORCH]
+        owner = nodes.running["a"].node
+        wait_for(lambda: owner.sinks["notifications.phone"].retries > 6, "the outage")
+        assert nodes.view("a").owner == "a"
+
+        route_of_b.status = 200
+        nodes.wait_for_owner("b", "a", "b")
+        (alarm,) = route_of_b.records
+        assert (alarm["node"], bool(alarm["jpeg"])) == ("a", True)
+
+        nodes.write("c")
+        with pytest.raises(PeerError, match="no such rule"):
+            nodes.ask("c", "b", "notifications.send", json.dumps(alarm).encode())
+        with pytest.raises(PeerError, match="malformed notification"):
+            nodes.ask("a", "b", "notifications.send", 7)
 
 
 def test_counts_reach_a_node_that_joins_later_and_outlive_their_own(nodes):

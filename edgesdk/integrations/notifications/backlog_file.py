@@ -1,0 +1,42 @@
+"""Keeps the notifications that wait for a failing service across a restart."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from edgesdk.integrations.notifications.delivery import Unsent
+from edgesdk.support.files import write_atomically
+from edgesdk.support.stores import read_dispensable_document
+
+log = logging.getLogger(__name__)
+
+_FORMAT = 1
+
+
+class _File(msgspec.Struct, frozen=True):
+    schema: Literal[1] = 1
+    unsent: list[Unsent] = []
+
+
+class BacklogFile:
+    """Holds *unsent* in the node's folder *state*. Raises UsageError if it has a newer format."""
+
+    def __init__(self, state: Path) -> None:
+        self._file = state / "notifications.json"
+        saved = read_dispensable_document(self._file, _File, _FORMAT)
+        self.unsent = [] if saved is None else saved.unsent
+
+    def save(self, unsent: list[Unsent]) -> None:
+        """Writes the file if anything has changed."""
+        if unsent == self.unsent:
+            return
+        self.unsent = unsent
+        data = msgspec.json.encode(_File(unsent=unsent))
+        try:
+            write_atomically(self._file, data, mode=0o600, durable=True)
+        except OSError as error:
+            log.warning("%s cannot be written: %s", self._file, error.strerror)
