@@ -9,11 +9,12 @@ from pathlib import Path
 from edgesdk.cli.agent import install_agent, run_agent
 from edgesdk.cli.init import free_web_address
 from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
-from edgesdk.config import load_config
+from edgesdk.config import Config, load_config
 from edgesdk.errors import UsageError
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
 from edgesdk.node.site.invitation import open_invitation
+from edgesdk.node.site.rejoin import rejoin
 from edgesdk.node.site.setup import (
     cameras_to_share,
     create_cluster,
@@ -56,7 +57,12 @@ def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
     """Joins the cluster of *token*, if any, and runs the node of *file*. Raises EdgeError."""
     if install:
         check_installable()
-    if token is not None:
+    if token is not None and _is_editor(file):
+        rejoined = rejoin(file, JoinToken.parse(token))
+        print(f"{rejoined.editor} has taken over: edit the shared cameras there from now on.")
+        print(f"Removed from {file}: {', '.join(rejoined.removed)}.")
+        print(f"The previous file is {rejoined.backup}. This node keeps its history.", flush=True)
+    elif token is not None:
         new_text = first_config(
             [], file=_quoted(file), web=free_web_address(), keep="", mqtt=None, images=False
         )
@@ -99,6 +105,11 @@ def take_over_site(file: Path, *, is_partial: bool) -> None:
         print(f"Invite {nodes} in that way too. Until then, cameras run in both clusters.")
     if not reload_agent(file):
         print(f"This node is not running. Start it: edgesdk agent --config {_quoted(file)}")
+
+
+def _is_editor(file: Path) -> bool:
+    config = load_config(file, warns=False) if file.exists() else Config()
+    return config.cluster is not None and config.effective_authority is not None
 
 
 def _quoted(file: Path) -> str:

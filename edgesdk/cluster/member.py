@@ -164,6 +164,7 @@ class Member:
         self._has_joined = False
         self._closed = False
         self.node: Node | None = None
+        self.discovery: Discovery | None = None
 
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed from the cluster."""
@@ -178,6 +179,16 @@ class Member:
     def last_address(self, name: str) -> tuple[str, int] | None:
         """Returns where the node *name* was last connected, also before a restart."""
         return None if self._roster is None else self._roster.address_of(name)
+
+    def addresses_of(self, name: str, last_address: tuple[str, int] | None) -> set[tuple[str, int]]:
+        """Returns the *last_address* of a node, and those where another cluster has its *name*."""
+        if last_address is None:
+            return set()
+        addresses = {last_address}
+        for node in () if self.discovery is None else self.discovery.foreign_nodes():
+            if node.node_id == name:
+                addresses.update((host, node.port) for host in node.addresses)
+        return addresses
 
     def _known_nodes(self) -> list[str]:
         """Returns the names of all peers that were ever met and not removed."""
@@ -194,7 +205,6 @@ class Member:
         self._create_transport(node, listen)
         self._has_joined = True
 
-        self.discovery = None
         if self.config.discovery:
             self.discovery = Discovery(
                 self.credentials,

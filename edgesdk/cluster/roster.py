@@ -86,3 +86,14 @@ class Roster:
                 write_atomically(self._file, data)
             except OSError as error:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
+
+
+def former_peers(state: Path, credentials: Credentials) -> dict[str, tuple[str, int] | None]:
+    """Returns the last address of each node that this one has met in its earlier clusters."""
+    addresses = {}
+    for file in state.glob("roster-*.json"):
+        if credentials.fingerprint[:16] not in file.name:
+            saved = read_dispensable_document(file, _RosterFile, _FORMAT, BundleError)
+            for entry in () if saved is None else saved.members.values():
+                addresses[entry.node] = entry.address
+    return addresses

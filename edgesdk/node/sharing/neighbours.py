@@ -71,7 +71,7 @@ class NeighbourDialer(BackgroundLoop):
             return
 
         for node in absent:
-            if (address := member.last_address(node)) is not None:
+            for address in member.addresses_of(node, member.last_address(node)):
                 member.transport.reach(*address)
         peer_lists, _ = member.peer_requests.ask_all(CONNECTED_PEERS, None)
         addresses = {

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from edgesdk.node.sharing.coordinator import Coordinator
 from edgesdk.node.sharing.node_problems import Absence, NodeProblems
 from edgesdk.node.sharing.owner_log import OwnerLog
+from edgesdk.node.sharing.split_site import SplitSite
 from edgesdk.support.snapshot import ListedNodeView, SharedCameraView
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ class SharingReports:
         self.warnings: tuple[str, ...] = ()
         self._member = member
         self._problems = NodeProblems()
+        self._split_site = SplitSite(member, state)
 
     def update(
         self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool, too_old: Container[str]
@@ -48,9 +50,15 @@ class SharingReports:
         problems |= coordinator.others_without_owner(now_ns)
         warnings = [f"camera {camera}: {problem}" for camera, problem in problems.items()]
         absence = partial(self._absence, coordinator, too_old)
-        self.nodes = (
-            {} if is_revoked else self._problems.update(coordinator, views, absence, now_ns)
-        )
+        nodes = {} if is_revoked else self._problems.update(coordinator, views, absence, now_ns)
+        for name, problem in self._split_site.warnings(nodes).items():
+            cameras = nodes[name].cameras if name in nodes else tuple(sorted(views))
+            is_reporter = bool(cameras) and views[cameras[0]].is_reporter
+            nodes[name] = ListedNodeView(
+                cameras=cameras, problems=(problem,), is_fit=False, is_reporter=is_reporter
+            )
+        self.nodes = nodes
+
         for node in self.nodes.values():
             warnings += node.problems
         for warning in warnings:

@@ -15,7 +15,7 @@ from edgesdk.node.sharing.fitness import Fault
 from edgesdk.node.site.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
 from edgesdk.support.listen import is_loopback_url
 
-_BUILT_IN = "edgesdk.programs:"
+BUILT_IN = "edgesdk.programs:"
 
 
 class MergedConfig(NamedTuple):
@@ -162,7 +162,7 @@ class _Merger:
                 )
             return local
 
-        if shared.app.startswith(_BUILT_IN):
+        if shared.app.startswith(BUILT_IN):
             return shared
         if self._own.node.programs:
             isolation = shared.isolation or "process"
@@ -218,5 +218,5 @@ class _Merger:
 
 def _settings(app: ApplicationConfig) -> ApplicationConfig:
     """Returns *app* without what differs between nodes that run the same application."""
-    name = app.app if app.app.startswith(_BUILT_IN) else app.app.rpartition(":")[2]
+    name = app.app if app.app.startswith(BUILT_IN) else app.app.rpartition(":")[2]
     return replace(app, app=name, cameras=None, where=None, isolation=None)

@@ -65,7 +65,7 @@ def take_over(file: Path, *, is_partial: bool = False) -> Takeover:
         )
 
     try:
-        backup = _back_up(file)
+        backup = back_up(file)
         cluster_keys, fingerprint = _authority(own, store)
         is_new_cluster = fingerprint != index.cluster
         if is_new_cluster:
@@ -192,7 +192,7 @@ def _with_site_retention(
     return replace(config, cameras=cameras, history=replace(config.history, results=entry.results))
 
 
-def _back_up(file: Path) -> Path:
+def back_up(file: Path) -> Path:
     backups = (file.with_name(f"{file.name}.{number}.bak") for number in range(1, 10_000))
     backup = next(path for path in backups if not path.exists())
     write_atomically(backup, file.read_bytes(), mode=0o600, durable=True)

@@ -9,8 +9,9 @@ import pytest
 from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
-from edgesdk.errors import UsageError
+from edgesdk.errors import JoinError, UsageError
 from edgesdk.node.site import invitation
+from edgesdk.node.site.rejoin import rejoin
 from edgesdk.node.site.takeover import take_over
 from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
 from tests.waiting import wait_for
@@ -106,6 +107,46 @@ def test_a_takeover_without_the_authority_keeps_the_site_in_a_new_cluster(nodes)
     nodes.start("b")
     nodes.wait_for_owner("b", "b")
     assert nodes.running["b"].node.host.source.site_id() == site_id
+
+
+@pytest.mark.parametrize("keeps_cluster", [False, True])
+def test_a_repaired_editor_is_named_and_rejoins_with_its_own_cameras(nodes, keeps_cluster):
+    start_pair(nodes, nodes.door() + camera(nodes, "till", nodes=()) + RULE.format("old"))
+    file = nodes.folder / "a.toml"
+    with pytest.raises(UsageError, match="not from a node that has taken over"):
+        rejoin(file, JoinToken("127.0.0.1", nodes.ports["b"], bytes(10), bytes(10)))
+    nodes.running["a"].close()
+    nodes.running["b"].close()
+
+    successor = nodes.folder / "b.toml"
+    if keeps_cluster:
+        nodes.write("b", is_editor=True)
+        nodes.authority.remove("a")
+    take_over(successor)
+    successor.write_text(successor.read_text().replace("invalid/old", "invalid/new"))
+    nodes.start("b")
+    if not keeps_cluster:
+        nodes.start("a")
+        wait_for(lambda: "node b is in another cluster" in nodes.warnings("a"), "a's warning")
+        wait_for(lambda: "node a is still in the cluster" in nodes.warnings("b"), "b's warning")
+        assert all("takeover" in nodes.get(name, "/readyz").text for name in "ab")
+        nodes.running["a"].close()
+
+    text = file.read_text()
+    token = JoinToken.parse(
+        invitation.open_invitation(successor, ["door"], "127.0.0.1", nodes.folder / "log")
+    )
+    with pytest.raises(JoinError):
+        rejoin(file, token._replace(secret=bytes(10)))
+    assert rejoin(file, token).backup.read_text() == text
+    assert list(load_config(file).cameras) == ["till"]
+
+    nodes.running["b"].reload()
+    nodes.start("a")
+    nodes.wait_for_owner("b", "a", "b")
+    rules = nodes.running["a"].node.config.notifications.values()
+    assert {rule.cameras: rule.url[-3:] for rule in rules} == {("till",): "old", ("door",): "new"}
+    wait_for(lambda: "cluster" not in nodes.warnings("a") + nodes.warnings("b"), "their end")
 
 
 @pytest.mark.parametrize(("cameras", "name"), [([], "b-2"), (["door"], "b")])
