@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -13,7 +13,6 @@ from edgesdk.capture.onvif import OnvifStream
 from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import StreamProbe, at_host, open_ports
-from edgesdk.node.host.camera_arguments import ALL_CHANNELS
 from edgesdk.support.redaction import redact, redact_url
 
 _ONVIF_TIMEOUT_S = 5.0
@@ -70,7 +69,7 @@ def search_device(
     account: CameraAccount,
     port: int | None = None,
     services: Sequence[str] = (),
-    numbers: Container[int] | None = None,
+    numbers: Collection[int] | None = None,
 ) -> DeviceStreams:
     """Returns the streams of the device at *host*: of all its channels, or those with *numbers*.
 
@@ -104,7 +103,7 @@ _Channels = dict[int, ChannelStreams]
 
 
 class _Search:
-    def __init__(self, host: str, account: CameraAccount, numbers: Container[int] | None) -> None:
+    def __init__(self, host: str, account: CameraAccount, numbers: Collection[int] | None) -> None:
         self.notes: list[str] = []
         self.scope = ""  # why a search without ONVIF may have missed channels, and the remedy
         self._numbers = numbers
@@ -205,7 +204,7 @@ class _Search:
             channels[1] = max(first_by_make.values(), key=lambda channel: bool(channel.substream))
 
         patterns = vendors.channel_patterns(scheme, self._host, port, first_by_make or urls_by_make)
-        numbers = [number for number in filter(self._wants, ALL_CHANNELS) if number not in channels]
+        numbers = [number for number in sorted(self._numbers or ()) if number not in channels]
         if channels:
             self.scope = ""  # of another port
         if self._numbers is None:
