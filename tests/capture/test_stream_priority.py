@@ -116,6 +116,25 @@ def test_a_main_stream_with_rare_keyframes_keeps_the_only_connection(refusal):
             camera.reboot(0, 0)
 
 
+def test_a_silent_main_stream_holds_up_the_sub_stream_only_once_it_has_lacked_room():
+    priority = StreamPriority()
+    priority.main_begins()
+    priority.sub_has_waited(1)
+    assert not priority.may_connect_sub(1)
+    priority.sub_has_waited(3)
+    assert priority.may_connect_sub(3)
+
+    priority.sub_begins()
+    priority.sub_delivers(3)
+    for now_s in (4, 8):
+        priority.main_ended(503, now_s)
+        priority.main_begins()
+    assert priority.must_close_sub
+    priority.sub_ended(0, 8)
+    priority.sub_has_waited(3)
+    assert not priority.may_connect_sub(11)
+
+
 def test_both_streams_return_on_a_poor_link():
     camera = SimulatedCamera(2, 453)
     for _ in range(50):

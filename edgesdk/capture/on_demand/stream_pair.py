@@ -150,9 +150,11 @@ class StreamPair:
                 self._priority.main_begins()
                 return
 
+            start_s = time.monotonic()
             while not self._priority.may_connect_sub(time.monotonic()):
                 self._main_changed.wait(HEARTBEAT_S)
                 self._control.raise_if_stopped()
+                self._priority.sub_has_waited(time.monotonic() - start_s)
             self._priority.sub_begins()
             if not stream.frames and not stream.error:
                 stream.begun_ns = time.monotonic_ns()

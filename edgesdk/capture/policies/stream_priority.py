@@ -19,6 +19,8 @@ _OTHER_CAUSES = (HTTPStatus.UNAUTHORIZED, HTTPStatus.NOT_FOUND)
 _ATTEMPTS_AFTER_CROWDING = 3
 # The camera admits both if the main stream still delivers this long after the sub-stream began to.
 _TOGETHER_S = 1.0
+# Some servers send nothing before a keyframe, so the sub-stream waits no longer for a packet.
+_HEAD_START_S = 2.5
 
 # The first and the longest interval at which the sub-stream makes way for a failing main stream.
 # That interrupts the analysis, so it is rare where the sub-stream is unlikely to be the cause.
@@ -62,6 +64,12 @@ class StreamPriority:
         if self._main_since_s is None:
             return self._lone_status is not None
         return now_s >= self._excluded_until_s
+
+    def sub_has_waited(self, waited_s: float) -> None:
+        """Counts a silent main stream as failed, unless the camera may lack room for both."""
+        may_be_full = self.is_sub_excluded or self._withdrawals or self._crowded_attempts
+        if waited_s >= _HEAD_START_S and self._main_since_s is None and not may_be_full:
+            self._lone_status = 0
 
     def sub_begins(self) -> None:
         self._has_sub_followed = self._main_since_s is not None
