@@ -273,6 +273,7 @@ class CountExchange(NodeService):
             self._send()
 
     def _send_last(self) -> None:
+        self._stopped.update(self._node.pipeline_manager.shared)  # any may have run since a step
         self._note_hours()
         self._send()
 
