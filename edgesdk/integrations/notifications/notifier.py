@@ -33,7 +33,7 @@ from edgesdk.integrations.problems import FailureTracker, StreamName, camera_pro
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
 from edgesdk.sinks.outbox import Outbox
-from edgesdk.support.background import BackgroundLoop, loop_time_ns
+from edgesdk.support.background import BackgroundLoop, failing_loops, loop_time_ns
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.time_units import SECOND
 
@@ -48,7 +48,9 @@ _seldom = ThrottledLogger(log)
 _CHECK_S = 2.0
 _CLOSE_S = 0.2
 _MAX_UNENCODED = 64
-_POOL = ""  # in place of a camera's name
+# In place of a camera's name, which has no colon.
+_POOL = ""
+_TASKS = ":tasks"
 
 
 class _Destination(NamedTuple):
@@ -243,23 +245,26 @@ class Notifier:
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
-        reasons = self._reasons() | self._node_reasons()
+        reasons = self._reasons() | self._node_reasons() | {_TASKS: _task_problems()}
         for change in self._problems.update(rules, reasons, loop_time_ns(), now, self._cameras_of):
-            is_node = change.subject.startswith(NODE_PREFIX)
+            subject = NODE_PREFIX + self._node.name if change.subject == _TASKS else change.subject
+            is_node = subject.startswith(NODE_PREFIX)
             message = f"Problem at {now:%H:%M}: {change.reason}"
             notification = Notification(
                 rule=change.rule,
                 node=self._node.name,
                 time=now,
                 event="problem" if change.reason else "resolved",
-                camera=None if is_node else change.subject or None,
-                title=self._title(change.subject),
+                camera=None if is_node else subject or None,
+                title=self._title(subject),
                 message=message if change.reason else f"Working again at {now:%H:%M}",
             )
             self._send(notification)
         self._notified.save()
 
     def _cameras_of(self, subject: str) -> Sequence[str]:
+        if subject == _TASKS:
+            return [_POOL, *self._node.spec.cameras]
         if not subject.startswith(NODE_PREFIX):
             return [subject]
         view = self._node.host.listed_nodes().get(subject.removeprefix(NODE_PREFIX))
@@ -303,3 +308,8 @@ class Notifier:
         if pool is not None:
             problems[_POOL] = pool.blind or ""
         return problems
+
+
+def _task_problems() -> str:
+    failures = sorted(failing_loops().items())
+    return ". ".join(f"background task {task!r} keeps failing: {error}" for task, error in failures)

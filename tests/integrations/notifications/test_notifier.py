@@ -18,6 +18,7 @@ from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification, local_time
 from edgesdk.sinks import Sink
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.listen import free_port
 from edgesdk.support.records import encode
 from tests.integrations.home_assistant.mock_camera import PORCH, STREET, MockCamera, people_in
@@ -169,6 +170,23 @@ def test_a_camera_that_fails_and_recovers_is_reported(tmp_path, camera, server):
         camera.is_on = True
         wait_for(lambda: server.records[1:], "its end")
     assert [record["event"] for record in server.records[:2]] == ["problem", "resolved"]
+
+
+def test_a_background_task_that_keeps_failing_is_reported(tmp_path, camera, server, request):
+    def about_the_node():
+        return [record for record in server.records if record["title"].startswith("Node ")]
+
+    file = tmp_path / "missing"
+    task = BackgroundLoop("reading", file.read_text, None)
+    request.addfinalizer(task.stop)
+    rules = rule("admin", server.url, 'problems = true\nafter = "0s"\ncameras = ["door"]')
+    with start_node(write_shop(tmp_path, camera, tables=rules)):
+        task.start()
+        (problem,) = wait_for(about_the_node, "the problem", skip_s=0.5)
+        file.touch()
+        (end,) = wait_for(lambda: about_the_node()[1:], "its end", skip_s=0.5)
+    assert "'reading' keeps failing: FileNotFoundError" in problem["message"]
+    assert end["event"] == "resolved"
 
 
 def test_a_backlog_outlives_a_restart_and_a_corrected_url(tmp_path, camera):
