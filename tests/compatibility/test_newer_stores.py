@@ -13,6 +13,7 @@ from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
+from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.pipeline.identities import NodeIdentities, _read_travel
@@ -149,6 +150,11 @@ def test_uploaded_programs(tmp_path: Path) -> None:
         lambda: store.put({"sha256": digest, "size": 1}),
         lambda: store.address(f"program/{digest}/app.py:app"),
     )
+
+
+def test_unsent_notifications(tmp_path: Path) -> None:
+    (tmp_path / "notifications.json").write_text('{"schema": 2}')
+    refused(tmp_path, lambda: BacklogFile(tmp_path))
 
 
 def test_spending(tmp_path: Path) -> None:
