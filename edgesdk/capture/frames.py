@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.geometry import AS_STATED, Geometry
 from edgesdk.core.ring import ColourRange, ColourSpace, FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
 
@@ -78,10 +79,6 @@ _MAX_CONTEXTS = 4  # I420, BGR, a sub-stream's size and a thumbnail
 _MIN_INTERLACED_HEIGHT = 4
 _MILLISECOND = Fraction(1, 1000)
 
-# A pixel aspect ratio beyond this is an error in the stream.
-_MAX_ASPECT = 3.0
-# Pixels that are this close to square are not worth a resize.
-_SQUARE_TOLERANCE = 0.02
 # The bytes of delta_qp in AVVideoBlockParams, behind src_x, src_y, w and h.
 _DELTA_QP = slice(16, 20)
 
@@ -239,9 +236,15 @@ class FrameConverter:
     two were captured at different times. Frames that need no correction have no extra cost.
 
     The fast conversion to BGR is up to four levels too dark. With *accurate* it is rounded.
+
+    Attributes:
+        geometry: The corrections beyond those that the stream states.
+        widened_from: The last frame's encoded size if it was widened by default, or else None.
     """
 
-    def __init__(self, *, accurate: bool = False) -> None:
+    def __init__(self, geometry: Geometry = AS_STATED, *, accurate: bool = False) -> None:
+        self.geometry = geometry
+        self.widened_from: tuple[int, int] | None = None
         self._flags = _SWS_BICUBIC
         if accurate:
             self._flags |= _SWS_ACCURATE_RND | _SWS_FULL_CHR_H_INT
@@ -250,7 +253,7 @@ class FrameConverter:
         self._graph: Graph | None = None
         self._graph_key: tuple[Any, ...] = ()
 
-    def wrap(self, frame: VideoFrame, *, aspect: float = 1.0, qp: int = -1) -> DecodedFrame:
+    def wrap(self, frame: VideoFrame, *, aspect: float = 0.0, qp: int = -1) -> DecodedFrame:
         """Wraps *frame*. Its pixels are converted when it is written.
 
         *aspect* is the pixel aspect ratio (width / height), or 0 if unknown. *qp* overrides the
@@ -261,10 +264,14 @@ class FrameConverter:
         if qp < 0:
             qp = decoder_qp
 
-        width = frame.width
-        if 1 / _MAX_ASPECT <= aspect <= _MAX_ASPECT and abs(aspect - 1) > _SQUARE_TOLERANCE:
-            width = round(width * aspect / 2) * 2  # the nearest even number
-        is_transposed = rotation.startswith("transpose")
+        geometry = self.geometry
+        coded_size = frame.width, frame.height
+        width = geometry.scaled_width(*coded_size, aspect)
+        self.widened_from = coded_size if geometry.widens_by_default(*coded_size, aspect) else None
+
+        if geometry.rotate:
+            rotation = f"{rotation},{_FILTERS_BY_DEGREES[-geometry.rotate]}".lstrip(",")
+        is_transposed = rotation.count("transpose") % 2 == 1
         size = (frame.height, width) if is_transposed else (width, frame.height)
         return self._at_size(frame, rotation, colour_space, colour_range, qp, size)
 
@@ -293,7 +300,7 @@ class FrameConverter:
             qp=qp,
         )
 
-    def pixels(self, frame: VideoFrame, *, aspect: float = 1.0) -> NDArray[np.uint8]:
+    def pixels(self, frame: VideoFrame, *, aspect: float = 0.0) -> NDArray[np.uint8]:
         """Returns *frame* as a new BGR array, (height, width, 3), whose rows may be padded."""
         decoded_frame = self.wrap(frame, aspect=aspect)
         width, height = decoded_frame.size
@@ -425,7 +432,8 @@ def frame_colours(frame: VideoFrame) -> tuple[ColourSpace, ColourRange]:
     return colour_space, _RANGES.get(int(frame.color_range), default_range)
 
 
-_FILTERS_BY_DEGREES = {
+_FILTERS_BY_DEGREES = {  # anticlockwise
+    -270: "transpose=cclock",
     90: "transpose=cclock",
     -90: "transpose=clock",
     180: "hflip,vflip",

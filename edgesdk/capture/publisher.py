@@ -113,6 +113,7 @@ class Publisher:
                 config.incarnations_before,
                 max_pixels=self._source.max_pixels,
                 wait=control.sleep if self._source.lossless else None,
+                geometry=self._source.geometry,
             )
 
     @property

@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
+from edgesdk.capture.geometry import Geometry, parse_aspect
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.support.durations import parse_duration
 from edgesdk.support.redaction import HIDDEN, credentials, redact, split_url
@@ -29,7 +30,8 @@ _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
 _LOGIN = re.compile(r"([^/]*//)?[^/@\s]+:[^@]*@[\w.-]")
-_OPTIONS = re.compile(r"[a-z_]+=[^&]*(&[a-z_]+=[^&]*)*")
+_OPTIONS = re.compile(r"(edge\.)?[a-z_]+=[^&]*(&(edge\.)?[a-z_]+=[^&]*)*")
+_PHOTO_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".avif", ".heic")
 _EXPECTED = (
     "a file, rtsp://, rtsps://, http://, https://, v4l2:/dev/video0, gst:PIPELINE, ring:NAME, "
     "client:NAME or synthetic:"
@@ -110,6 +112,17 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """For a client, the ring in which the supervisor passes its frames to the worker."""
     inlet_sequence: int = 0
     """The last frame in that ring that a previous worker may have read."""
+    rotate: int | None = None
+    """The clockwise rotation in degrees, if the user has set one."""
+    aspect: str = ""
+    """The aspect of :attr:`geometry`, if the user has set one."""
+
+    @property
+    def geometry(self) -> Geometry:
+        """How frames are scaled and rotated."""
+        is_video = self.kind is Kind.FILE and not self.location.lower().endswith(_PHOTO_SUFFIXES)
+        may_be_nvr = is_video or self.is_network_camera
+        return Geometry(self.rotate or 0, self.aspect or ("auto" if may_be_nvr else "stated"))
 
     @property
     def live(self) -> bool:
@@ -230,6 +243,12 @@ def _gstreamer_source(pipeline: str) -> Source:
         raise UsageError(
             "source 'gst:' has no pipeline; expected a pipeline, such as gst:videotestsrc"
         )
+    last_word, options = _split_options(pipeline.split()[-1])
+    if options.keys() & _GEOMETRY_OPTIONS and "://" not in last_word:
+        raise UsageError(
+            "source gst:...: a pipeline has no options rotate and aspect; end it with "
+            "'! videoflip method=clockwise' or '! videoscale ! video/x-raw,width=1920,height=1080'"
+        )
     return _build(Kind.GST, pipeline, "gst:" + redact(pipeline, credentials(pipeline)), {}, {})
 
 
@@ -263,7 +282,7 @@ def _client_source(name: str, options: Mapping[str, str], uri: str) -> Source:
             f"source {redact(uri, credentials(uri))!r}: expected the name of a client's "
             "bundle, such as client:door"
         )
-    return _build(Kind.CLIENT, name, uri, options, {})
+    return _build(Kind.CLIENT, name, uri, options, _GEOMETRY_OPTIONS)
 
 
 def _refuse_mistyped_url(scheme: str, after_scheme: str, uri: str) -> None:
@@ -347,7 +366,8 @@ def _split_options(text: str) -> tuple[str, dict[str, str]]:
     path, question_mark, query = text.rpartition("?")
     # File names may contain '?', so treat the rest as options only if it is key=value pairs.
     if question_mark and _OPTIONS.fullmatch(query):
-        return path, dict(parse_qsl(query, keep_blank_values=True))
+        pairs = parse_qsl(query, keep_blank_values=True)
+        return path, {key.removeprefix(_OPTION_PREFIX): value for key, value in pairs}
     return text, {}
 
 
@@ -429,6 +449,12 @@ def _one_of(*choices: str) -> _OptionParser:
     return parse
 
 
+def _degrees(text: str) -> int:
+    if text not in ("0", "90", "180", "270"):
+        raise ValueError("expected 0, 90, 180 or 270 degrees clockwise")
+    return int(text)
+
+
 def _pixel_format_name(text: str) -> str:
     if not re.fullmatch(r"[a-z0-9_]{1,32}", text):
         raise ValueError("expected the name of a pixel format, such as mjpeg or yuyv422")
@@ -436,7 +462,9 @@ def _pixel_format_name(text: str) -> str:
 
 
 _TIMEOUT = _seconds(0.1, 3600)
+_GEOMETRY_OPTIONS: dict[str, _OptionParser] = {"rotate": _degrees, "aspect": parse_aspect}
 _DECODER_OPTIONS: dict[str, _OptionParser] = {
+    **_GEOMETRY_OPTIONS,
     "timeout": _TIMEOUT,
     "max_pixels": _number(1, 1 << 30),
     "threads": _number(1, 4),

@@ -70,6 +70,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """The worker's process id, or 0 if none is running."""
     length: int = 0
     """The number of frames that a file declares, which may be inexact, or 0 if it is unknown."""
+    widened_from: tuple[int, int] | None = None
+    """The encoded width and height of frames that are widened by default."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -516,6 +516,13 @@ class CaptureSupervisor:
             camera.next_damage_log_at = now + LOG_INTERVAL_S
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
         _log_recording_problem(camera, now)
+        if report.widened_from and report.widened_from != previous.widened_from:
+            log.warning(
+                "camera %s: %dx%d is a half-width mode of NVRs, so its frames are widened; set "
+                "edge.aspect=square in its URI to prevent that",
+                camera.name,
+                *report.widened_from,
+            )
 
     def _handle_exit(self, camera: _Camera, worker: WorkerProcess) -> None:
         """Handles a worker's exit, and restarts it unless its source has ended."""

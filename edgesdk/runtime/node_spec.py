@@ -242,6 +242,8 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
     if camera.substream is not None:
         substream = parse_source(camera.substream)
         if source.is_network_camera and substream.is_network_camera:
+            rotate = source.rotate if substream.rotate is None else substream.rotate
+            substream = replace(substream, rotate=rotate, aspect=substream.aspect or source.aspect)
             return replace(source, substream=substream)
         log.warning("camera %s: substream is ignored unless both streams are RTSP or HTTP", name)
     if camera.idle == "keyframes":

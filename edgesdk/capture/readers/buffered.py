@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock
 from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.geometry import stated_pixel_aspect
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import configure_decoder
@@ -73,13 +74,13 @@ class BufferedReader:
         # A bound method would create a reference cycle that keeps all packets alive.
         self._new_decoder = partial(_new_decoder, source, self.codec, context.extradata)
         self._fps = self._demuxer.frame_rate(self._stream)
-        self._aspect = self._demuxer.pixel_aspect(self._stream)
+        self._aspect = stated_pixel_aspect(self._stream)
         self._parameter_sets = ParameterSets.from_stream(self._stream, source.max_pixels)
         self._size = 0, 0
         self._size_version = -1  # the version of the parameter sets that gave the size; -1 for none
 
         self._clock = ArrivalClock()
-        self._converter = FrameConverter()
+        self.converter = FrameConverter(source.geometry)
         self._buffer = PacketBuffer(self._new_decoder(), self._new_decoder)
         self._display_order = Backlog(getattr(context, "reorder_depth", 0))
         self._undisplayed: dict[HeldPacket, BufferedPacket] = {}
@@ -206,8 +207,8 @@ class BufferedReader:
         except av.error.FFmpegError:
             return
         if frames:
-            if self._aspect == 1.0 and self.codec != "mjpeg":
-                self._aspect = float(decoder.sample_aspect_ratio or 1.0)
+            if self._aspect in (0.0, 1.0) and self.codec != "mjpeg":
+                self._aspect = float(decoder.sample_aspect_ratio or self._aspect)
             self._size = self._wrap(frames[0]).size
             self._size_version = version
 
@@ -217,7 +218,7 @@ class BufferedReader:
 
     def _wrap(self, frame: VideoFrame) -> DecodedFrame:
         self._source.refuse_bomb(frame.width, frame.height)
-        return self._converter.wrap(frame, aspect=self._aspect)
+        return self.converter.wrap(frame, aspect=self._aspect)
 
 
 def _new_decoder(source: Source, codec: str, extradata: bytes | None) -> VideoCodecContext:

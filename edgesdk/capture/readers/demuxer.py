@@ -77,14 +77,6 @@ class Demuxer:
         fps = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
         return fps if 0.0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
 
-    def pixel_aspect(self, stream: VideoStream) -> float:
-        """Returns the width of a pixel of *stream*, over its height."""
-        context = stream.codec_context
-        # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.
-        if context.name == "mjpeg":
-            return 1.0
-        return float(stream.sample_aspect_ratio or context.sample_aspect_ratio or 1.0)
-
     def packets(
         self, stream: VideoStream, batch_ns: Callable[[], int] = lambda: 0
     ) -> Iterator[ReceivedPacket[Packet[Any]]]:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
@@ -74,7 +75,8 @@ class FFmpegReader:
     depend on it, up to the next keyframe. Damaged frames are counted and skipped.
 
     With *copy*, packets go to *recorder* without decoding. With *keys_only*, only keyframes are
-    returned. *qp* selects whether quantisation parameters are measured.
+    returned. *qp* selects whether quantisation parameters are measured. A file that *is_recording*
+    has the geometry of its tag, and not that of *source*.
 
     *defer* is asked at each keyframe whether only keyframes are likely to be needed. From then on
     every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
@@ -95,6 +97,7 @@ class FFmpegReader:
         *,
         copy: bool = False,
         keys_only: bool = False,
+        is_recording: bool = False,
         qp: bool = True,
         defer: Callable[[], bool] = lambda: False,
         sleep: Callable[[float], None] = time.sleep,
@@ -108,7 +111,7 @@ class FFmpegReader:
         self._defer = defer
 
         self._clock = ArrivalClock()
-        self._converter = FrameConverter()
+        self.converter = FrameConverter(source.geometry)
         self._frame_count = 0  # decoded, deferred or skipped
         self._frame_size = 0, 0  # of the last decoded frame
         self._delay_ns = 0  # of the newest packet
@@ -147,6 +150,8 @@ class FFmpegReader:
         self._demuxer = Demuxer(source, sleep)
         try:
             self._stream = self._demuxer.video_stream()
+            if is_recording:
+                self.converter.geometry = recorded_geometry(self._demuxer.container)
             self._read_stream_properties()
             self._decoder = self._create_decoder(keys_only=keys_only)
         except BaseException:
@@ -573,8 +578,8 @@ class FFmpegReader:
 
         self._last_intact_s = time.monotonic()
         self._source.refuse_bomb(frame.width, frame.height)
-        aspect = self._demuxer.pixel_aspect(self._stream)
-        decoded_frame = self._converter.wrap(frame, aspect=aspect, qp=qp)
+        aspect = stated_pixel_aspect(self._stream)
+        decoded_frame = self.converter.wrap(frame, aspect=aspect, qp=qp)
         self._frame_size = decoded_frame.size
 
         place: Any = frame.opaque
@@ -631,7 +636,7 @@ class FFmpegReader:
 
     def close(self) -> None:
         """Closes the file, connection or device. Idempotent."""
-        self._converter.close()
+        self.converter.close()
         self._demuxer.close()
 
 

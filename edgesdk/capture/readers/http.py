@@ -387,6 +387,7 @@ class HttpReader:
         self._defer = defer
         self._bytes_max = max(MIN_IMAGE_LIMIT_BYTES, source.max_pixels * BYTES_PER_PIXEL_MAX)
         self._decoder = ImageDecoder(source)
+        self.converter = self._decoder.converter
         self._damaged_run = 0  # consecutive images
 
         # Both are false until a response has ended, or has delivered a second image.

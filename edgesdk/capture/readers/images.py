@@ -35,7 +35,7 @@ class ImageDecoder:
         self._source = source
         self._decoder = _create_decoder(source, self.codec)
         self._jpeg_check = JpegCheck(source.max_pixels)
-        self._converter = FrameConverter()
+        self.converter = FrameConverter(source.geometry)
 
     def decode(self, data: bytes) -> DecodedFrame | None:
         """Returns None for a damaged image. Raises CaptureError if it exceeds ``max_pixels``."""
@@ -62,13 +62,13 @@ class ImageDecoder:
 
     def wrap(self, video_frame: VideoFrame, qp: int = -1) -> DecodedFrame:
         """Takes a frame that is decoded already, with its mean quantisation if that is known."""
-        frame = self._converter.wrap(video_frame, qp=qp)
+        frame = self.converter.wrap(video_frame, qp=qp)
         self.coded_size = video_frame.width, video_frame.height
         self.size = frame.size
         return frame
 
     def close(self) -> None:
-        self._converter.close()
+        self.converter.close()
 
 
 def still_image_codec(data: bytes) -> str:

@@ -127,7 +127,9 @@ class RecordingReader:
         )
         needs_keyframes_only = all(row["key"] for row in rows_by_time.values())
         try:
-            reader = FFmpegReader(file_source, keys_only=needs_keyframes_only, qp=False)
+            reader = FFmpegReader(
+                file_source, keys_only=needs_keyframes_only, is_recording=True, qp=False
+            )
         except CaptureError as error:
             self.damaged += len(rows_by_time)
             self.note = str(error)

@@ -15,6 +15,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
+from edgesdk.capture.geometry import AS_STATED, TAG_KEY, Geometry, stated_pixel_aspect
 from edgesdk.capture.recording.files import (
     FRAME_ROW,
     FRAMES_FILE,
@@ -100,7 +101,7 @@ class Recorder:
     results. Only :meth:`close` waits for the disk. If the disk fails, or hangs until the queue is
     full, the current file ends: :attr:`error` gives the reason, and :attr:`lost` counts the frames
     until a keyframe starts a new file. For sources that can wait, *wait* is called with a number of
-    seconds while the queue is full.
+    seconds while the queue is full. Files are tagged with *geometry* if it changes their frames.
     """
 
     def __init__(
@@ -110,9 +111,11 @@ class Recorder:
         *,
         max_pixels: int = _MAX_PIXELS,
         wait: Callable[[float], None] | None = None,
+        geometry: Geometry = AS_STATED,
     ) -> None:
         self.size = 0, 0
-        """The width and height of the current file."""
+        """The width and height of the current file, with the geometry of its tag."""
+        self._geometry = geometry
         self._folder = folder
         self._incarnations_before = incarnations_before
         self._max_pixels = max_pixels
@@ -411,7 +414,13 @@ class Recorder:
             not isinstance(stream, tuple) and stream.codec_context.codec.canonical_name == "hevc"
         )
         self._output_stream.time_base = _MICROSECONDS
-        self.size = width, height
+
+        pixel_aspect = 0.0 if isinstance(stream, tuple) else stated_pixel_aspect(stream)
+        geometry = self._geometry.resolved(width, height, pixel_aspect)
+        if geometry != AS_STATED:
+            self._container.metadata[TAG_KEY] = geometry.tag
+            width = geometry.scaled_width(width, height, pixel_aspect)
+        self.size = (height, width) if geometry.rotate in (90, 270) else (width, height)
 
     def _fail(self, error: Exception) -> None:
         self._end_file()

@@ -13,6 +13,7 @@ import cv2
 import numpy as np
 
 from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
+from edgesdk.capture.geometry import Geometry
 from edgesdk.core.limits import available_bytes
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
@@ -100,8 +101,9 @@ class ClipEncoder:
         context.color_range = _LIMITED_RANGE
         return stream
 
-    def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
+    def begin(self, size: tuple[int, int], geometry: Geometry, start_us: int, end_us: int) -> None:
         """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
+        self._converter.geometry = geometry
         width, height = size
         clip_width, clip_height = self._size
         scale = min(clip_width / max(1, width), clip_height / max(1, height))
@@ -116,11 +118,12 @@ class ClipEncoder:
         """Encodes *frame*, which is shown at *tick* of :data:`CLOCK`."""
         space, levels = frame_colours(frame)
         source_range = "JPEG" if levels is ColourRange.FULL else "MPEG"
+        is_rotated = bool(self._converter.geometry.rotate) or is_turned(frame)
         is_unchanged = self._overlay_of is None and self._inner == self._size
-        if is_unchanged and space is self._space and not is_turned(frame):
+        if is_unchanged and space is self._space and not is_rotated:
             frame = _as_yuv(self._scaler, frame, self._size, space, source_range)
         else:
-            is_plain = space in _MATRICES and not (frame.interlaced_frame or is_turned(frame))
+            is_plain = space in _MATRICES and not (frame.interlaced_frame or is_rotated)
             if is_plain and frame.height > self._inner[1]:  # conversion costs more than scaling
                 frame = _as_yuv(self._shrinker, frame, self._inner, space, source_range)
             frame = self._composed(frame, utc_us)

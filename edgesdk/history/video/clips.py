@@ -15,12 +15,13 @@ import av
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.geometry import AS_STATED, TAG_KEY, recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
 from edgesdk.history.video.frame_times import FrameTimes
-from edgesdk.history.video.frames import displayed_size
+from edgesdk.history.video.frames import displayed_size, stated_rotation
 from edgesdk.history.video.open_gop import preceding_gop
 from edgesdk.history.video.overlay import Overlay
 from edgesdk.history.video.reader import open_video
@@ -163,12 +164,13 @@ def segment_of_clip(file: Path, marks: Sequence[tuple[float, float]]) -> VideoSe
     return VideoSegment(file, FrameTimes(rows), first_us, end_us, step_us, size)
 
 
-def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:
-    """Returns codec, width, height and parameter sets of *segment*; None if it is unreadable."""
-    with suppress(CaptureError), open_video(segment.path) as (_, stream):
+def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes, str] | None:
+    """Returns codec, size, parameter sets and geometry tag of *segment*; None if unreadable."""
+    with suppress(CaptureError), open_video(segment.path) as (video, stream):
         context = stream.codec_context
         codec = context.codec.canonical_name
-        return codec, context.width, context.height, context.extradata or b""
+        tag = video.metadata.get(TAG_KEY, "")
+        return codec, context.width, context.height, context.extradata or b"", tag
     return None
 
 
@@ -202,7 +204,7 @@ def write_clip(
     if overlay is not None:
         reason = "to draw boxes"
     elif len(distinct_formats) > 1:
-        reason = "because the camera's resolution or encoder settings change"
+        reason = "because the camera's resolution, rotation or encoder settings change"
     elif codec not in codecs:
         reason = f"because players do not support {codec}"
 
@@ -374,6 +376,25 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
         damaged.append(str(segment.path))
 
 
+def _add_copied_stream(video: Any, path: Path, output: Any) -> None:
+    """Adds a stream like that of *video*, whose header makes players apply its geometry."""
+    source = video.streams.video[0]
+    stream = output.add_stream_from_template(source, opaque=True)
+    stream.time_base = CLOCK
+    if source.codec_context.codec.canonical_name == "hevc":
+        stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
+
+    geometry = recorded_geometry(video)
+    width = geometry.scaled_width(source.width, source.height, stated_pixel_aspect(source))
+    if source.width and (geometry.aspect != AS_STATED.aspect or source.sample_aspect_ratio):
+        stream.codec_context.sample_aspect_ratio = Fraction(width, source.width)
+    if geometry.rotate:
+        stream.set_display_rotation(stated_rotation(path) - geometry.rotate)
+    if geometry != AS_STATED:
+        # Clips of several nodes can be joined by stream copy only if this is equal.
+        output.metadata[TAG_KEY] = f"applied {geometry.tag}"
+
+
 def _copy(
     video: Any, segment: VideoSegment, output: Any, clock: _ClipClock, damaged: list[str]
 ) -> None:
@@ -382,10 +403,7 @@ def _copy(
     for packet in _packets(video, segment, damaged):
         source = video.streams.video[0]
         if not output.streams:
-            stream = output.add_stream_from_template(source, opaque=True)
-            stream.time_base = CLOCK
-            if source.codec_context.codec.canonical_name == "hevc":
-                stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
+            _add_copied_stream(video, segment.path, output)
 
         shown_us = _microseconds(packet.pts, source.time_base)
         decoding_time = packet.pts if packet.dts is None else packet.dts
@@ -420,7 +438,8 @@ def _encode(
         if not has_started:
             has_started = True
             clock.begin(segment, shown_us)
-            encoder.begin(segment.size, captured_us, segment.times.captured_us(segment.end_us))
+            end_us = segment.times.captured_us(segment.end_us)
+            encoder.begin(segment.size, recorded_geometry(video), captured_us, end_us)
         clock.last_tick = max(clock.ticks(shown_us), clock.last_tick + 1)
         encoder.add(frame, clock.last_tick, captured_us)
 

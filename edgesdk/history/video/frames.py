@@ -10,9 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.frames import FrameConverter
+from edgesdk.capture.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import video_name
 from edgesdk.errors import CaptureError
-from edgesdk.history.video.reader import open_video, pixel_aspect, presentation_us, upright_pixels
+from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels
 
 
 def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
@@ -48,7 +49,7 @@ def pixels_in(path: Path, target_us: int) -> NDArray[np.uint8]:
         frames += context.decode(None)
         for frame in frames:
             if frame.pts is not None and presentation_us(frame, stream) == target_us:
-                return upright_pixels(frame, stream)
+                return upright_pixels(frame, stream, recorded_geometry(container))
     raise CaptureError(f"{path}: the frame is missing")
 
 
@@ -63,9 +64,17 @@ def jpeg_of(camera: Path, row: np.void, quality: int = 85) -> bytes:
 
 
 def displayed_size(file: Path) -> tuple[int, int] | None:
-    """Returns the width and height at which a player shows *file*; None if it is unreadable."""
+    """Returns the width and height at which *file* is shown; None if it is unreadable."""
     with suppress(CaptureError), open_video(file) as (container, stream):
         for frame in container.decode(stream):
-            decoded = FrameConverter().wrap(frame, aspect=pixel_aspect(stream))
-            return decoded.width, decoded.height
+            converter = FrameConverter(recorded_geometry(container))
+            return converter.wrap(frame, aspect=stated_pixel_aspect(stream)).size
     return None
+
+
+def stated_rotation(file: Path) -> int:
+    """Returns the degrees by which a player rotates *file* anticlockwise."""
+    with suppress(CaptureError), open_video(file) as (container, stream):
+        for frame in container.decode(stream):
+            return int(frame.rotation)
+    return 0

@@ -8,6 +8,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.capture.geometry import Geometry, stated_pixel_aspect
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
@@ -34,17 +35,12 @@ def open_video(source: Path | str) -> Iterator[tuple[Any, Any]]:
         raise CaptureError(f"{source}: {error}") from None
 
 
-def upright_pixels(frame: Any, stream: Any) -> NDArray[np.uint8]:
+def upright_pixels(frame: Any, stream: Any, geometry: Geometry) -> NDArray[np.uint8]:
     """Returns *frame* as BGR, as capture gives it to a model: rotated, and with square pixels."""
     from edgesdk.capture.frames import FrameConverter
 
-    with closing(FrameConverter()) as converter:
-        return converter.pixels(frame, aspect=pixel_aspect(stream))
-
-
-def pixel_aspect(stream: Any) -> float:
-    # The pixel density in a JPEG header is meant for printing.
-    return 1.0 if stream.codec_context.name == "mjpeg" else float(stream.sample_aspect_ratio or 1)
+    with closing(FrameConverter(geometry)) as converter:
+        return converter.pixels(frame, aspect=stated_pixel_aspect(stream))
 
 
 def presentation_us(packet_or_frame: Any, stream: Any) -> int:

@@ -78,9 +78,9 @@ def _natural_order(path: Path) -> list[Any]:
 
 def at_full_speed(uri: str) -> str:
     """Returns *uri* with ``pace=fast`` if it is a file or scene that sets no pace."""
-    if parse_source(uri).live or re.search(r"[?&]pace=", uri):
+    if parse_source(uri).live or re.search(r"[?&](edge\.)?pace=", uri):
         return uri
-    has_options = re.search(r"[?][a-z_]+=[^?]*$", uri)
+    has_options = re.search(r"[?][a-z_.]+=[^?]*$", uri)
     return f"{uri}{'&' if has_options else '?'}pace=fast"
 
 
@@ -118,4 +118,5 @@ def download_if_finite(uri: str, folder: Path, progress: Progress) -> str:
                     progress(f"fetching {source.redacted}", output.tell() / size)
     except (httpx.HTTPError, OSError) as error:
         raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
-    return f"file:{quote(str(file))}?pace=fast"
+    rotate, aspect = source.geometry
+    return f"file:{quote(str(file))}?pace=fast&rotate={rotate}&aspect={aspect}"
