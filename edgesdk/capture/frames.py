@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.geometry import AS_STATED, Geometry
+from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry
 from edgesdk.core.ring import ColourRange, ColourSpace, FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
 
@@ -242,7 +242,7 @@ class FrameConverter:
         widened_from: The last frame's encoded size if it was widened by default, or else None.
     """
 
-    def __init__(self, geometry: Geometry = AS_STATED, *, accurate: bool = False) -> None:
+    def __init__(self, geometry: CameraGeometry = AS_STATED, *, accurate: bool = False) -> None:
         self.geometry = geometry
         self.widened_from: tuple[int, int] | None = None
         self._flags = _SWS_BICUBIC

@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from edgesdk.capture.geometry import Geometry, parse_aspect
+from edgesdk.capture.readers.geometry import CameraGeometry, parse_aspect
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.support.durations import parse_duration
 from edgesdk.support.redaction import HIDDEN, credentials, redact, split_url
@@ -118,11 +118,11 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The aspect of :attr:`geometry`, if the user has set one."""
 
     @property
-    def geometry(self) -> Geometry:
+    def geometry(self) -> CameraGeometry:
         """How frames are scaled and rotated."""
         is_video = self.kind is Kind.FILE and not self.location.lower().endswith(_PHOTO_SUFFIXES)
         may_be_nvr = is_video or self.is_network_camera
-        return Geometry(self.rotate or 0, self.aspect or ("auto" if may_be_nvr else "stated"))
+        return CameraGeometry(self.rotate or 0, self.aspect or ("auto" if may_be_nvr else "stated"))
 
     @property
     def live(self) -> bool:
@@ -158,6 +158,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
     def refuse_bomb(self, width: int, height: int) -> None:
         """Raises CaptureError if a frame of this size exceeds ``max_pixels``."""
+        if self.aspect:
+            width = max(width, self.geometry.scaled_width(width, height, 0.0))
         if width * height > self.max_pixels:
             prefix = _OPTION_PREFIX if self.is_network_camera else ""
             raise CaptureError(

@@ -60,7 +60,7 @@ def test_only_files_and_scenes_end_and_only_a_fast_pace_is_lossless() -> None:
     [
         ("", "empty"),
         ("ftp://host/x", "unknown scheme 'ftp'"),
-        ("a.mp4?pase=fast", "'pase'; known: decode, fps, loop"),
+        ("a.mp4?pase=fast", "'pase'; known: aspect, decode, fps, loop"),
         ("a.mp4?pace=quick", "expected real or fast"),
         ("a.mp4?loop=maybe", "expected 1 or 0"),
         ("rtsp://host/?edge.transport=pigeon", "expected tcp or udp"),

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock
 from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
-from edgesdk.capture.geometry import stated_pixel_aspect
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import configure_decoder
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
 from edgesdk.capture.readers.ffmpeg_open import capture_error
+from edgesdk.capture.readers.geometry import stated_pixel_aspect
 from edgesdk.capture.readers.packet_buffer import BufferedPacket, PacketBuffer
 from edgesdk.capture.recording.parameter_sets import ParameterSets
 from edgesdk.capture.recording.recorder import Recorder

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, FrameConverter, write_nothing
-from edgesdk.capture.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
@@ -31,6 +30,7 @@ from edgesdk.capture.readers.decoder import (
 )
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
 from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log
+from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError

@@ -15,7 +15,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from edgesdk.capture.geometry import AS_STATED, TAG_KEY, Geometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import AS_STATED, TAG_KEY, CameraGeometry, stated_pixel_aspect
 from edgesdk.capture.recording.files import (
     FRAME_ROW,
     FRAMES_FILE,
@@ -111,7 +111,7 @@ class Recorder:
         *,
         max_pixels: int = _MAX_PIXELS,
         wait: Callable[[float], None] | None = None,
-        geometry: Geometry = AS_STATED,
+        geometry: CameraGeometry = AS_STATED,
     ) -> None:
         self.size = 0, 0
         """The width and height of the current file, with the geometry of its tag."""

@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.readers.geometry import TAG_PREFIX
 from edgesdk.capture.readers.recordings import SELECTED_ROW
 from edgesdk.capture.recording.recorder import hour_folder, video_name
 from edgesdk.errors import EdgeError, HistoryError
@@ -95,7 +96,7 @@ class Helpers:
                 return
 
             try:
-                answer = msgspec.convert(self._ask(node, self._request(piece)), FillAnswer)
+                answer = self._answer_of(node, piece)
             except (EdgeError, msgspec.ValidationError, OSError) as error:
                 log.info("a peer cannot process recordings: %s", error)
                 failures += 1
@@ -123,6 +124,16 @@ class Helpers:
                 self.frames_done += done_row - piece.lead
             if done_row < piece.end:
                 self._put_back(_piece(self._rows, done_row, piece.end))
+
+    def _answer_of(self, node: Any, piece: Piece) -> FillAnswer:
+        """Sends *piece* to *node*. Raises HistoryError if that has analysed the wrong pixels."""
+        request = self._request(piece)
+        answer = msgspec.convert(self._ask(node, request), FillAnswer)
+        if answer.busy or answer.applies_geometry:
+            return answer
+        if any(TAG_PREFIX.encode() in video for video in request["files"].values()):
+            raise HistoryError("it cannot rotate or widen this camera's video; upgrade it")
+        return answer
 
     def _store(self, answer: FillAnswer) -> None:
         by_hour: dict[Path, list[KeptValue]] = {}

@@ -96,13 +96,14 @@ class FillAnswer(msgspec.Struct, frozen=True):
     """Holds the values of a video segment. *busy* means that the node has no capacity for it now.
 
     *done* is the number of completed rows after the lead. A node that is busy with live cameras may
-    not finish a segment in time.
+    not finish a segment in time. Releases up to 0.6 lack *applies_geometry*.
     """
 
     busy: bool = False
     done: int = 0
     values: list[FilledValue] = []
     executions: list[Provenance] = []
+    applies_geometry: bool = False
 
 
 class FillServer:
@@ -413,7 +414,12 @@ class _Collected(BlankHistory):
         values = [
             value for value in self._values if (value.incarnation, value.sequence) in requested
         ]
-        return FillAnswer(done=len(requested), values=values, executions=list(self._executions))
+        return FillAnswer(
+            done=len(requested),
+            values=values,
+            executions=list(self._executions),
+            applies_geometry=True,
+        )
 
     def close(self) -> None:
         pass

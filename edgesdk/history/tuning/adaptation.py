@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.geometry import Geometry
+from edgesdk.capture.readers.geometry import CameraGeometry
 from edgesdk.config import NodeConfig
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.history.store.archive import Archive
@@ -137,7 +137,7 @@ def video_samples(uri: str, max_frames: int) -> Iterator[SampleFrame]:
         step = max(1, (stream.frames or 10 * max_frames) // max_frames)
         for frame in itertools.islice(container.decode(stream), 0, step * max_frames, step):
             utc_ns = round((frame.time or 0) * 1e9) + 1
-            yield SampleFrame(utc_ns, upright_pixels(frame, stream, Geometry(aspect="auto")))
+            yield SampleFrame(utc_ns, upright_pixels(frame, stream, CameraGeometry(aspect="auto")))
 
 
 def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:

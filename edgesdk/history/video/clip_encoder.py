@@ -13,7 +13,7 @@ import cv2
 import numpy as np
 
 from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
-from edgesdk.capture.geometry import Geometry
+from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry
 from edgesdk.core.limits import available_bytes
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
@@ -101,7 +101,13 @@ class ClipEncoder:
         context.color_range = _LIMITED_RANGE
         return stream
 
-    def begin(self, size: tuple[int, int], geometry: Geometry, start_us: int, end_us: int) -> None:
+    def begin(
+        self,
+        size: tuple[int, int],
+        start_us: int,
+        end_us: int,
+        geometry: CameraGeometry = AS_STATED,
+    ) -> None:
         """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
         self._converter.geometry = geometry
         width, height = size

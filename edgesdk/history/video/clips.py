@@ -15,7 +15,12 @@ import av
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.geometry import AS_STATED, TAG_KEY, recorded_geometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import (
+    AS_STATED,
+    TAG_KEY,
+    recorded_geometry,
+    stated_pixel_aspect,
+)
 from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
@@ -439,7 +444,7 @@ def _encode(
             has_started = True
             clock.begin(segment, shown_us)
             end_us = segment.times.captured_us(segment.end_us)
-            encoder.begin(segment.size, recorded_geometry(video), captured_us, end_us)
+            encoder.begin(segment.size, captured_us, end_us, recorded_geometry(video))
         clock.last_tick = max(clock.ticks(shown_us), clock.last_tick + 1)
         encoder.add(frame, clock.last_tick, captured_us)
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.frames import FrameConverter
-from edgesdk.capture.geometry import recorded_geometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import video_name
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels

@@ -31,7 +31,7 @@ _MAX_PIXEL_ASPECT = 3.0
 _SQUARE_TOLERANCE = 0.02
 
 
-class Geometry(NamedTuple):
+class CameraGeometry(NamedTuple):
     """Scales frames to *aspect*, and then rotates them clockwise by *rotate* degrees.
 
     *aspect* is a ratio such as ``16:9``, ``square`` for square pixels, ``stated`` to follow the
@@ -50,11 +50,11 @@ class Geometry(NamedTuple):
     def widens_by_default(self, width: int, height: int, pixel_aspect: float) -> bool:
         return self.aspect == "auto" and not pixel_aspect and (width, height) in _FULL_WIDTHS
 
-    def resolved(self, width: int, height: int, pixel_aspect: float) -> Geometry:
+    def resolved(self, width: int, height: int, pixel_aspect: float) -> CameraGeometry:
         """Replaces ``auto`` by its meaning for such a stream."""
         if self.widens_by_default(width, height, pixel_aspect):
-            return Geometry(self.rotate, f"{_FULL_WIDTHS[width, height]}:{height}")
-        return Geometry(self.rotate) if self.aspect == "auto" else self
+            return CameraGeometry(self.rotate, f"{_FULL_WIDTHS[width, height]}:{height}")
+        return CameraGeometry(self.rotate) if self.aspect == "auto" else self
 
     def scaled_width(self, width: int, height: int, pixel_aspect: float) -> int:
         """Returns the width in square pixels, before any rotation."""
@@ -69,7 +69,7 @@ class Geometry(NamedTuple):
         return max(2, round(width * pixel_aspect / 2) * 2)  # the nearest even number
 
 
-AS_STATED = Geometry()
+AS_STATED = CameraGeometry()
 
 
 def parse_aspect(text: str) -> str:
@@ -87,11 +87,11 @@ def _ratio(text: str) -> float:
     return float(match[1]) / float(match[2]) if match and float(match[2]) else 0.0
 
 
-def recorded_geometry(container: Any) -> Geometry:
+def recorded_geometry(container: Any) -> CameraGeometry:
     """Returns the geometry with which the file in PyAV's *container* was recorded."""
     if match := _TAG.fullmatch(container.metadata.get(TAG_KEY, "")):
         with suppress(ValueError):
-            return Geometry(int(match[1]), parse_aspect(match[2]))
+            return CameraGeometry(int(match[1]), parse_aspect(match[2]))
     return AS_STATED
 
 
