@@ -26,7 +26,7 @@ from hypothesis import HealthCheck, settings
 from edgesdk.capture import supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.cli import main as cli
-from tests import collecting, costs, preloading, waiting
+from tests import collecting, costs, preloading, tls_roots, waiting
 
 # For `benchmarks`. Last, so that edgesdk is the installed one: the checkout's has no native module.
 sys.path.append(str(Path(__file__).parents[1]))
@@ -94,6 +94,7 @@ def without_leftovers() -> Iterator[None]:
     import_path = list(sys.path)  # each loaded application adds its folder
     yield
     sys.path[:] = import_path
+    preloading.close_mock_parent()
 
 
 def cells_model(*, work: int = 0, side: int = SIDE) -> bytes:
@@ -274,11 +275,24 @@ def away_from_the_checkout(tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 @pytest.fixture(scope="session", autouse=True)
+def own_root_for_nested_runs(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A pytest that a test starts would otherwise delete the temporary files of earlier runs."""
+    os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("nested"))
+
+
+@pytest.fixture(scope="session", autouse=True)
 def unchanged_priority() -> Iterator[None]:
     """Commands such as ``ladder`` lower their priority for good. Run in this process, they would
     starve all later tests on a busy machine."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "nice", lambda increment: os.getpriority(os.PRIO_PROCESS, 0))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_root_certificates() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        tls_roots.share(patch)
         yield
 
 

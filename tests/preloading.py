@@ -5,6 +5,9 @@ of ``support.child.python_command``, also within such a process. The result is a
 the caller, with its own command line, environment and descriptors. Any other command starts cold,
 as does one that needs what a fork cannot imitate, and all of a test marked ``cold_start``.
 
+Inference workers that find a vendor's mock through ``PYTHONPATH`` or ``LD_LIBRARY_PATH`` have a
+second parent. It starts with those variables, and imports only what each such worker imports first.
+
 A preloaded command has one child more than a real one: the parent for its own workers.
 """
 
@@ -19,6 +22,7 @@ import inspect
 import os
 import pickle
 import runpy
+import shutil
 import signal
 import socket
 import struct
@@ -49,6 +53,8 @@ PRELOADED = (
 
 _COMMAND_CODE = "from edgesdk.cli.entry import main; main()"
 _WORKER_CODE_PREFIX = "import sys; sys.path = [p for p in sys.path if p]; "
+_INFERENCE_WORKER = "edgesdk.inference.worker_process"
+_SEARCH_PATHS = ("PYTHONPATH", "LD_LIBRARY_PATH")
 _NSENTER_OPTION = "--net="
 # Read once, when Python starts or a library is loaded.
 _STARTUP_VARIABLES = ("PYTHON", "LD_", "LANG", "LC_", "OPENCV_", "OPENBLAS_", "MALLOC_")
@@ -67,6 +73,8 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _execute_child = subprocess.Popen._execute_child
 _EXECUTE_SIGNATURE = inspect.signature(_execute_child)
 _parent: PreloadedParent | None = None
+_mock_parent: PreloadedParent | None = None
+_mock_parent_lock = threading.RLock()
 _kept_alive = []  # this module, and what /proc shows as the command line and the environment
 
 is_enabled = True
@@ -96,15 +104,39 @@ def install() -> None:
     subprocess.Popen._execute_child = _start_child
 
 
-class PreloadedParent:
-    """The caller's end of a parent process, which ends when the caller does."""
+def close_mock_parent() -> None:
+    """Ends the parent of the workers that use mocks, if there is one. Its workers keep running."""
+    global _mock_parent
+    with _mock_parent_lock:
+        if _mock_parent is not None:
+            _mock_parent.close()
+        _mock_parent = None
 
-    def __init__(self, channel: socket.socket | None = None) -> None:
+
+class PreloadedParent:
+    """The caller's end of a parent process, which ends when the caller does.
+
+    It imports *modules*, or by default all of ``PRELOADED``.
+    """
+
+    _lock = threading.Lock()  # shared, because the whole process becomes a subreaper
+
+    def __init__(self, channel: socket.socket | None = None, modules: tuple[str, ...] = ()) -> None:
         self._channel = channel
+        self._modules = modules
         self._process = None
-        self._lock = threading.Lock()
         self._environment = dict(os.environ)
         self._state = _inherited_state(self._environment)
+
+    def has_search_paths_of(self, request: Request) -> bool:
+        wanted = request.environment
+        return all(wanted.get(name) == self._environment.get(name) for name in _SEARCH_PATHS)
+
+    def close(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+            self._process.kill()
+            self._process.wait()
 
     def fork(self, request: Request, descriptors: list[int]) -> int:
         """Returns the pid of the new child; 0 if it has to start cold."""
@@ -135,7 +167,7 @@ class PreloadedParent:
         channel, parents_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with parents_end:
             self._process = subprocess.Popen(
-                [sys.executable, __file__, str(parents_end.fileno())],
+                [sys.executable, __file__, str(parents_end.fileno()), *self._modules],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[parents_end.fileno()],
@@ -175,7 +207,7 @@ def _start_child(process: subprocess.Popen, *arguments: object) -> None:
     if request is not None:
         streams = [options[name] for name in ("p2cread", "c2pwrite", "errwrite")]
         streams = [number if stream == -1 else stream for number, stream in enumerate(streams)]
-        pid = _parent.fork(request, [*streams, *options["pass_fds"]])
+        pid = _fork(request, [*streams, *options["pass_fds"]])
     if not pid:
         _execute_child(process, *arguments)
         return
@@ -184,6 +216,26 @@ def _start_child(process: subprocess.Popen, *arguments: object) -> None:
     process._child_created = True
     pipe_ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
     process._close_pipe_fds(*(options[name] for name in pipe_ends))
+
+
+def _fork(request: Request, descriptors: list[int]) -> int:
+    """Forks from the parent that suits *request*. Returns the pid; 0 if it has to start cold."""
+    global _mock_parent
+    if _parent.has_search_paths_of(request):
+        return _parent.fork(request, descriptors)
+    if not any(_INFERENCE_WORKER in word for word in request.command):
+        return 0
+
+    # A sitecustomize module has to run anew in each process.
+    folders = request.environment.get("PYTHONPATH", "").split(os.pathsep)
+    if any(Path(folder, "sitecustomize.py").exists() for folder in folders):
+        return 0
+
+    with _mock_parent_lock:
+        if _mock_parent is None or not _mock_parent.has_search_paths_of(request):
+            close_mock_parent()
+            _mock_parent = PreloadedParent(modules=(_INFERENCE_WORKER,))
+        return _mock_parent.fork(request, descriptors)
 
 
 def _request_of(options: dict) -> Request | None:
@@ -201,12 +253,15 @@ def _request_of(options: dict) -> Request | None:
     if command[0] == "nsenter" and command[1].startswith(_NSENTER_OPTION):
         network = command[1].removeprefix(_NSENTER_OPTION)
         command = command[2:]
+
+    environment = os.environ if options["env"] is None else options["env"]
+    if command[0] == "edgesdk":
+        command[0] = shutil.which("edgesdk", path=environment.get("PATH", "")) or command[0]
     if command[0] == str(Path(sys.executable).with_name("edgesdk")):
         command = [sys.executable, *command]
     if not _is_preloadable(command):
         return None
 
-    environment = os.environ if options["env"] is None else options["env"]
     return Request(
         command,
         network,
@@ -345,6 +400,7 @@ def _run(request: Request) -> None:
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.orig_argv = request.command
     tempfile.tempdir = None
+    importlib.invalidate_caches()  # a test may have written a mock since the parent started
     words = request.command[1:]
     if words[0] == "-u":
         sys.stdout.reconfigure(line_buffering=True)
@@ -371,9 +427,10 @@ def _run(request: Request) -> None:
 def _preload_and_serve() -> Request:
     del sys.path[0]  # this folder
     gc.disable()
-    for module in PRELOADED:
+    for module in sys.argv[2:] or PRELOADED:
         importlib.import_module(module)
-    sys.modules["edgesdk.cli.main"].command_line({"agent", "run"})  # Typer imports more then
+    if cli := sys.modules.get("edgesdk.cli.main"):
+        cli.command_line({"agent", "run"})  # Typer imports more then
     gc.freeze()  # a collection in a child would copy the shared pages
     gc.enable()
 

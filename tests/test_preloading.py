@@ -54,6 +54,17 @@ def test_the_marker_starts_it_cold(tmp_path):
     assert not describe(python_command(DESCRIBE), tmp_path)["is_preloaded"]
 
 
+@pytest.mark.slow
+def test_an_inference_worker_finds_the_mocks_of_the_moment(tmp_path, monkeypatch):
+    code = "print('edgesdk.inference.worker_process' in sys.modules, __import__(sys.argv[1]).NAME)"
+    for folder, module in (("first", "early"), ("first", "late"), ("second", "early")):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        (tmp_path / folder / f"{module}.py").write_text(f"NAME = {folder!r}")
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path / folder))
+        output = subprocess.check_output(python_command(code, module), text=True)
+        assert output == f"True {folder}\n"
+
+
 def test_a_signal_ends_it():
     with subprocess.Popen(python_command("input()"), stdin=subprocess.PIPE) as process:
         process.terminate()

@@ -26,9 +26,14 @@ REPLACING = (PAGE.parents[1] / "operation/replace-a-machine.md").read_text(encod
 REMOVE, INVITE_AGAIN, JOIN_AGAIN, TAKE_OVER = "\n".join(
     re.findall(r"```sh\n(.*?)\n```", REPLACING, re.S)
 ).splitlines()
-STATUS = (
-    "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/cameras').read().decode())"
-)
+# It runs at every poll, and importing urllib would take most of its time.
+STATUS = r"""import socket
+connection = socket.create_connection(("127.0.0.1", 8080))
+connection.sendall(b"GET /cameras HTTP/1.0\r\nHost: 127.0.0.1:8080\r\n\r\n")
+head, _, body = connection.makefile("rb").read().partition(b"\r\n\r\n")
+if head.split()[1] == b"200":
+    print(body.decode())
+"""
 
 
 class Machine:
