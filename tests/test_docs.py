@@ -172,7 +172,8 @@ def test_the_planners_examples_run_as_printed(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("cmake") or not shutil.which("pkg-config"), reason="no CMake")
-def test_the_c_example_links_as_printed(tmp_path):
+def test_the_c_example_links_as_printed(tmp_path, monkeypatch):
+    monkeypatch.setenv("CCACHE_BASEDIR", str(tmp_path))  # or its paths differ in every run
     assert follow(["docs/reference/c-library.md"], tmp_path) == 2
     assert os.access(tmp_path / "camera", os.X_OK)
 

@@ -20,7 +20,10 @@ def cluster_file(name):
 def run(program, *words, text=None):
     """Returns the output of kubectl or helm, or fails with its error."""
     command = [program, "--kubeconfig", cluster_file("kubeconfig"), *map(str, words)]
-    done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=200)
+    environment = os.environ | {"GOGC": "1000"}  # Go's collector takes a fifth of a short run
+    done = subprocess.run(
+        command, input=text, capture_output=True, text=True, timeout=200, env=environment
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 

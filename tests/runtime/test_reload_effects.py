@@ -1,6 +1,7 @@
 """A reload reports every key that has changed, as applied or as needing a restart."""
 
 import copy
+import functools
 import typing
 
 import msgspec
@@ -141,6 +142,7 @@ def struct_in(kind):
     return next(filter(None, map(struct_in, typing.get_args(kind))), None)
 
 
+@functools.cache
 def declared_effects(table=Config, prefix=""):
     effects = {}
     for field in msgspec.structs.fields(table):
