@@ -205,15 +205,23 @@ def _prepend_import_path(directory: str) -> None:
     conflicting names: two programs may both have a ``tools.py``.
     """
     _application_folders.add(directory)
+    modules = sys.modules.copy()
+    packages = {name.partition(".")[0] for name in modules}
+    conflicts = {package for package in packages if _has_package(directory, package)}
+
     # Located before the path changes, because namespace packages follow it.
-    files = {name: module_location(module) for name, module in sys.modules.copy().items()}
+    files = {}
+    for name, module in modules.items():
+        if name.partition(".")[0] in conflicts:
+            files[name] = module_location(module)
     if directory in sys.path:
         sys.path.remove(directory)
     sys.path.insert(0, directory)
 
     for name, file in files.items():
         belongs_to_other_application = _application_folder_of(file) not in ("", directory)
-        if belongs_to_other_application and _is_shadowed(name, file, directory):
+        own_path = os.path.join(directory, name.partition(".")[0])
+        if belongs_to_other_application and not file.startswith(own_path):
             sys.modules.pop(name, None)
 
 
@@ -226,11 +234,9 @@ def _application_folder_of(file: str) -> str:
     return folder
 
 
-def _is_shadowed(name: str, file: str, directory: str) -> bool:
-    """Returns whether *directory* has its own version of the module *name*, which is at *file*."""
-    package_path = os.path.join(directory, name.partition(".")[0])
-    if file.startswith(package_path):
-        return False
+def _has_package(directory: str, package: str) -> bool:
+    """Returns whether *directory* has a top-level module or folder named *package*."""
+    package_path = os.path.join(directory, package)
     return os.path.exists(f"{package_path}.py") or os.path.isdir(package_path)
 
 
