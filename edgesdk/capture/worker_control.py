@@ -98,11 +98,9 @@ class WorkerControl(threading.Thread):
             self.update_status(codec=codec, damaged=damaged)
 
         converter = getattr(reader, "converter", None)  # only readers that decode have one
-        if converter is not None and converter.widened_from not in (
-            None,
-            self._status.widened_from,
-        ):
-            self.update_status(widened_from=converter.widened_from)
+        widened_from = None if converter is None else converter.widened_from
+        if widened_from not in (None, self._status.widened_from):
+            self.update_status(widened_from=widened_from)
 
     def report_stall(self) -> None:
         """Reports that the source is connected and silent."""
