@@ -112,10 +112,17 @@ class ModelCard:
     @cached_property
     def input_size(self) -> tuple[int, int]:
         """Returns width and height in pixels of the image input of the first variant."""
+        return size_of(self._image_input())
+
+    @property
+    def stretches_images(self) -> bool:
+        """Returns whether an image fills that input, whatever its aspect ratio."""
+        return self._image_input().resize == "stretch"
+
+    def _image_input(self) -> InputTensor:
         if self.backbone is not None:
-            return self.backbone.input_size
-        inputs = self.inputs_of(self.variants[0])
-        return size_of(next(spec for spec in inputs if spec.constant is None))
+            return self.backbone._image_input()
+        return next(spec for spec in self.inputs_of(self.variants[0]) if spec.constant is None)
 
     def inputs_of(self, variant: Variant) -> tuple[InputTensor, ...]:
         return variant.inputs if variant.inputs is not None else self.document.inputs

@@ -177,11 +177,11 @@ def test_a_plan_with_only_the_boxes_of_motion_keeps_a_parked_object():
         assert sorted(map(tuple, detections.boxes.tolist())) == sorted(objects)
 
 
-def test_a_waving_tree_costs_few_regions_and_hides_no_visitor():
+def test_a_waving_twig_costs_few_regions_and_hides_no_visitor():
     planner = RegionPlanner("auto", MODEL)
     counts = []
     for number in range(130):
-        branch = (1500 + 9 * (number % 3), 100, 1530 + 9 * (number % 3), 200)
+        branch = (1500 + 9 * (number % 3), 100, 1530 + 9 * (number % 3), 160)
         people = [walker(number - 120)] if number >= 120 else []
         plan = planner.plan(frame_with([branch, *people], HD), info_of(number, HD))
         found = planner.finish(plan, [mock_detect(people, r.box) for r in plan.regions])
@@ -234,16 +234,21 @@ def test_the_sweep_finds_an_object_that_never_moved():
 
 
 @pytest.mark.parametrize("weather", ["rain", "panning"])
-def test_change_everywhere_falls_back_to_tiles(weather):
+def test_lasting_change_everywhere_gets_the_whole_frame_and_the_tiles_in_turn(weather):
     chance = np.random.default_rng(0)
     scene = np.kron(chance.integers(0, 255, (27, 60), np.uint8), np.ones((40, 40), np.uint8))
     planner = RegionPlanner("auto", MODEL)
-    for number in range(4):
-        image = scene[:, 30 * number * (weather == "panning") :][:, :1920].copy()
+    plans = []
+    for number in range(20):
+        image = scene[:, 24 * number * (weather == "panning") :][:, :1920].copy()
         for x, y in chance.integers(0, HD, (600 * (weather == "rain"), 2)):
             image[y : y + 50, x : x + 5] = 255
-        regions = planner.plan(FrameView(image, "GRAY"), info_of(number, HD)).regions
-        assert regions == Layout((0, 0, *HD), MODEL).tiles()
+        plans.append(planner.plan(FrameView(image, "GRAY"), info_of(number, HD, 5)).regions)
+
+    tiles = Layout((0, 0, *HD), MODEL).tiles()
+    assert plans[:2] == [tiles, tiles]
+    assert all(tiles[-1] in regions and len(regions) <= 2 for regions in plans[2:])
+    assert {one.box for regions in plans[2:] for one in regions} == {tile.box for tile in tiles}
 
 
 def test_auto_is_one_inference_on_a_small_frame():

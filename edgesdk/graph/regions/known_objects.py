@@ -9,15 +9,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.regions.layout import Layout, Region, Target, object_sizes
-from edgesdk.graph.regions.merging import iou, shown_by
+from edgesdk.graph.regions.layout import Box, Layout, Region, Target, object_sizes
+from edgesdk.graph.regions.merging import are_clear, iou, shown_by
 from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.values import Detections
 
 # A detection with this score is *credible*. Weaker ones get no region of their own.
 _CREDIBLE_SCORE = 0.35
-# With this score in the whole area, an object is *clear*: it needs no crop however small it is.
-_CLEAR_SCORE = 0.6
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
 _SAME_PLACE_IOU = 0.5
@@ -59,6 +57,13 @@ class KnownObjects:
         """Returns the objects that were just lost."""
         return [target for target, _ in self._lost]
 
+    @property
+    def clear_boxes(self) -> set[Box]:
+        """Returns the targets' boxes of the objects that the whole area has just shown well."""
+        boxes = self._objects.boxes
+        is_clear = _at_same_place(boxes, self._clear_boxes).any(axis=1)
+        return set(map(tuple, boxes[is_clear].astype(int).tolist()))
+
     def targets(self, motion: MotionMap, sweep_step: int) -> tuple[list[Target], list[Target]]:
         """Returns the objects that move, and those that are overdue."""
         is_credible = self._objects.scores >= _CREDIBLE_SCORE
@@ -66,17 +71,9 @@ class KnownObjects:
         is_moving = self._moving(motion)[is_credible]
         is_overdue = self._overdue(sweep_step)[is_credible]
 
-        targets = _targets_of(boxes)
-        large_size = self._layout.large_size
-        if any(targets[row].size >= large_size for row in np.flatnonzero(is_moving)):
-            # The whole area is examined anyway, and suffices for the objects that it has shown.
-            is_clear = _at_same_place(boxes, self._clear_boxes).any(axis=1)
-            for row in np.flatnonzero(is_clear & is_moving).tolist():
-                targets[row] = targets[row]._replace(size=max(large_size, targets[row].size))
-
         moving_targets = []
         overdue_targets = []
-        for row, target in enumerate(targets):
+        for row, target in enumerate(_targets_of(boxes)):
             if is_moving[row]:
                 moving_targets.append(target)
             elif is_overdue[row]:
@@ -153,7 +150,7 @@ class KnownObjects:
         """Replaces the objects with the *detections* of a newer frame, including repeated ones.
         *whole_detections* are those of the whole area, if that was one of its regions."""
         self._note_lost(detections)
-        self._clear_boxes = whole_detections.boxes[whole_detections.scores >= _CLEAR_SCORE]
+        self._clear_boxes = whole_detections.boxes[are_clear(whole_detections, self._layout)]
 
         steps = np.full(len(detections), sweep_step, np.int64)
         known_rows = self._rows_of(detections)

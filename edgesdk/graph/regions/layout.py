@@ -34,11 +34,14 @@ _MARGIN_OF_TILE = 0.03
 _MARGIN_OF_TARGET = 0.15
 _MAX_MARGIN_OF_TILE = 0.1
 _BORDER_PIXELS = 6
+_WIDE_RATIO = 0.8
 
 MIN_OBJECT_SIZE = 28.0
 """The :func:`object_size` in the model's input from which detectors are reliable: a person of
 about 46 pixels."""
 _TINY_OBJECT_SIZE = 17.0
+# In the model's input. A detector often finds an object whose motion is this long or high.
+_VISIBLE_SIDE = 20.0
 
 
 class Region(NamedTuple):
@@ -57,6 +60,16 @@ class Target(NamedTuple):
     kind: Kind
     size: float = 0.0
     context: Literal["included", "near", "wide"] = "near"
+
+    @property
+    def is_wide_object(self) -> bool:
+        """Whether it has the shape of a vehicle or an animal, and not that of a person."""
+        x1, y1, x2, y2 = self.box
+        return self.kind == "object" and x2 - x1 > _WIDE_RATIO * (y2 - y1)
+
+
+def has_whole_frame(targets: Sequence[Target]) -> bool:
+    return any(target.kind == "frame" for target in targets)
 
 
 def as_detections(regions: Sequence[Region]) -> Detections:
@@ -97,6 +110,10 @@ def object_size(box: Sequence[float]) -> float:
     return math.sqrt(max(0.0, (box[2] - box[0]) * (box[3] - box[1])))
 
 
+def longer_side(box: Sequence[float]) -> float:
+    return max(box[2] - box[0], box[3] - box[1])
+
+
 class Layout:
     """Places regions within *area* (frame pixels) for a model whose input is *model_size* (width,
     height).
@@ -110,6 +127,7 @@ class Layout:
         tile_scale: Its scale.
         is_small: Whether the area is too small to be split.
         large_size: The :func:`object_size` from which an object is found in the whole area.
+        medium_size: The :func:`object_size` from which a high score there can be trusted.
         tiny_size: The :func:`object_size` below which an object is unreliable even in a tile.
     """
 
@@ -124,6 +142,7 @@ class Layout:
             self._size[axis] <= _MAX_UNSPLIT_RATIO * self.tile[axis] for axis in (0, 1)
         )
         self.large_size = MIN_OBJECT_SIZE * self.scale_of(area)
+        self.medium_size = _TINY_OBJECT_SIZE * self.scale_of(area)
         self.tiny_size = _TINY_OBJECT_SIZE * self.tile_scale
 
     def tiles(self, limit: int = MAX_REGIONS) -> list[Region]:
@@ -190,8 +209,7 @@ class Layout:
         """Returns *box* with a margin for movement and for parts that did not move, clipped to
         the area."""
         tile_side = max(self.tile)
-        box_side = max(box[2] - box[0], box[3] - box[1])
-        margin = _MARGIN_OF_TILE * tile_side + _MARGIN_OF_TARGET * box_side
+        margin = _MARGIN_OF_TILE * tile_side + _MARGIN_OF_TARGET * longer_side(box)
         return self.with_margin(box, min(margin, _MAX_MARGIN_OF_TILE * tile_side))
 
     def with_margin(self, box: Sequence[float], margin: float) -> Box:
@@ -202,6 +220,17 @@ class Layout:
         right = min(x2, int(box[2] + margin))
         bottom = min(y2, int(box[3] + margin))
         return left, top, max(right, left + 1), max(bottom, top + 1)
+
+    def small(self, targets: Sequence[Target]) -> list[Target]:
+        """Returns the *targets* for which the whole area is too coarse."""
+        return [target for target in targets if target.size < self.large_size]
+
+    def is_visible(self, box: Box) -> bool:
+        """Returns whether the whole area may show the model an object that moves in *box*.
+
+        Only the longer side counts, because a plain object moves only at its edges.
+        """
+        return longer_side(box) >= _VISIBLE_SIDE * self.scale_of(self.area)
 
     def is_at_border(self, box: Box) -> bool:
         """Returns whether the area's border may cut off an object with this *box*."""

@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.regions.layout import Box, Layout, Region
+from edgesdk.graph.regions.layout import Box, Layout, Region, object_sizes
 from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
 Array = NDArray[Any]
 
+_CLEAR_SCORE = 0.5
 _SAME_OBJECT_IOU = 0.5  # of two boxes from different regions, within the area that both cover
 _DUPLICATE_IOU = 0.65  # of two merged boxes
 _CONTAINED_SHARE = 0.75  # a fragment with this share of its area in another box is a part of that
@@ -39,8 +40,8 @@ class _Candidates(NamedTuple):
         region_boxes: The box of that region.
         is_cut: Whether an edge of that region cuts it.
         is_coarse: Whether that region's resolution is too low for its size.
-        is_superseded: Whether it is cut or coarse, although another region shows all of it well. It
-            is then either found there too, or a misleading fragment.
+        is_superseded: Whether it is cut, or coarse and not clear, although another region shows all
+            of it well. It is then either found there too, or a misleading fragment.
     """
 
     detections: Detections
@@ -110,7 +111,8 @@ def _candidates(
     is_cut = ~_is_inside(detections.boxes, interiors)
     part_scales = np.array([*scales, 0.0])  # a repeated detection is never coarse
     is_coarse = ~layout.suits(part_scales[region_indices], detections.boxes)
-    is_superseded = (is_cut | is_coarse) & shown_by(detections.boxes, regions, scales, layout)
+    is_doubtful = is_cut | (is_coarse & ~are_clear(detections, layout))
+    is_superseded = is_doubtful & shown_by(detections.boxes, regions, scales, layout)
     return _Candidates(detections, region_indices, region_boxes, is_cut, is_coarse, is_superseded)
 
 
@@ -247,6 +249,12 @@ def _redundant(detections: Detections, is_partial: Array) -> Array:
     can_replace = has_same_label & ~is_redundant[worse] & is_worse_credible
     is_redundant[better[is_partial[better] & can_replace & is_better_contained]] = True
     return is_redundant
+
+
+def are_clear(detections: Detections, layout: Layout) -> Array:
+    """Marks the *detections* that need no finer region, even if they are from the whole area."""
+    is_large_enough = object_sizes(detections.boxes) >= layout.medium_size
+    return np.asarray(is_large_enough & (detections.scores >= _CLEAR_SCORE))
 
 
 def shown_by(

@@ -6,23 +6,30 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from edgesdk.graph.regions.layout import Box, Kind, Layout, Region, Target, intersects, union
+from edgesdk.graph.regions.layout import (
+    Box,
+    Kind,
+    Layout,
+    Region,
+    Target,
+    has_whole_frame,
+    intersects,
+    union,
+)
 from edgesdk.graph.regions.mosaics import GUTTER, Mosaic, pack
 from edgesdk.support.time_units import SECOND
 
 # The object_size in a mosaic of an object that is not scaled down: a person of about 60 pixels.
 _OBJECT_SIZE = 36.0
-# Vehicles and animals are wider than this share of their height, and need more pixels.
-_WIDE_RATIO = 0.8
-_WIDE_OBJECT_SIZE = 72.0
+_WIDE_OBJECT_SIZE = 72.0  # vehicles and animals need more pixels
 # The scale grows by this power of an object's size, so that larger objects keep more detail.
 _SCALE_EXPONENT = 0.85
 # Closer views make a detector take posts and signs for people.
 _MIN_SCALE = 1.3
-_NEAR_SIZE = 1.5  # times the size from which an object is found in the whole frame
 _MARGINS = {"included": 0.05, "near": 0.25, "wide": 1.25}  # by Target.context, in object sizes
 # Patches are scaled down further by one of these factors, if that saves a mosaic.
 _SQUEEZES = (1.1, 1.2)
+_SQUEEZES_BESIDE_FRAME = (1.2, 1.5)  # the whole frame shows their objects too, if coarsely
 _USABLE_SHARE = 0.85  # of a mosaic's area, since patches leave gaps
 
 # A model fails on patches if it finds less than this share of the known objects in them again.
@@ -59,8 +66,9 @@ def mosaics_for(targets: Sequence[Target], layout: Layout) -> list[Mosaic]:
     regions = [Region(cut.box, cut.kind) for cut in cuts]
     mosaics = pack(regions, [cut.scale for cut in cuts], layout.model_size)
     if len(mosaics) > 1:
-        for squeeze in _SQUEEZES:
-            squeezed = pack(regions, [squeeze * cut.scale for cut in cuts], layout.model_size)
+        for squeeze in _SQUEEZES_BESIDE_FRAME if layout.whole in regions else _SQUEEZES:
+            scales = [cut.scale * (1 if cut.kind == "frame" else squeeze) for cut in cuts]
+            squeezed = pack(regions, scales, layout.model_size)
             if len(squeezed) < len(mosaics):
                 return squeezed
     return mosaics
@@ -80,19 +88,16 @@ def _has_oversized(cuts: Sequence[_Cut], layout: Layout) -> bool:
 
 
 def _cuts_of(targets: Sequence[Target], layout: Layout) -> list[_Cut]:
-    """Returns a cut for each target. If one is near, the whole frame serves all large ones: it is
-    hardly larger than their patches, and also shows the objects that they partly hide."""
-    if all(target.size < _NEAR_SIZE * layout.large_size for target in targets):
+    """Returns a cut for each target. If the whole frame is one, it serves all large ones."""
+    if not has_whole_frame(targets):
         return [_cut_of(target, layout) for target in targets]
-    cuts = [_cut_of(target, layout) for target in targets if target.size < layout.large_size]
+    cuts = [_cut_of(target, layout) for target in layout.small(targets)]
     return [*cuts, _Cut(layout.area, "frame", layout.scale_of(layout.area))]
 
 
 def _cut_of(target: Target, layout: Layout) -> _Cut:
     size = target.size or _OBJECT_SIZE * layout.tile_scale
-    x1, y1, x2, y2 = target.box
-    is_wide = target.kind == "object" and x2 - x1 > _WIDE_RATIO * (y2 - y1)
-    size_in_mosaic = _WIDE_OBJECT_SIZE if is_wide else _OBJECT_SIZE
+    size_in_mosaic = _WIDE_OBJECT_SIZE if target.is_wide_object else _OBJECT_SIZE
     scale = max(_MIN_SCALE, (size / size_in_mosaic) ** _SCALE_EXPONENT)
     scale = min(scale, layout.scale_of(layout.area))
 

@@ -1,9 +1,9 @@
 """Chooses the regions of each frame of one stream: tiles, motion, known objects and a sweep.
 
-In mode ``auto``, an object is examined again while there is motion at its position, in a region
-that suits its size. Otherwise its last detection is repeated, so a full car park costs no more
-inferences than an empty one. Every few seconds, the *sweep* adds the next tile of the frame, in
-turn. It finds stationary objects, and confirms known ones or finds that they are gone.
+In mode ``auto``, ``coverage.py`` decides which motion must be examined, and ``search.py`` adds
+smaller motion within a budget. The last detection of an object without motion is repeated, so a
+full car park costs no more inferences than an empty one. Every few seconds, the *sweep* adds the
+next tile of the frame. It finds stationary objects, and confirms known ones or finds them gone.
 
 A region is a *crop*, which takes an inference of its own, or a *patch*, which shares a mosaic with
 others.
@@ -21,8 +21,17 @@ import numpy as np
 
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points
+from edgesdk.graph.regions.coverage import required_targets
 from edgesdk.graph.regions.known_objects import KnownObjects
-from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, Target, intersects
+from edgesdk.graph.regions.layout import (
+    MAX_REGIONS,
+    Box,
+    Layout,
+    Region,
+    Target,
+    has_whole_frame,
+    object_sizes,
+)
 from edgesdk.graph.regions.merging import merge
 from edgesdk.graph.regions.mosaics import Mosaic, unpack
 from edgesdk.graph.regions.motion import MotionLocator, MotionMap
@@ -38,8 +47,8 @@ MODES = ("frame", "tiles", "motion", "auto")
 _CELLS_PER_TILE = 80
 # Mode "motion" knows no objects, so one that pauses keeps its region for this long.
 _MOTION_HOLD_NS = 2 * SECOND
-# A change of the whole scene that lasts longer is not a light, but rain or a moving camera.
-_BRIEF_CHANGE_NS = 2 * SECOND
+# A change of the whole scene that recurs within this time is not a light, but rain or a tree.
+_RECURRING_CHANGE_NS = 10 * SECOND
 # A fuller mosaic costs as much as a crop even on a CPU, and the crop shows more context.
 _MAX_SPARSE_SHARE = 0.65
 # A patch that needs a camera's main stream counts as this many more inferences. Otherwise every
@@ -103,6 +112,7 @@ class RegionPlanner:
     *mode* is ``tiles``, ``motion`` or ``auto``. *model_size* is the width and height of the
     model's input, and *keypoint_count* its key points per object. Motion in the polygons *ignore*
     gets no regions. With *packs*, mode ``auto`` plans mosaics where they are cheaper than crops.
+    A model that *stretches* its images gets the whole frame as a crop, where it fills the input.
     Time is capture time. The state starts again when the source reconnects, changes its size or its
     clock goes back.
     """
@@ -115,9 +125,11 @@ class RegionPlanner:
         ignore: Sequence[Points] = (),
         *,
         packs: bool = False,
+        stretches: bool = False,
     ) -> None:
         self.mode = mode
         self._packs = packs
+        self._stretches = stretches
         self._ignore = ignore
         self._model_size = model_size
         self._incarnation = 0
@@ -130,7 +142,8 @@ class RegionPlanner:
         self._layout = Layout(area, self._model_size)
         self._sweep = Sweep(self._layout)
         self._patch_record = PatchRecord()
-        self._change_started_ns: int | None = None  # set while the whole scene changes
+        self._has_begun = False
+        self._changed_ns: int | None = None  # when the whole scene last changed
 
         hold_ns = _MOTION_HOLD_NS if self.mode == "motion" else 0
         cell_side = max(self._layout.tile) / _CELLS_PER_TILE
@@ -193,6 +206,9 @@ class RegionPlanner:
         if motion is None and plan.moving is not None:  # the caller has built the plan
             motion = MotionMap.of_boxes(plan.moving, layout.area)
 
+        if motion is not None:
+            region_detections = _without_coarse_stills(plan, region_detections, motion)
+
         known_objects = self._known_objects
         scales = plan.scales
         step = self._sweep.step
@@ -233,34 +249,46 @@ class RegionPlanner:
         layout = self._layout
         motion = self._motion.step(view, layout.area, now_ns)
         if motion is None:
-            # Large objects change most of the frame by themselves. Without any, it may be rain.
-            if not self._known_objects.has_large_object:
+            if self._note_change(now_ns):
                 return self._plan_after_change(spare_tiles, now_ns)
             motion = MotionMap.everywhere(layout.area)
-        self._change_started_ns = None
 
         moving, overdue = self._known_objects.targets(motion, self._sweep.step)
         moving = _not_ignored(moving, motion)
         objects = [*_not_ignored(self._known_objects.lost, motion), *moving]
-        explained, unexplained = _split_motion(motion.boxes, objects)
+        clear_boxes = self._known_objects.clear_boxes
+        required, unexplained = required_targets(motion.boxes, objects, clear_boxes, layout)
         first_overdue = _not_ignored(overdue, motion)[:1]
 
         # The first object is searched for in a crop, in case the model cannot find it in a patch.
         may_pack = bool(moving) and self._may_pack(now_ns)
         cost_of = partial(_estimated_cost, layout=layout, view=view, may_pack=may_pack)
         targets = self._search.extend(
-            layout, [*explained, *objects, *first_overdue], unexplained, cost_of, now_ns
+            layout, [*required, *first_overdue], unexplained, cost_of, now_ns
         )
-        plan = _cheapest_plan(targets, layout, now_ns, may_pack=may_pack)
+        if self._stretches and has_whole_frame(targets):
+            plan = _cheapest_plan(layout.small(targets), layout, now_ns, may_pack=may_pack)
+            plan = _with_whole_frame(plan)
+        else:
+            plan = _cheapest_plan(targets, layout, now_ns, may_pack=may_pack)
         return plan._replace(moving=motion.boxes, motion=motion)
+
+    def _note_change(self, now_ns: int) -> bool:
+        """Records a frame without located motion. Returns whether that calls for a search."""
+        if not self._has_begun:
+            self._has_begun = True
+            return True
+        if self._known_objects.has_large_object:  # it can change most of the frame by itself
+            return False
+
+        previous_ns = self._changed_ns
+        self._changed_ns = now_ns
+        return previous_ns is None or now_ns - previous_ns >= _RECURRING_CHANGE_NS
 
     def _plan_after_change(self, spare_tiles: int, now_ns: int) -> FramePlan | None:
         """Starts a search, and plans the known objects and the whole area for now. Returns None if
-        this frame can take all tiles, or must because the change goes on."""
-        if self._change_started_ns is None:
-            self._change_started_ns = now_ns
-        is_lasting = now_ns - self._change_started_ns > _BRIEF_CHANGE_NS
-        if is_lasting or spare_tiles >= self._sweep.length - 1:
+        this frame can take all tiles."""
+        if spare_tiles >= self._sweep.length - 1:
             return None
 
         layout = self._layout
@@ -268,9 +296,7 @@ class RegionPlanner:
         everywhere = MotionMap.everywhere(layout.area)
         objects, _ = self._known_objects.targets(everywhere, self._sweep.step)
         plan = _cheapest_plan(objects, layout, now_ns, may_pack=self._may_pack(now_ns))
-        if layout.whole in plan.regions:
-            return plan
-        return plan._replace(regions=[*plan.regions, layout.whole])
+        return _with_whole_frame(plan)
 
     def _may_pack(self, now_ns: int) -> bool:
         return self._packs and self._patch_record.allows_packing(now_ns)
@@ -278,12 +304,35 @@ class RegionPlanner:
     def _with_sweep(self, plan: FramePlan, view: FrameView, spare_tiles: int) -> FramePlan:
         """Adds the regions of the sweep that are due."""
         is_costly = view.reduced is not None and not view.reduced.lacks_detail(plan.finest_scale)
-        due = self._sweep.next_regions(spare_tiles, plan.captured_ns, is_costly=is_costly)
+        is_quick = self._changed_ns == plan.captured_ns and plan.image_count == 1
+        due = self._sweep.next_regions(
+            spare_tiles, plan.captured_ns, is_costly=is_costly, is_quick=is_quick
+        )
         if not due:
             return plan
         planned_boxes = {region.box for region in plan.regions}
         new_regions = [region for region in due if region.box not in planned_boxes]
         return plan._replace(regions=[*plan.regions, *new_regions])
+
+
+def _with_whole_frame(plan: FramePlan) -> FramePlan:
+    if plan.layout.whole in plan.regions:
+        return plan
+    return plan._replace(regions=[*plan.regions, plan.layout.whole])
+
+
+def _without_coarse_stills(
+    plan: FramePlan, region_detections: Sequence[Detections], motion: MotionMap
+) -> list[Detections]:
+    """Leaves small stationary objects to finer regions than the whole area, in which a post can
+    seem a person."""
+    parts = []
+    for region, detections in zip(plan.regions, region_detections, strict=True):
+        if region.kind == "frame":
+            is_resolved = object_sizes(detections.boxes) >= plan.layout.medium_size
+            detections = detections.select(is_resolved | motion.affects(detections.boxes))
+        parts.append(detections)
+    return parts
 
 
 def _not_ignored(targets: Sequence[Target], motion: MotionMap) -> list[Target]:
@@ -313,6 +362,9 @@ def _needed_scale(targets: Sequence[Target], layout: Layout) -> float:
 
 
 def _crops_for(targets: Sequence[Target], layout: Layout) -> list[Region]:
+    if has_whole_frame(targets):
+        return list(dict.fromkeys([*_crops_for(layout.small(targets), layout), layout.whole]))
+
     padded_targets = []
     for target in targets:
         box = target.box if target.context == "included" else layout.padded(target.box)
@@ -330,19 +382,3 @@ def _estimated_cost(
     if view.reduced is not None and view.reduced.lacks_detail(_needed_scale(targets, layout)):
         return share + _MAIN_STREAM_COST
     return share
-
-
-def _split_motion(
-    boxes: Sequence[Box], objects: Sequence[Target]
-) -> tuple[list[Target], list[Box]]:
-    """Returns targets for the *boxes* of motion that touch known *objects*, and the other boxes."""
-    targets = []
-    unexplained = []
-    for box in boxes:
-        sizes = [target.size for target in objects if intersects(box, target.box)]
-        if sizes:
-            # Smaller objects get regions of their own.
-            targets.append(Target(box, "motion", max(sizes), "included"))
-        else:
-            unexplained.append(box)
-    return targets, unexplained

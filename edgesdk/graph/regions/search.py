@@ -1,4 +1,4 @@
-"""Adds targets for motion that no known object explains."""
+"""Searches for small objects in motion that no known object explains."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class MotionSearch:
     order.
 
     The first attempt assumes one object that fills the box. Later ones assume small objects, as in
-    a distant crowd, and become rare unless the motion travels. New motion that is large, or is
-    the only motion, is examined whatever the budget.
+    a distant crowd, and become rare unless the motion travels. New motion in an otherwise
+    still frame is examined whatever the budget.
     """
 
     def __init__(self) -> None:
@@ -63,10 +63,13 @@ class MotionSearch:
         *cost_of* returns the inferences that some targets need.
         """
         self._refill_budget(targets, now_ns)
+        # A place that has yielded an object is an entrance, where the next one is new again.
+        self._sites = [site for site in self._sites if not _has_object(site.box, targets)]
         searches = self._due(unexplained, now_ns)
         if not searches:
             return targets
 
+        is_only_motion = len(unexplained) == 1 and all(one.kind == "frame" for one in targets)
         total_cost = cost_of(targets)
         for box, site in searches:
             is_first_attempt = site.attempts == 0
@@ -76,7 +79,7 @@ class MotionSearch:
 
             cost = max(0, extended_cost - total_cost)
             spendable = self._budget if is_first_attempt else self._budget - _RESERVE_INFERENCES
-            is_urgent = is_first_attempt and (not targets or size >= layout.large_size)
+            is_urgent = is_first_attempt and (not targets or is_only_motion)
             if cost > max(0, spendable) and not is_urgent:
                 continue
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from edgesdk.graph.regions.layout import Layout, Region
-from edgesdk.support.time_units import SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _STEP_NS = 2 * SECOND
+_QUICK_STEP_NS = 300 * MILLISECOND  # while motion does not show where small objects are
 _COSTLY_STEP_NS = 25 * SECOND  # if a main stream is decoded for the sweep alone
 
 
@@ -41,12 +42,16 @@ class Sweep:
         self._unsearched = []
         self._last_step_ns = now_ns
 
-    def next_regions(self, spare_tiles: int, now_ns: int, *, is_costly: bool) -> list[Region]:
+    def next_regions(
+        self, spare_tiles: int, now_ns: int, *, is_costly: bool, is_quick: bool = False
+    ) -> list[Region]:
         """Returns up to *spare_tiles* of a search, or else the next step's region if that is due.
 
-        *is_costly* is whether a main stream would have to be decoded for them.
+        *is_costly* is whether a main stream would have to be decoded for them. With *is_quick*,
+        steps are due several times per second.
         """
-        is_due = now_ns - self._last_step_ns >= (_COSTLY_STEP_NS if is_costly else _STEP_NS)
+        step_ns = _COSTLY_STEP_NS if is_costly else _STEP_NS
+        is_due = now_ns - self._last_step_ns >= (_QUICK_STEP_NS if is_quick else step_ns)
         if not is_due and not (self._unsearched and spare_tiles):
             return []
         self._last_step_ns = now_ns

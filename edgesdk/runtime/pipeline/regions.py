@@ -106,6 +106,7 @@ class RegionControl:
             keypoint_count,
             _ignored_polygons(plan, planned),
             packs=True,
+            stretches=getattr(planned.model, "stretches_images", False),
         )
         self.in_flight = 0
         self.waiting: deque[Callable[[], None]] = deque()

@@ -79,10 +79,11 @@ def test_after_a_missed_deadline_frames_are_refused_until_there_is_room():
 
 
 @pytest.mark.parametrize(("exact", "coarser"), [(False, True), (True, False)])
-def test_auto_uses_fewer_regions_if_one_frame_is_too_much(exact, coarser, caplog):
+def test_auto_uses_fewer_regions_if_one_frame_is_too_much(exact, coarser, caplog, monkeypatch):
     node = MockNode([people("auto", exact=exact)], lossless=False)
     counts = []
-    for number in range(3):  # each frame differs everywhere from the one before
+    monkeypatch.setattr("edgesdk.graph.regions.planner._RECURRING_CHANGE_NS", 0)
+    for number in range(3):  # each frame differs everywhere from the one before, and is tiled
         node.frame([(960 * (number % 2), 0, 960 * (number % 2 + 1), 1080)])
         counts.append(sum(len(request.images) for request in node.pending))
         while node.pending:

@@ -61,7 +61,8 @@ def test_a_moving_object_is_found_while_the_search_waits_for_the_device(clock):
     assert analyse(node, [PARKED]) == 1
     for number in range(4):
         walker = (500 + 8 * number, 400, 530 + 8 * number, 480)
-        assert analyse(node, [PARKED, walker]) == 1
+        # New motion gets the whole frame too, in case it is a part of something large.
+        assert analyse(node, [PARKED, walker]) == (1 if number else 2)
         assert last_boxes(node) == [pytest.approx(walker, abs=2)]
 
 
