@@ -116,6 +116,17 @@ def test_undetected_objects_before_a_plain_background_are_no_motion(size, step):
         assert not motion.moves(np.zeros((0, 4)), info)
 
 
+@pytest.mark.parametrize("lanes", [(250,), (20, 250, 480)])
+def test_undetected_cars_that_drive_together_on_plain_asphalt_are_no_motion(lanes):
+    images = []
+    for step in range(30):
+        road = np.full((1200, 640), 70, np.uint8)
+        for left in lanes:
+            road[25 * step : 25 * step + 280, left : left + 140] = WORLD[:280, :140]
+        images.append(road[400:760])
+    assert set(verdicts(images, still_frames=0)) == {"."}
+
+
 def test_opencv_is_loaded_before_the_first_frame():
     code = (
         "import sys; from edgesdk.graph.operators.view_motion import ViewMotion; "

@@ -2,7 +2,8 @@
 
 Corners of an earlier frame are followed by optical flow, in small copies without their lighting.
 The view has moved if hardly any of them is still in its place. Detected objects are left out, so a
-crowd or a lorry that fills the frame is not taken for a moving view.
+crowd or a lorry that fills the frame is not taken for a moving view. So are places that were plain
+a moment ago: on bare asphalt, all corners belong to passing cars, whether detected or not.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ _STALE_NS = 15 * SECOND  # after a longer gap, the light may have changed everyt
 _HOLD_NS = SECOND  # the view counts as moving for this long afterwards, for the tracks to settle
 _MIN_STILL_NS = SECOND  # a view that has been still for this long is that of a mounted camera
 _RESEMBLANCE_NS = 10 * SECOND  # a change counts only if two frames were alike this recently
+_LANDMARK_NS = 5 * SECOND  # texture that has lasted this long belongs to the scene
 _MAX_PENDING_CHANGES = 64
 _MAX_REMEMBERED_FRAMES = 128
 _NO_BOXES = np.zeros((0, 4))
@@ -56,6 +58,7 @@ _BOX_MARGIN = 5
 _MAX_BRIGHTNESS_RATIO = 2.0
 _MIN_TEXTURE_SHARE = 0.25
 _MIN_CORNERS = 10
+_MIN_CORNER_SPREAD = 0.5  # of the width; corners within less may be one object
 
 # Shares of the corners.
 _MAX_IN_PLACE_SHARE = 0.2  # in a moving view: a clock in the image, or the centre of a zoom
@@ -72,6 +75,7 @@ class _Snapshot:
         samples: Its pixels on the sample grid.
         detail: A grey copy ``[h, w]`` with its local brightness and contrast normalised.
         is_textured: Marks where *detail* has enough texture for corners.
+        plain_ns: When each pixel was last without texture, since the view has stood still.
     """
 
     captured_ns: int
@@ -79,6 +83,7 @@ class _Snapshot:
     samples: NDArray[np.uint8]
     detail: NDArray[np.uint8]
     is_textured: NDArray[np.uint8]
+    plain_ns: NDArray[np.int64]
 
     @classmethod
     def of(cls, view: FrameView, info: FrameInfo, samples: NDArray[np.uint8]) -> _Snapshot:
@@ -89,16 +94,24 @@ class _Snapshot:
         variation = cv2.blur(np.abs(detail), _LIGHT_WINDOW)
         normalised = np.clip(128 + _CONTRAST * detail / (variation + _MIN_TEXTURE), 0, 255)
         is_textured = (variation > _MIN_TEXTURE).astype(np.uint8)
-        stream = _stream_of(info)
-        return cls(info.capture_mono_ns, stream, samples, normalised.astype(np.uint8), is_textured)
+        now_ns = info.capture_mono_ns
+        plain_ns = np.where(is_textured, now_ns - _LANDMARK_NS, now_ns)
+        pixels = normalised.astype(np.uint8)
+        return cls(now_ns, _stream_of(info), samples, pixels, is_textured, plain_ns)
+
+    def inherit_plain_places(self, other: _Snapshot) -> None:
+        """Adds what *other*, a snapshot of the same view, knows of places without texture."""
+        if other.plain_ns.shape == self.plain_ns.shape:
+            self.plain_ns = np.maximum(self.plain_ns, other.plain_ns)
 
     @cached_property
     def corners(self) -> NDArray[np.float32]:
         """Returns the positions ``[n, 2]`` of the best corners to follow, in ``detail``."""
         import cv2
 
+        is_landmark = (self.plain_ns <= self.captured_ns - _LANDMARK_NS).astype(np.uint8)
         corners = cv2.goodFeaturesToTrack(
-            self.detail, _MAX_CORNERS, _CORNER_QUALITY, _CORNER_DISTANCE, mask=self.is_textured
+            self.detail, _MAX_CORNERS, _CORNER_QUALITY, _CORNER_DISTANCE, mask=is_landmark
         )
         return np.asarray(() if corners is None else corners, np.float32).reshape(-1, 2)
 
@@ -201,7 +214,10 @@ class ViewMotion:
 
         if flow is not None and flow.has_moved(_NO_BOXES):
             self._note_change(flow, reference.captured_ns, now_ns)
-        elif not is_incomparable:  # the view is still
+            self._reference = snapshot
+            return
+
+        if not is_incomparable:  # the view is still
             self._last_resemblance_ns = now_ns
             reference_age_ns = now_ns - reference.captured_ns
             if reference_age_ns >= _MIN_STILL_NS:
@@ -209,6 +225,8 @@ class ViewMotion:
             if reference_age_ns < _REFERENCE_NS:
                 return
         self._reference = snapshot or _Snapshot.of(view, info, samples)
+        if not self._is_moving(now_ns):
+            self._reference.inherit_plain_places(reference)
 
     def _note_change(self, flow: _Flow, reference_ns: int, now_ns: int) -> None:
         if flow.is_continuous:
@@ -270,7 +288,10 @@ def _are_comparable(before: _Snapshot, after: _Snapshot) -> bool:
     darker, brighter = sorted([before.samples.mean(), after.samples.mean()])
     has_similar_light = brighter <= _MAX_BRIGHTNESS_RATIO * darker
     has_texture = after.is_textured.sum() >= _MIN_TEXTURE_SHARE * before.is_textured.sum()
-    return bool(len(before.corners) >= _MIN_CORNERS and has_texture and has_similar_light)
+    if len(before.corners) < _MIN_CORNERS:
+        return False
+    is_spread = np.ptp(before.corners[:, 0]) >= _MIN_CORNER_SPREAD * before.detail.shape[1]
+    return bool(is_spread and has_texture and has_similar_light)
 
 
 def _flow(before: _Snapshot, after: _Snapshot, info: FrameInfo) -> _Flow | None:
