@@ -126,12 +126,13 @@ class TrackTable:
         return ids, check_sizes(code, f"{count} detections")
 
     def export(self) -> list[TrackRow]:
-        """Returns all tracks, the oldest first."""
+        """Returns the tracks, the oldest first. The format cannot mark candidates, so has none."""
         filters = np.empty((self._tracker.count, _FILTER_NUMBERS))
         lib.edge_tracker_export(self._tracker, ffi.from_buffer("edge_filter[]", filters))
         return [
             TrackRow(track.id, track.hits, track.label, track.matched, bool(track.lost), numbers)
             for track, numbers in zip(self._tracks, filters.tolist(), strict=False)
+            if not track.candidate
         ]
 
     def restore(self, rows: Sequence[TrackRow], last_id: int) -> None:

@@ -13,12 +13,12 @@ from benchmarks.real_scenes import HEIGHT, RATE, measure, read_scenes, score
 # The most wrong crossings, wrong events and inferences per frame. The frames are not encoded, so
 # the figures may differ a little from the benchmark's. With -s, the test prints them.
 LIMITS = {
-    "cars_above": (4, 3, 0.48),
-    "room": (0, 0, 0.47),
+    "cars_above": (3, 3, 0.81),
+    "room": (0, 0, 0.49),
     "aisle": (0, 0, 1.45),
     "classroom": (0, 0, 1.6),
-    "highway": (1, 0, 1.89),
-    "fireplace": (0, 0, 1.17),
+    "highway": (0, 0, 1.27),
+    "fireplace": (0, 0, 1.43),
 }
 # Another CPU's rounding can move a score across a threshold.
 SPARE_ERRORS = 1  # in all scenes together

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.core.tracks import TrackRow, TrackTable
 from edgesdk.graph.frames import FrameInfo
@@ -47,6 +48,7 @@ _PEOPLE = frozenset({"person", "pedestrian", "rider", "cyclist"})
 # The IoU from which two boxes are one object. Unrelated classes may be an object and its part.
 _DUPLICATE_IOU_IN_GROUP = 0.7
 _DUPLICATE_IOU_UNRELATED = 0.9
+_SECOND_CLASS_WEIGHT = 0.5  # the two scores of one object are not independent evidence
 _MAX_COMPARED = 500  # the best boxes of a frame; the cost is quadratic
 
 
@@ -73,13 +75,15 @@ class ByteTrack:
     the time since the last frame. A new track's velocity is very uncertain: several of its sizes
     per second. Close matches are made before long jumps. As in ByteTrack (Zhang et al.,
     "Multi-Object Tracking by Associating Every Detection Box", ECCV 2022), weak detections continue
-    tracks and start none. Matches are within one class, or one group of classes that detectors
+    tracks but make none. Matches are within one class, or one group of classes that detectors
     confuse, except for a detection at the position of a missing track of another class.
 
     - A track expires after a span of capture time rather than a number of frames, but not before
       three consecutive misses, unless it has left the frame. Time without analysed frames does not
       count, unless the object's own motion has carried it away meanwhile.
     - An object that is detected in two classes has one track.
+    - A track is confirmed by its scores over several frames or by travelling, and not while it
+      seems to be a part of another; see native/kernels/src/confirmation.c.
     - Ids are assigned on confirmation, so that they count tracks.
     - When the source reconnects, only tracks that stood still continue. All continue when the
       stream migrates between nodes.
@@ -155,10 +159,10 @@ class ByteTrack:
         self._last_interval_ns = elapsed_ns
         lost_ns = max(self._lost_ns, _MIN_LOST_FRAMES * frame_interval_ns)
 
-        detections = without_duplicates(detections)
+        detections, group_scores = _merge_duplicates(detections)
         previous_last_id = self._tracks.last_id
         ids, tracked_count = self._tracks.step(
-            grouped(detections),
+            grouped(detections, group_scores),
             info.capture_mono_ns,
             elapsed_ns,
             lost_ns,
@@ -224,15 +228,17 @@ def _check_rows(rows: list[TrackRow], last_id: int) -> None:
         raise ValueError("the state has boxes with impossible coordinates")
 
 
-def grouped(detections: Detections) -> Detections:
-    """Returns *detections* with one label id for each group of classes that detectors confuse."""
+def grouped(detections: Detections, scores: NDArray[np.float32] | None = None) -> Detections:
+    """Returns *detections* with one label id for each group of classes that detectors confuse, and
+    with the *scores* of these groups."""
     if _GROUPS.keys().isdisjoint(map(str.lower, detections.labels)):
         return detections
     pairs = zip(detections.labels, detections.label_ids.tolist(), strict=False)
     label_ids = [_GROUPS.get(label.lower(), label_id) for label, label_id in pairs]
     if len(label_ids) != len(detections.label_ids):  # a custom operator gave no labels
         return detections
-    return replace(detections, label_ids=np.array(label_ids, np.int32))
+    scores = detections.scores if scores is None else scores
+    return replace(detections, scores=scores, label_ids=np.array(label_ids, np.int32))
 
 
 def without_duplicates(detections: Detections) -> Detections:
@@ -243,8 +249,17 @@ def without_duplicates(detections: Detections) -> Detections:
 
     A person is never a duplicate of anything else: a rider's box may equal the bicycle's.
     """
+    remaining, _ = _merge_duplicates(detections)
+    return remaining
+
+
+def _merge_duplicates(detections: Detections) -> tuple[Detections, NDArray[np.float32]]:
+    """Returns :func:`without_duplicates`, and each box's score for its group of classes.
+
+    A van's score is divided between a car and a truck, and may be too low for a track in both.
+    """
     if len(set(detections.labels)) < 2:
-        return detections
+        return detections, detections.scores
 
     rows = np.argsort(-detections.scores, kind="stable")[:_MAX_COMPARED]
     boxes = detections.boxes[rows]
@@ -253,6 +268,7 @@ def without_duplicates(detections: Detections) -> Detections:
         overlaps = np.triu(iou(boxes[:, None], boxes[None]), 1)
 
     is_retained = np.ones(len(detections), bool)
+    second_scores = np.zeros_like(detections.scores)
     for better, worse in np.argwhere(overlaps >= _DUPLICATE_IOU_IN_GROUP).tolist():
         labels = {detections.labels[rows[better]].lower(), detections.labels[rows[worse]].lower()}
         if labels & _PEOPLE:
@@ -265,4 +281,10 @@ def without_duplicates(detections: Detections) -> Detections:
         classes_differ = len(labels) == 2
         if is_same_object and classes_differ and is_retained[rows[better]]:
             is_retained[rows[worse]] = False
-    return detections if is_retained.all() else detections.select(is_retained)
+            if groups[better] == groups[worse] and not second_scores[rows[better]]:
+                second_scores[rows[better]] = detections.scores[rows[worse]]
+
+    if is_retained.all():
+        return detections, detections.scores
+    scores = detections.scores + _SECOND_CLASS_WEIGHT * second_scores * (1 - detections.scores)
+    return detections.select(is_retained), scores[is_retained]

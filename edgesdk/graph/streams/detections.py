@@ -187,15 +187,18 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             high: Detections with at least this score are matched first. If neither this nor
                 *start* is given, they are the thresholds of the detector's card, or 0.5 and 0.6.
             low: Detections with a score from *low* to *high* can only continue a track.
-            start: The minimum score that starts a track.
+            start: The score that an object needs once to get a track. Its path is followed from 0.7
+                times *high*, so a line that it crosses before that counts too.
             overlap: The IoU times score from which a detection continues a track, even if the
                 shape of its box has changed abruptly. Other matches need no overlap.
             lost: The capture time for which an undetected track is retained, or three frames if
                 that is longer. An object that was stationary for 2 s or more is retained at its
                 position for three times as long as it stood, up to 15 times *lost* and at most 30
                 s. Only analysed frames count, not those that were held, skipped or dropped.
-            confirm: The number of frames that confirm a new track, with at most one miss between
-                two. Tracks in the stream's first frame are confirmed immediately.
+            confirm: The number of scores from *high* that confirm a new track, with at most one
+                miss between two detections. Slightly lower scores count in part, and any score
+                counts if the object has travelled its own size. A box within another track needs
+                more. With 1, and in the stream's first frame, tracks are confirmed immediately.
             moving_camera: Go on counting while the whole view moves, as for a camera on a vehicle
                 or above a conveyor belt. By default, counting is suspended while a camera pans.
 

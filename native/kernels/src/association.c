@@ -20,7 +20,14 @@ enum measure {
     AT_PLACES,  /* stationary tracks, including dormant ones, by IoU with their places */
 };
 
+enum tracks {
+    CONFIRMED,
+    STARTED,    /* also the unconfirmed ones that have had the score `start` */
+    CANDIDATES, /* the others */
+};
+
 struct pass {
+    enum tracks tracks;
     enum measure measure;
     bool takes_weak; /* detections from the score `low`, instead of from `high` */
     double limit;    /* that a cost must stay below, or an IoU must exceed */
@@ -87,6 +94,12 @@ static int32_t list_detections(struct matcher *m)
 
 static bool takes_part(const struct matcher *m, const edge_track *track)
 {
+    bool is_candidate = track->candidate != 0;
+    if (is_candidate != (m->pass.tracks == CANDIDATES) ||
+        (m->pass.tracks == CONFIRMED && track->id == 0)) {
+        return false;
+    }
+
     bool stationary = edge_place_is_stationary(&track->place);
     if (m->pass.measure == AT_PLACES) {
         return stationary;
@@ -159,13 +172,11 @@ void edge_associate(edge_tracker *tracker, const edge_tracker_frame *frame, int3
 
     /* Close matches come first, so that a long jump cannot take a detection from its track. */
     const struct pass passes[] = {
-        {BY_COST, false, NEAR_COST},
-        {BY_COST, true, NEAR_COST},
-        {ANY_CLASS, false, SAME_PLACE},
-        {AT_PLACES, false, PLACE_OVERLAP},
-        {BY_COST, false, FAR_COST},
-        {BY_COST, true, WEAK_COST},
-        {BY_OVERLAP, false, tracker->overlap},
+        {CONFIRMED, BY_COST, false, NEAR_COST},     {STARTED, BY_COST, false, NEAR_COST},
+        {STARTED, BY_COST, true, NEAR_COST},        {STARTED, ANY_CLASS, false, SAME_PLACE},
+        {STARTED, AT_PLACES, false, PLACE_OVERLAP}, {STARTED, BY_COST, false, FAR_COST},
+        {STARTED, BY_COST, true, WEAK_COST},        {STARTED, BY_OVERLAP, false, tracker->overlap},
+        {CANDIDATES, BY_COST, false, WEAK_COST},    {CANDIDATES, BY_COST, true, WEAK_COST},
     };
     for (size_t i = 0; i < sizeof passes / sizeof *passes; i++) {
         match(&m, passes[i], arena);

@@ -135,8 +135,11 @@ void edge_tracker_import(edge_tracker *tracker)
         edge_filter_box(&track->filter, box);
         track->place = edge_place_start(box, track->matched);
         track->misses = track->lost != 0;
+        track->evidence = 1;
+        track->candidate = false;
         memcpy(track->first_box, box, sizeof box);
         memcpy(track->strong_box, box, sizeof box);
+        memcpy(track->whole_box, box, sizeof box);
         if (was_stationary(track)) {
             track->place.since = time_minus(track->matched, LONGEST);
         }

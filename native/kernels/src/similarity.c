@@ -39,6 +39,12 @@ double edge_iou(const double a[4], const double b[4])
     return shared / (joined < 1e-9 ? 1e-9 : joined);
 }
 
+double edge_contained_share(const double a[4], const double b[4])
+{
+    double shared = shared_extent(a, b) * shared_extent(a + 1, b + 1);
+    return shared > 0 ? shared / fmin(area(a), area(b)) : 0;
+}
+
 struct outline edge_outline_of(const double box[4])
 {
     double width = box_side(box, 0), height = box_side(box, 1);

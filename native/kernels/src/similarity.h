@@ -14,6 +14,9 @@ struct outline edge_outline_of(const double box[4]);
 
 double edge_iou(const double a[4], const double b[4]);
 
+/* Returns the share of the smaller box that lies in the other. */
+double edge_contained_share(const double a[4], const double b[4]);
+
 /* Returns the negative log likelihood that `box` shows the object of `track`, whose predicted box
  * has the outline `expected`. It is about 0 for a perfect match, and grows with the distance in
  * sizes of the object, so the boxes need not overlap. Any result from `limit` up may stand for a

@@ -1,5 +1,6 @@
 /* The life of tracks: they are predicted, updated or started, confirmed, and forgotten. */
 #include "association.h"
+#include "confirmation.h"
 #include "filter.h"
 #include "place.h"
 #include "similarity.h"
@@ -72,12 +73,12 @@ static bool has_ended(const edge_tracker *tracker, const edge_track *track,
     return (double)time_minus(frame->now, track->matched) > allowed || has_left_frame(track, frame);
 }
 
-static void forget(edge_tracker *tracker, const edge_tracker_frame *frame)
+static void forget(edge_tracker *tracker, const edge_tracker_frame *frame, bool keeps_candidates)
 {
     uint32_t kept = 0;
     for (uint32_t i = 0; i < tracker->count; i++) {
         const edge_track *track = &tracker->tracks[i];
-        if (has_ended(tracker, track, frame)) {
+        if (has_ended(tracker, track, frame) || (track->candidate && !keeps_candidates)) {
             continue;
         }
         if (kept != i) {
@@ -107,6 +108,7 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
         .matched = frame->now,
         .filter = edge_filter_start(box),
         .place = edge_place_start(box, frame->now),
+        .candidate = true,
     };
     memcpy(track->first_box, box, sizeof track->first_box);
     memcpy(track->strong_box, box, sizeof track->strong_box);
@@ -139,41 +141,61 @@ static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32
         bool is_strong = frame->scores[i] >= tracker->high;
         if (track_of[i] != UNMATCHED) {
             continue_track(&tracker->tracks[track_of[i]], box, frame->now, is_strong);
-        } else if (box != NULL && is_strong && frame->scores[i] >= tracker->start) {
+        } else if (box != NULL && edge_is_worth_following(tracker, frame->scores[i])) {
             track_of[i] = (int32_t)tracker->count;
             start_track(tracker, frame, i);
+        }
+        if (track_of[i] != UNMATCHED) {
+            edge_add_evidence(tracker, &tracker->tracks[track_of[i]], box, frame->scores[i]);
         }
     }
 }
 
-static void confirm(edge_tracker *tracker)
+static void confirm(edge_tracker *tracker, const edge_tracker_frame *frame)
 {
+    bool is_immediate = frame->first || tracker->confirm <= 1;
     for (uint32_t i = 0; i < tracker->count; i++) {
         edge_track *track = &tracker->tracks[i];
-        if (track->id == 0 && track->hits >= tracker->confirm) {
+        if (track->id != 0 || track->lost) {
+            continue;
+        }
+        if (is_immediate ? !track->candidate : edge_review_track(tracker, track)) {
             track->id = ++tracker->last_id;
         }
     }
+}
+
+static bool has_room(const edge_tracker *tracker, uint64_t total, size_t scratch_bytes)
+{
+    return total <= tracker->capacity && total <= EDGE_TRACKER_MAX &&
+           scratch_bytes >= (total + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH;
+}
+
+static uint32_t count_candidates(const edge_tracker *tracker)
+{
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < tracker->count && i < tracker->capacity; i++) {
+        count += tracker->tracks[i].candidate != 0;
+    }
+    return count;
 }
 
 int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, int64_t *ids,
                       void *scratch, size_t scratch_bytes)
 {
     uint64_t total = (uint64_t)tracker->count + frame->count;
-    if (total > tracker->capacity || total > EDGE_TRACKER_MAX ||
-        scratch_bytes < (total + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH) {
+    bool keeps_candidates = has_room(tracker, total, scratch_bytes);
+    if (!keeps_candidates && !has_room(tracker, total - count_candidates(tracker), scratch_bytes)) {
         return -EINVAL;
     }
     struct arena arena = {scratch};
     int32_t *track_of = arena_take(&arena, frame->count, sizeof(int32_t));
     skip_unobserved(tracker, frame);
     predict(tracker, frame->elapsed);
-    forget(tracker, frame);
+    forget(tracker, frame, keeps_candidates);
     edge_associate(tracker, frame, track_of, arena);
     update(tracker, frame, track_of);
-    if (frame->count > 0) {
-        confirm(tracker);
-    }
+    confirm(tracker, frame);
     int tracked = 0;
     for (uint32_t i = 0; i < frame->count; i++) {
         ids[i] = track_of[i] == UNMATCHED ? 0 : tracker->tracks[track_of[i]].id;

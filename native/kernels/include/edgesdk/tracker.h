@@ -50,14 +50,17 @@ typedef struct edge_track {
     double unseen_seconds; /* for which the filter has predicted since the last match */
     double first_box[4];   /* where it was first detected, which may be before it had an id */
     double strong_box[4];  /* where it last had a score of at least `high` */
+    double whole_box[4];   /* its largest box here, since a detector may report only a part */
+    double evidence;       /* what its scores are worth, in strong ones */
+    int32_t candidate;     /* whether it has never had the score `start` */
 } edge_track;
 
 typedef struct edge_tracker {
     double high, low; /* the lowest scores of strong detections, and of weak ones */
-    double start;     /* the lowest score that starts a track */
+    double start;     /* the score that a track needs once to be confirmed */
     double overlap;   /* the IoU times score from which a box matches, whatever its shape */
     double lost;      /* the configured time for which a missed track is retained */
-    int64_t confirm;  /* the hits that earn an id */
+    int64_t confirm;  /* the strong detections that earn an id */
     int64_t last_id;
     edge_track *tracks;
     uint32_t count, capacity;
@@ -76,8 +79,8 @@ typedef struct edge_tracker_frame {
 } edge_tracker_frame;
 
 /* Advances the tracker, and stores the id of each detection's track in `ids`, or 0 if it has no
- * confirmed one. The capacity must suffice for a new track per detection. Returns the number of
- * ids above 0, or -EINVAL without changing anything. */
+ * confirmed one. The capacity must suffice for a new track per detection; candidates make room for
+ * them. Returns the number of ids above 0, or -EINVAL without changing anything. */
 int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, int64_t *ids,
                       void *scratch, size_t scratch_bytes);
 
