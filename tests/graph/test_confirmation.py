@@ -83,6 +83,14 @@ def test_a_smaller_object_in_front_of_another_gets_a_track_if_it_lasts(large, sm
     assert tracks_and_crossings([[large]] * 5 + [[large, small]] * 8) == (2, 0)
 
 
+@pytest.mark.parametrize("shrinking", [0.96, 0.8])
+def test_a_car_that_has_driven_into_the_distance_does_not_hide_the_next_one(shrinking):
+    scales = [max(0.35, shrinking**number) for number in range(30)]
+    drive = [("car", (100, 200, 100 + 500 * scale, 200 + 350 * scale), 0.8) for scale in scales]
+    script = [[first] for first in drive] + [[drive[-1], ("car", (240, 300, 600, 550), 0.8)]] * 2
+    assert tracks_and_crossings(script) == (2, 0)
+
+
 def test_a_migration_confirms_no_weak_object_and_delays_no_strong_one():
     for score, ids in (0.55, []), (0.7, [1]):
         first = ByteTrack(**OPTIONS)

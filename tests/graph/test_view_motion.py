@@ -45,6 +45,11 @@ def test_a_pan_is_noticed_and_ends_a_second_after_the_camera_stops(pixels):
     assert result[-1] == "."
 
 
+def test_a_pan_just_after_darkness_is_noticed():
+    darkness = [np.zeros_like(view())] * 3
+    assert verdicts(darkness + [view(12 * step) for step in range(4)])[-1] == "pan"
+
+
 def test_a_zoom_is_noticed():
     assert verdicts([view(zoom=1.04**step) for step in range(8)])[-1] == "pan"
 

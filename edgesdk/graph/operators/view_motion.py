@@ -26,6 +26,7 @@ _HOLD_NS = SECOND  # the view counts as moving for this long afterwards, for the
 _MIN_STILL_NS = SECOND  # a view that has been still for this long is that of a mounted camera
 _RESEMBLANCE_NS = 10 * SECOND  # a change counts only if two frames were alike this recently
 _LANDMARK_NS = 5 * SECOND  # texture that has lasted this long belongs to the scene
+_MAX_OBJECT_SHARE = 0.85  # so does texture that covers more of the frame, as after darkness
 _MAX_PENDING_CHANGES = 64
 _MAX_REMEMBERED_FRAMES = 128
 _NO_BOXES = np.zeros((0, 4))
@@ -101,7 +102,8 @@ class _Snapshot:
 
     def inherit_plain_places(self, other: _Snapshot) -> None:
         """Adds what *other*, a snapshot of the same view, knows of places without texture."""
-        if other.plain_ns.shape == self.plain_ns.shape:
+        is_new_scene = self.is_textured.mean() > _MAX_OBJECT_SHARE
+        if other.plain_ns.shape == self.plain_ns.shape and not is_new_scene:
             self.plain_ns = np.maximum(self.plain_ns, other.plain_ns)
 
     @cached_property
@@ -225,8 +227,7 @@ class ViewMotion:
             if reference_age_ns < _REFERENCE_NS:
                 return
         self._reference = snapshot or _Snapshot.of(view, info, samples)
-        if not self._is_moving(now_ns):
-            self._reference.inherit_plain_places(reference)
+        self._reference.inherit_plain_places(reference)
 
     def _note_change(self, flow: _Flow, reference_ns: int, now_ns: int) -> None:
         if flow.is_continuous:
@@ -285,11 +286,12 @@ def _changed_share(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> float
 def _are_comparable(before: _Snapshot, after: _Snapshot) -> bool:
     """Returns whether the corners of *before* can be searched for in *after*. A dark or dazzled
     frame has other corners, wherever the camera points."""
+    if len(before.corners) < _MIN_CORNERS:
+        return False
+
     darker, brighter = sorted([before.samples.mean(), after.samples.mean()])
     has_similar_light = brighter <= _MAX_BRIGHTNESS_RATIO * darker
     has_texture = after.is_textured.sum() >= _MIN_TEXTURE_SHARE * before.is_textured.sum()
-    if len(before.corners) < _MIN_CORNERS:
-        return False
     is_spread = np.ptp(before.corners[:, 0]) >= _MIN_CORNER_SPREAD * before.detail.shape[1]
     return bool(is_spread and has_texture and has_similar_light)
 

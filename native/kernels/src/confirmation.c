@@ -13,6 +13,7 @@
 #define PART_SHARE 0.6    /* of a box, within another one that may show the same object */
 #define PART_EVIDENCE 3.0 /* times the usual evidence, for such a box */
 #define STAYING_SHARE 0.3 /* of a predicted box, within the whole box */
+#define SHAPE_TOLERANCE 0.1
 /* The front or rear of a vehicle has much of its height, unlike a car in front of a bus. */
 #define VEHICLE_ASPECT 0.8
 #define END_HEIGHT 0.55
@@ -30,12 +31,22 @@ static bool is_larger(const double a[4], const double b[4])
     return box_side(a, 0) * box_side(a, 1) > box_side(b, 0) * box_side(b, 1);
 }
 
+/* An object that recedes shrinks on both axes alike, which a box of its part does not. */
+static bool has_receded(const double box[4], const double whole[4])
+{
+    double width_share = box_side(box, 0) / box_side(whole, 0);
+    double height_share = box_side(box, 1) / box_side(whole, 1);
+    bool has_same_shape = fabs(width_share / height_share - 1) < SHAPE_TOLERANCE;
+    return has_same_shape || height_share < END_HEIGHT;
+}
+
 void edge_add_evidence(const edge_tracker *tracker, edge_track *track, const double box[4],
                        double score)
 {
     bool is_strong = score >= tracker->high;
+    bool is_whole = is_larger(box, track->whole_box) || has_receded(box, track->whole_box);
     bool has_left = edge_contained_share(box, track->whole_box) < PART_SHARE;
-    if (has_left || (is_strong && is_larger(box, track->whole_box))) {
+    if (has_left || (is_strong && is_whole)) {
         memcpy(track->whole_box, box, sizeof track->whole_box);
     }
 
