@@ -30,6 +30,7 @@ nav:
       - start/quick-start.md
       - start/commands.md
       - start/watch-cameras.md
+      - start/camera-placement.md
       - start/counts.md
       - start/notifications.md
       - start/second-machine.md
