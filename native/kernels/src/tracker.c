@@ -165,12 +165,6 @@ static void confirm(edge_tracker *tracker, const edge_tracker_frame *frame)
     }
 }
 
-static bool has_room(const edge_tracker *tracker, uint64_t total, size_t scratch_bytes)
-{
-    return total <= tracker->capacity && total <= EDGE_TRACKER_MAX &&
-           scratch_bytes >= (total + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH;
-}
-
 static uint32_t count_candidates(const edge_tracker *tracker)
 {
     uint32_t count = 0;
@@ -184,8 +178,12 @@ int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, in
                       void *scratch, size_t scratch_bytes)
 {
     uint64_t total = (uint64_t)tracker->count + frame->count;
-    bool keeps_candidates = has_room(tracker, total, scratch_bytes);
-    if (!keeps_candidates && !has_room(tracker, total - count_candidates(tracker), scratch_bytes)) {
+    bool keeps_candidates = total <= tracker->capacity;
+    if (!keeps_candidates) {
+        total -= count_candidates(tracker);
+    }
+    if (total > tracker->capacity || total > EDGE_TRACKER_MAX ||
+        scratch_bytes < (total + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH) {
         return -EINVAL;
     }
     struct arena arena = {scratch};
