@@ -8,7 +8,7 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.capture.readers.geometry import CameraGeometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry, stated_pixel_aspect
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ def open_video(source: Path | str) -> Iterator[tuple[Any, Any]]:
         raise CaptureError(f"{source}: {error}") from None
 
 
-def upright_pixels(frame: Any, stream: Any, geometry: CameraGeometry) -> NDArray[np.uint8]:
+def upright_pixels(
+    frame: Any, stream: Any, geometry: CameraGeometry = AS_STATED
+) -> NDArray[np.uint8]:
     """Returns *frame* as BGR, as capture gives it to a model: rotated, and with square pixels."""
     from edgesdk.capture.frames import FrameConverter
 
