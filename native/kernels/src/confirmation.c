@@ -109,6 +109,13 @@ static bool has_travelled(const double first[4], const double box[4])
     return hypot(x, y) > fmax(edge_outline_of(box).size, box_side(box, 1));
 }
 
+bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, const double box[4],
+                      double score)
+{
+    bool has_start_score = score >= tracker->high && score >= tracker->start;
+    return track->candidate && has_start_score && !has_travelled(track->first_box, box);
+}
+
 bool edge_review_track(const edge_tracker *tracker, edge_track *track)
 {
     double box[4];

@@ -13,6 +13,11 @@ bool edge_is_worth_following(const edge_tracker *tracker, double score);
 void edge_add_evidence(const edge_tracker *tracker, edge_track *track, const double box[4],
                        double score);
 
+/* Returns whether a detection is the first good one of a candidate that has not travelled. That
+ * score may be luck, so the weaker ones before it are no evidence. */
+bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, const double box[4],
+                      double score);
+
 /* Returns whether the unconfirmed `track`, which this frame has matched, gets an id. Its first box
  * moves along while it is an end of a tracked vehicle. */
 bool edge_review_track(const edge_tracker *tracker, edge_track *track);

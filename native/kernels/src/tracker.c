@@ -114,6 +114,16 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
     memcpy(track->strong_box, box, sizeof track->strong_box);
 }
 
+/* The new track keeps the first box, in case the candidate has crossed a line. */
+static void replace_candidate(edge_tracker *tracker, const edge_tracker_frame *frame,
+                              uint32_t detection, edge_track *candidate)
+{
+    start_track(tracker, frame, detection);
+    edge_track *track = &tracker->tracks[tracker->count - 1];
+    memcpy(track->first_box, candidate->first_box, sizeof track->first_box);
+    candidate->misses = INT32_MAX; /* the next step forgets it */
+}
+
 static void continue_track(edge_track *track, const double box[4], int64_t now, bool is_strong)
 {
     edge_filter_update(&track->filter, box);
@@ -139,8 +149,12 @@ static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32
     for (uint32_t i = 0; i < frame->count; i++) {
         const double *box = frame_box(frame, i);
         bool is_strong = frame->scores[i] >= tracker->high;
-        if (track_of[i] != UNMATCHED) {
-            continue_track(&tracker->tracks[track_of[i]], box, frame->now, is_strong);
+        edge_track *matched = track_of[i] == UNMATCHED ? NULL : &tracker->tracks[track_of[i]];
+        if (matched != NULL && edge_starts_anew(tracker, matched, box, frame->scores[i])) {
+            track_of[i] = (int32_t)tracker->count;
+            replace_candidate(tracker, frame, i, matched);
+        } else if (matched != NULL) {
+            continue_track(matched, box, frame->now, is_strong);
         } else if (box != NULL && edge_is_worth_following(tracker, frame->scores[i])) {
             track_of[i] = (int32_t)tracker->count;
             start_track(tracker, frame, i);
