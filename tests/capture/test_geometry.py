@@ -38,7 +38,7 @@ def scene(width: int, height: int) -> Any:
 def write_video(folder: Path, codec: str = "libx264", size: Any = (64, 48), **stated: int) -> Path:
     with av.open(str(folder / "in.mp4"), "w") as video:
         stream = video.add_stream(codec, 10, {"preset": "ultrafast"}, width=size[0], height=size[1])
-        stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
+        stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
         stream.codec_context.sample_aspect_ratio = Fraction(stated.get("pixel_aspect", 0))
         stream.set_display_rotation(-stated.get("clockwise", 0))
         for _ in range(2):

@@ -390,9 +390,10 @@ def _add_copied_stream(video: Any, path: Path, output: Any) -> None:
         stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
 
     geometry = recorded_geometry(video)
-    width = geometry.scaled_width(source.width, source.height, stated_pixel_aspect(source))
-    if source.width and (geometry.aspect != AS_STATED.aspect or source.sample_aspect_ratio):
-        stream.codec_context.sample_aspect_ratio = Fraction(width, source.width)
+    coded = source.codec_context
+    width = geometry.scaled_width(coded.width, coded.height, stated_pixel_aspect(source))
+    if coded.width and (geometry.aspect != AS_STATED.aspect or source.sample_aspect_ratio):
+        stream.codec_context.sample_aspect_ratio = Fraction(width, coded.width)
     if geometry.rotate:
         stream.set_display_rotation(stated_rotation(path) - geometry.rotate)
     if geometry != AS_STATED:
