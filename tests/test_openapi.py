@@ -25,7 +25,7 @@ from tests.conftest import Cards
 from tests.fleet.portal.conftest import RunningPortal, demo_portal  # noqa: F401
 from tests.history.conftest import film, private_state  # noqa: F401
 from tests.history.test_web_view import page  # noqa: F401
-from tests.history.web_nodes import START, WebNodes, store_visit
+from tests.history.web_nodes import START, WebNodes, mark_of, store_report, store_visit
 from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.integrations.test_codeproject import jpeg
 from tests.node.shop import write_shop
@@ -239,10 +239,20 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
             client.params = httpx.QueryParams(node=node)
             request_recording(client, "door", START // 10**6)
 
+        request_marks(client, folder / "north-state")
+
         nodes.running["far"].close()
         period = OwnerPeriod("yard", "far", START // 10**6, START // 10**6 + 1000)
         nodes.nodes["south"].node.host.owner_periods = lambda: [period]
         wait_for(lambda: client.get("/past/events").json()["missing"], "its period", every=0.1)
+
+
+def request_marks(client: httpx.Client, state: Path) -> None:
+    event = client.get("/past/events?camera=door").json()["events"][0]
+    client.post("/past/marks", json=mark_of(event)).raise_for_status()
+    store_report(state, "door")
+    client.get("/past/learning")
+    client.post("/past/learning", json={"camera": "door", "action": "learn"}).raise_for_status()
 
 
 def request_edit(contract: Contract, folder: Path) -> None:

@@ -10,6 +10,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from edgesdk.config.watch_settings import WatchEdit, WatchSettings
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.index import EventRow
+from edgesdk.history.events.marks import EventMark, MarkedTrack
+from edgesdk.history.mark_operations import CameraLearning, LearningAction
 from edgesdk.history.sql.tables import QueryResult
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.video.overlay import Overlay
@@ -172,6 +174,15 @@ class NewAnnotation(Verdict, frozen=True, kw_only=True):
     utc_ns: int | str  # type: ignore[assignment]
 
 
+class LearningStatus(Struct):
+    """`node` is the one that answers."""
+
+    node: str
+    nodes: dict[str, list[CameraLearning]]
+    absent: dict[str, str]
+    refusal: str
+
+
 class TraceRequest(Struct):
     camera: str
     at: float
@@ -203,6 +214,8 @@ REQUESTS: dict[str, Any] = {
     "POST /past/clips": ClipRequest,
     "POST /past/why": TraceRequest,
     "POST /past/verdicts": NewAnnotation,
+    "POST /past/marks": EventMark,
+    "POST /past/learning": LearningAction,
     "POST /past/query": str,
     "POST /past/query.csv": str,
     # The body is ignored, but generated clients send the required content type only with one.
@@ -231,6 +244,9 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /past/{camera}/{at}.json": {200: FrameOutputs},
     "POST /past/why": {200: list[Finding] | None},
     "POST /past/verdicts": {200: NoneType},
+    "POST /past/marks": {200: MarkedTrack},
+    "GET /past/learning": {200: LearningStatus},
+    "POST /past/learning": {200: NoneType},
     "GET /past/verdicts.zip": {200: "application/zip"},
     "POST /past/query": {200: QueryRows},
     "POST /past/query.csv": {200: "text/csv"},

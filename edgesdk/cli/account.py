@@ -23,7 +23,8 @@ def account_command(
         bool | None,
         typer.Option(
             "--edit/--no-edit",
-            help="Let the account save zones, lines and classes in the web UI, or stop that.",
+            help="Let the account save zones, lines and classes in the web UI, mark detections and "
+            "learn from the marks, or stop that.",
         ),
     ] = None,
     config: ConfigFile = None,

@@ -22,15 +22,15 @@ def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
     """Writes the annotated frames with their right and missing boxes as a COCO ZIP archive, and
     returns the number of frames.
 
-    A frame whose detections were all wrong is included without boxes. Frames that are no longer
-    recorded are omitted.
+    A wrong box with a correct label is written with that class. A frame with only other wrong boxes
+    is included without them. Frames that are no longer recorded are omitted.
     """
     annotations_by_frame: dict[tuple[str, int], list[Verdict]] = {}
     labels = set()
     for annotation in verdicts:
         frame_key = annotation.camera, annotation.utc_ns
         annotations_by_frame.setdefault(frame_key, []).append(annotation)
-        labels.add(annotation.label)
+        labels.add(annotation.correct_label or annotation.label)
 
     dataset = _CocoDataset(labels)
     archive = Archive(root)
@@ -74,14 +74,15 @@ class _CocoDataset:
         self.images.append({"id": image_id, "file_name": name, "width": width, "height": height})
 
         for annotation in verdicts:
-            if annotation.verdict == "wrong":
+            if annotation.verdict == "wrong" and not annotation.correct_label:
                 continue
             x1, y1, x2, y2 = annotation.box
             left = x1 * width
             top = y1 * height
             box_width = x2 * width - left
             box_height = y2 * height - top
-            category_name = self._category_names[annotation.label.casefold()]
+            label = annotation.correct_label or annotation.label
+            category_name = self._category_names[label.casefold()]
             self._objects.append(
                 {
                     "id": len(self._objects) + 1,

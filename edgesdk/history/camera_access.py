@@ -62,6 +62,10 @@ class CameraAccess:
         mark = self._mark(folder)
         return mark is not None and mark.belongs_to(self.owner, folder)
 
+    def is_configured(self, folder: str) -> bool:
+        """Returns whether *folder* is that of the node's camera with the same name."""
+        return self._camera(folder) is not None and self._camera_name(folder) == folder
+
     def titles(self, folders: Iterable[str], caller: str | None) -> dict[str, str]:
         """Returns the titles of those *folders* that the node answers for.
 

@@ -22,6 +22,7 @@ from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.events.result_worker import CacheRefresher
+from edgesdk.history.learning_process import LearningProcess
 from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.results import HistorySink
 from edgesdk.history.retention.housekeeping import Housekeeper
@@ -76,6 +77,7 @@ class LiveHistory(BlankHistory):
 
     Attributes:
         is_writable: Whether its disk took data at the last check.
+        learning: Learns from a camera's marks when the web UI requests it.
     """
 
     def __init__(
@@ -114,6 +116,7 @@ class LiveHistory(BlankHistory):
         self._disk_query: threading.Thread | None = None
         self._packer = BackgroundPacker(clock)
         self._working: Child | None = None
+        self.learning = LearningProcess(root)
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
 
@@ -270,6 +273,7 @@ class LiveHistory(BlankHistory):
         self._writer.close(_CLOSE_SECONDS)
         self._loop.join(max(0.0, deadline_s - time.monotonic()))
 
+        self.learning.close()
         self._refresher.close()
         self._packer.close()
         if self._working is not None:

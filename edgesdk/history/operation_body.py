@@ -43,10 +43,15 @@ def _to_ns(milliseconds: float) -> int:
     return round(milliseconds * 1000) * 1000
 
 
-def checked_body(body: Any) -> Any:
-    """Returns the arguments of an operation but ``events``, fit to be sent to a peer. Raises
-    UsageError."""
-    return msgspec.to_builtins(converted(body, OperationBody))
+def checked_body(body: Any, kind: type | None = None) -> Any:
+    """Returns the arguments of an operation, fit to be sent to a peer. *kind* is their struct, by
+    default OperationBody. Raises UsageError."""
+    arguments = msgspec.to_builtins(converted(body, kind or OperationBody))
+    try:
+        msgspec.msgpack.encode(arguments)
+    except OverflowError:
+        raise UsageError("invalid request: a number has more than 64 bits") from None
+    return arguments
 
 
 def converted(data: Any, kind: Any) -> Any:

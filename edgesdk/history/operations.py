@@ -1,4 +1,4 @@
-"""The read-only requests of the web UI about one node's history, from that node or from a peer."""
+"""The requests of the web UI about one node's history, from that node or from a peer."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ from edgesdk.history.events.index import (
     Position,
     bounded_names,
 )
+from edgesdk.history.events.marks import show_marks
 from edgesdk.history.events.summary import PEAK_US, highest
 from edgesdk.history.frame_details import FrameDetails
+from edgesdk.history.mark_operations import CHANGES, MarkOperations
 from edgesdk.history.operation_body import BoundedName, OperationBody, converted
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.snapshot import OwnerPeriod
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
     from edgesdk.history.video.playback import ClipStore
+    from edgesdk.runtime import Node
 
 _TIMELINE_STEPS = 240
 _COUNTING_S = 2.0  # a request that takes longer returns what it has
@@ -65,13 +68,18 @@ class HistoryOperations:
     """Runs operations on *archive*; *plan* returns what the node runs now. Thread-safe."""
 
     def __init__(
-        self, archive: Archive, plan: Callable[[], ExecutionPlan | None], access: CameraAccess
+        self,
+        archive: Archive,
+        plan: Callable[[], ExecutionPlan | None],
+        access: CameraAccess,
+        node: Node | None = None,
     ) -> None:
         self._archive = archive
         self._access = access
         self._index = EventIndex(archive, access.owns)
         self._counts = CountReader(archive, self._index, access, plan)
         self._frames = FrameDetails(archive, plan)
+        self._marks = MarkOperations(archive, self._index, access, plan, node)
         self._store: ClipStore | None = None
         self._lock = threading.Lock()
 
@@ -87,6 +95,10 @@ class HistoryOperations:
                 return self._events(converted(body, EventQuery), caller)
             if operation == "counts":
                 return self._counts.read(converted(body, CountRequest), caller, _COUNTING_S)
+            if operation == "learning":
+                return self._marks.status(caller)
+            if operation in CHANGES:
+                return self._marks.change(operation, body, caller)
 
             request = converted(body, OperationBody)
             if operation == "timeline":
@@ -144,6 +156,8 @@ class HistoryOperations:
             events_by_hour.setdefault((event.camera, hour), []).append(event)
         for (camera, _), events in events_by_hour.items():
             self._mark_recorded(camera, events, caller)
+        with suppress(OSError):  # unreadable marks must not hide the events
+            show_marks(self._archive, self._index, page.events)
 
         return NodeEvents(
             events=page.events,

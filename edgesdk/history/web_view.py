@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.node_requests import NodeRequest, NodeTooOld
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -30,10 +30,18 @@ if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
 
 _VERB = "history.view"
-_TIMEOUTS = {"counts": 10.0, "events": 6.0, "export": 300.0, "locate": 3.0, "timeline": 8.0}
+_TIMEOUTS = {
+    "counts": 10.0,
+    "events": 6.0,
+    "export": 300.0,
+    "learning": 6.0,
+    "locate": 3.0,
+    "timeline": 8.0,
+}
 _TIMEOUT_SECONDS = 30.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
+_NO_MARKS = "its release cannot take marks from other nodes or learn from them; upgrade it"
 _NO_ZONES = "its release cannot filter by zone; upgrade it"
 
 
@@ -80,9 +88,12 @@ class HistoryPage:
         return self._root is not None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs *operation* on *node*, by default this one; ``events`` and ``counts`` on all, and
-        that of a shared camera wherever it was recorded. ``csv`` returns the chunks of a local
-        query's result, and ``counts_csv`` those of the counts. Raises EdgeError."""
+        """Runs *operation* on *node*, by default this one; ``events``, ``counts`` and ``learning``
+        on all, and one that reads a shared camera wherever it was recorded. ``csv`` returns the
+        chunks of a local query's result, and ``counts_csv`` those of the counts. Raises EdgeError.
+        """
+        from edgesdk.history.mark_operations import CHANGES, CameraLearning
+
         if operation == "events":
             return self._events(body)
         if operation == "counts":
@@ -94,6 +105,15 @@ class HistoryPage:
 
         access = self._access()
         node = node or access.node
+        if operation == "learning":
+            cameras, absent = self._ask_all(operation, {}, list[CameraLearning])
+            return {"node": access.node, "nodes": cameras, "absent": absent}
+        if operation in CHANGES:
+            try:
+                return self._ask(node, operation, body)
+            except NodeTooOld:
+                raise UsageError(f"node {node}: {_NO_MARKS}") from None
+
         shared = access.shared_cameras()
         if operation == "timeline" and shared:
             return self._shared().timeline(body, node)
@@ -116,9 +136,10 @@ class HistoryPage:
             return self._run(operation, body, None)
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
+        from edgesdk.history.mark_operations import CHANGES
         from edgesdk.history.operation_body import checked_body
 
-        request = {"operation": operation, "body": checked_body(body)}
+        request = {"operation": operation, "body": checked_body(body, CHANGES.get(operation))}
         return self._peers.ask(node, _view_request(operation), request)
 
     def answer_peer(self, caller: str, request: Any) -> Any:
@@ -151,21 +172,10 @@ class HistoryPage:
         """Stores an annotation, given as JSON of
         :class:`~edgesdk.history.store.frame_annotations.Verdict`. Raises UsageError.
         """
-        from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
-
         try:
-            verdict = msgspec.json.decode(body, type=Verdict, strict=False)
+            self.call("annotate", msgspec.json.decode(body))
         except msgspec.MsgspecError as error:
             raise UsageError(f"invalid annotation: {error}") from None
-        archive = self._archive()
-        utc_ns = verdict.utc_ns
-        is_recorded = verdict.camera in archive.cameras()
-        if not is_recorded or not len(archive.frame_rows(verdict.camera, utc_ns, utc_ns + 1)):
-            raise UsageError("no such frame is recorded")
-        try:
-            keep_verdict(archive.root, verdict)
-        except OSError as error:
-            raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
 
     def export(self) -> bytes:
         """Returns all annotations and their images as a ZIP archive in COCO format."""
@@ -219,16 +229,20 @@ class HistoryPage:
                 access = CameraAccess(self._root or Path(), self._node, self._config)
                 operations = None
                 if self.has_history:
-                    operations = HistoryOperations(self._archive(), self._plan, access)
+                    operations = HistoryOperations(self._archive(), self._plan, access, self._node)
                 self._loaded = access, operations
             return self._loaded
 
     def _run(self, operation: str, body: Any, caller: str | None) -> Any:
+        from edgesdk.history.mark_operations import CHANGES
+
         _, operations = self._load()
         if operations is not None:
             return operations.run(operation, body, caller)
+        if operation in CHANGES:
+            raise UsageError(_NO_HISTORY)
         timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
-        return {"counts": {}, "events": {}, "timeline": timeline}.get(operation)
+        return {"counts": {}, "events": {}, "learning": [], "timeline": timeline}.get(operation)
 
     def _ask_all(
         self, operation: str, request: object, reply_type: Any

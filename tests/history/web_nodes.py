@@ -7,12 +7,19 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import httpx
 
 from edgesdk import RunningNode, start_node
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import parse_config
+from edgesdk.history.corrections.report import (
+    ChangedEvent,
+    CorrectionReport,
+    StoredReport,
+    write_report,
+)
 from tests.history.scenes import record, store_tracks
 from tests.history.stored import DAY, HOUR, SECOND
 from tests.waiting import PATIENCE, wait_for
@@ -36,6 +43,22 @@ def store_visit(
     frames = [(start_ns + n * 2 * 10**8, {second + 1: label}) for n in range(10)]
     inside = {"type": "zone_count", "now": 1, "total": 1, "inside": [second + 1]}
     store_tracks(camera, frames, extra={at: dict.fromkeys(zones, inside) for at, _ in frames})
+
+
+def mark_of(event: dict[str, Any], **fields: Any) -> dict[str, Any]:
+    """Returns the request that marks a listed *event* as wrong, with other *fields*."""
+    names = "camera", "app", "output", "label", "track", "start_us"
+    return {name: event[name] for name in names} | {"verdict": "wrong"} | fields
+
+
+def store_report(state: Path, camera: str) -> None:
+    """Stores a mock report of learning, in which the first visit vanishes."""
+    change = ChangedEvent(change="vanishes", label="person", utc_ns=START, box=(0, 0.3, 0.3, 0.7))
+    report = CorrectionReport(
+        created_ns=time.time_ns(), marks=8, corrected_marks=7, changes=[change]
+    )
+    stored = StoredReport(model="mock", card_digest="", report=report, outcome="refused")
+    write_report(state, camera, stored)
 
 
 def _free_address() -> str:

@@ -103,7 +103,7 @@ class EventRow(msgspec.Struct, kw_only=True):
     *best_us*, *score* and *box* (fractions of the frame) are of its best frame. *output* names the
     line of a crossing, and *zones* the outputs whose polygons a track entered. *video* is
     ``recorded``, ``none``, or ``private`` if the camera's ``frames`` setting keeps it from the
-    requesting node.
+    requesting node. *is_wrong* says that its track is marked as wrong, or as *correct_label*.
     """
 
     id: _Text
@@ -123,6 +123,8 @@ class EventRow(msgspec.Struct, kw_only=True):
     box: Box | None
     zones: Annotated[list[_Text], msgspec.Meta(max_length=MAX_NAMES)] = []
     video: Literal["recorded", "none", "private"] = "none"
+    is_wrong: bool = False
+    correct_label: _Text = ""
 
     @property
     def position(self) -> Position:
@@ -179,6 +181,28 @@ class EventIndex:
             if can_resume and time.monotonic() > deadline_s:
                 return page._replace(next=hour_start)
         return page
+
+    def tracks_at(
+        self, camera: str, app: str, track: int, utc_us: int
+    ) -> list[tuple[str, StoredEvent]]:
+        """Returns the tracks with the id *track* that last over *utc_us*, with their applications.
+
+        The search goes back to the hour in which that of *app* began.
+        """
+        query = EventQuery(kind="track", end_us=utc_us + 1)
+        tracks = []
+        for hour_us, folders in self._hours([camera], 0, query.end_us).items():
+            may_begin_earlier = False
+            for files in _files_in(folders):
+                header = self.header(files)
+                if files.app == app:
+                    may_begin_earlier = any(event.track == track for event in header.outline.events)
+                for event in self._matching_events(files, header, query, hour_us, False):
+                    if event.track == track and event.end_us >= utc_us:
+                        tracks.append((files.app, event))
+            if not may_begin_earlier or app in dict(tracks):
+                break
+        return tracks
 
     def _headers_of_hour(
         self, hours: _Hours, hour_us: int, lacks_label: Callable[[ResultFiles], bool]

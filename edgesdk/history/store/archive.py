@@ -118,9 +118,9 @@ class Archive:
         hours = (hour for hour in self.hours() if start_ns - HOUR < hour.begins_ns < end_ns)
         return [Path(file) for hour in hours for _, file in results_of(str(hour.folder))]
 
-    def verdicts(self) -> list[Path]:
-        """Returns the annotation files, oldest first."""
-        files = (hour.folder / VERDICTS_FILE for hour in self.hours())
+    def verdicts(self, camera: str | None = None) -> list[Path]:
+        """Returns the annotation files of *camera*, or of all, oldest first."""
+        files = (hour.folder / VERDICTS_FILE for hour in self.hours(camera))
         return [file for file in files if file.exists()]
 
     def recorded(self, camera: str, start_ns: int, end_ns: int) -> list[tuple[int, int]]:

@@ -12,7 +12,8 @@ from edgesdk.capture.recording.files import hour_folder
 from edgesdk.support.locks import locked_folder
 
 VERDICTS_FILE = "verdicts"
-_Name = Annotated[str, msgspec.Meta(max_length=100)]
+MAX_NAME = 100
+_Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME)]
 _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
@@ -21,6 +22,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
     *box* is x1, y1, x2, y2 in [0, 1] of the frame. *operator* is the detector, or empty for a
     missing detection. The frame is identified as in results.
+
+    *correct_label* is the real class of a wrong detection that does show an object. The annotations
+    that one step made on several frames of a track have the same *event*.
     """
 
     camera: _Name
@@ -28,9 +32,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: int
     sequence: int
     verdict: Literal["right", "wrong", "missing"]
-    label: Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
+    label: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME)]
     box: tuple[_Share, _Share, _Share, _Share]
     operator: _Name = ""
+    correct_label: _Name = ""
+    event: _Name = ""
 
 
 def keep_verdict(root: Path, verdict: Verdict) -> None:

@@ -19,7 +19,7 @@ MAY_EDIT = "edgesdk.may_edit"
 local server admits only clients that have it."""
 
 _MAX_BODY_BYTES = 64 << 10
-_NO_RIGHT = "your account may not edit; on the node, run: edgesdk account NAME --edit"
+NO_RIGHT = "your account may not edit; on the node, run: edgesdk account NAME --edit"
 
 
 def editing_routes(editor: WatchEditing) -> list[Route]:
@@ -35,7 +35,7 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         except EdgeError as error:
             return _refusal(error, 404)
         if not request.scope.get(MAY_EDIT, True):
-            current = replace(current, refusal=_NO_RIGHT)
+            current = replace(current, refusal=NO_RIGHT)
         return json_response(current)
 
     async def save(request: Request) -> Response:
@@ -45,9 +45,8 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         409 if they cannot be saved now.
         """
         if not request.scope.get(MAY_EDIT, True):
-            return PlainTextResponse(f"{_NO_RIGHT}\n", 403)
-        user = request.scope.get("user")
-        account = "the local user" if user is None else f"account {user}"
+            return PlainTextResponse(f"{NO_RIGHT}\n", 403)
+        account = account_of(request)
 
         try:
             check_origin(request)
@@ -67,6 +66,13 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         Route("/cameras/{camera}/watch", settings),
         Route("/cameras/{camera}/watch", save, methods=["PUT"]),
     ]
+
+
+def account_of(request: Request) -> str:
+    """Names the client of *request* for the log."""
+    if user := request.scope.get("user"):
+        return f"account {user}"
+    return "a client with the token" if MAY_EDIT in request.scope else "the local user"
 
 
 def _refusal(error: EdgeError, status: int) -> Response:

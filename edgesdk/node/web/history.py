@@ -13,6 +13,7 @@ from starlette.routing import Route
 from edgesdk.node.web.history_clips import clip_routes
 from edgesdk.node.web.history_counts import count_routes
 from edgesdk.node.web.history_events import event_routes
+from edgesdk.node.web.history_marks import mark_routes
 from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.web.views import HistoryView
@@ -71,16 +72,6 @@ def history_routes(history: HistoryView) -> list[Route]:
         return json_response(await ask_node(history, request, "why", **body))
 
     @reporting
-    async def judge(request: Request) -> Response:
-        """Stores an annotation. The JSON body identifies the frame (``camera``, ``utc_ns``,
-        ``incarnation``, ``sequence``) and has a ``verdict`` (``right``, ``wrong`` or ``missing``),
-        a ``label``, a ``box`` (x1, y1, x2, y2 as fractions of the frame) and, optionally, the
-        ``operator`` that made the detection.
-        """
-        await run_in_threadpool(history.judge, await posted(request))
-        return json_response(None)
-
-    @reporting
     async def query(request: Request) -> Response:
         """Runs one SQL SELECT on the stored results and returns ``columns`` and up to 10,000
         ``rows``, and ``warnings`` about skipped files. The body is the statement as a JSON string,
@@ -108,11 +99,11 @@ def history_routes(history: HistoryView) -> list[Route]:
         *event_routes(history),
         *count_routes(history),
         *clip_routes(history),
+        *mark_routes(history),
         Route("/past/timeline", timeline),
         Route("/past/{camera}/{at:int}.jpg", image),
         Route("/past/{camera}/{at:int}.json", frame_outputs),
         Route("/past/why", trace, methods=["POST"]),
-        Route("/past/verdicts", judge, methods=["POST"]),
         Route("/past/verdicts.zip", export),
         Route("/past/query", query, methods=["POST"]),
         Route("/past/query.csv", query_csv, methods=["POST"]),

@@ -1,7 +1,9 @@
 // The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
 
 import { element, showNavigation } from "/common.js";
+import { markTools } from "/event_marks.js";
 import { EventPlayer } from "/event_player.js";
+import { refreshLearning } from "/learning.js";
 import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, missingText, nameOf } from "/recordings.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
@@ -111,6 +113,7 @@ function card(event, page) {
   button.addEventListener("click", () => open(event, source));
   const item = element("li");
   item.append(button);
+  if (event.box && (event.video === "recorded" || event.is_wrong)) item.append(markTools(event));
   return item;
 }
 
@@ -118,6 +121,7 @@ function open(event, source) {
   const [start, end] = [event.start_us / 1000, event.end_us / 1000];
   byId("about").textContent = summaryOf(event);
   byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
+  byId("marking").replaceChildren(event.video === "recorded" ? markTools(event) : "");
   byId("event").showModal();
   pauseThumbnails(true);
   if (event.video === "recorded") {
@@ -187,6 +191,7 @@ function search() {
   notes.clear();
   showNotes([]);
   next = day = null;
+  refreshLearning(applied.camera);
   loadPage();
 }
 

@@ -151,20 +151,16 @@ export class Inspector {
 
   #hint() {
     const explains = this.#moment.explainable ? "Click an object to see what each operator did with it. " : "";
-    const node = this.#moment.node ?? this.#source.node;
-    if (node) return `${explains}To annotate this frame, open the web UI of ${node}.`;
     if (!this.#chosen) return `${explains}Select a box to mark it, or draw one around a missed object.`;
     return this.#chosen.text ?? "Enter the class of the missed object. Arrow keys move its box, and resize it with Shift.";
   }
 
   #drawTools(isMissing) {
-    // Peers may read a node's history, but not write to it.
-    const isOwn = !(this.#moment.node ?? this.#source.node);
-    this.#part("#add").hidden = !isOwn || this.#chosen !== null;
-    this.#part("#label").hidden = !isOwn || !isMissing;
+    this.#part("#add").hidden = this.#chosen !== null;
+    this.#part("#label").hidden = !isMissing;
     for (const verdict of ["right", "wrong", "missing"]) {
       const applies = this.#chosen !== null && (verdict === "missing") === isMissing;
-      this.#part(`[data-verdict="${verdict}"]`).hidden = !isOwn || !applies;
+      this.#part(`[data-verdict="${verdict}"]`).hidden = !applies;
     }
     this.#part("#hint").textContent = this.#hint();
     this.#part("#operators").replaceChildren(...this.#moment.operators.map((one, index) => {
@@ -209,7 +205,7 @@ export class Inspector {
     const frame = { camera: this.#source.camera, utc_ns, incarnation, sequence };
     const annotation = { ...frame, verdict, label, operator, box: box.map((value) => clamp(value)) };
     try {
-      await postJson("/past/verdicts", annotation);
+      await postJson("/past/verdicts", annotation, moment.node ?? this.#source.node);
       moment.verdicts = [...moment.verdicts.filter((other) => !isSame(other.box, box)), annotation];
       this.#choose(null);
       this.#part("#hint").textContent = `Saved: ${label} is ${verdict === "right" ? "correct" : verdict}.`;

@@ -1,0 +1,181 @@
+"""The web UI's requests that store marks and learn from them, from this node or from a peer."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from edgesdk.errors import UsageError
+from edgesdk.history.corrections.report import CorrectionReport, read_report
+from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
+from edgesdk.history.operation_body import BoundedName, converted
+from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
+from edgesdk.runtime.node_spec import state_directory
+from edgesdk.runtime.pipeline.score_heads import read_heads
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.events.index import EventIndex
+    from edgesdk.history.learning_process import LearningProcess
+    from edgesdk.history.store.archive import Archive
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+
+class LearningAction(msgspec.Struct, frozen=True):
+    """Learns from the marks of *camera*, confirms the result, or undoes the update in use."""
+
+    camera: BoundedName
+    action: Literal["learn", "confirm", "undo"]
+
+
+class CameraLearning(msgspec.Struct, kw_only=True):
+    """Describes the marks of a camera on one node, and what was learnt from them.
+
+    classes: those of its detectors.
+    marks: the events and single boxes that are marked as wrong or missing.
+    step, share: the progress of learning; the step is empty unless it is under way.
+    error: why the node's latest attempt failed.
+    outcome, report: the latest result, which may be that of ``edgesdk models adapt``.
+    updates: those in use, named as in provenance.
+    """
+
+    camera: BoundedName
+    title: BoundedName = ""
+    classes: list[str] = []
+    marks: int = 0
+    step: str = ""
+    share: float | None = None
+    error: str = ""
+    outcome: str = ""
+    report: CorrectionReport | None = None
+    updates: list[str] = []
+
+
+CHANGES: dict[str, type] = {"annotate": Verdict, "mark": EventMark, "learn": LearningAction}
+"""The body of each operation that changes something."""
+
+_marking_lock = threading.Lock()  # the UI and the peers are served by different instances
+
+
+class MarkOperations:
+    """Runs the operations on the marks in *archive*. Only a running *node* learns. Thread-safe.
+
+    A *caller* may change only the cameras whose frames it may see. Methods raise EdgeError and
+    OSError.
+    """
+
+    def __init__(
+        self,
+        archive: Archive,
+        index: EventIndex,
+        access: CameraAccess,
+        plan: Callable[[], ExecutionPlan | None],
+        node: Node | None,
+    ) -> None:
+        self._archive = archive
+        self._index = index
+        self._access = access
+        self._plan = plan
+        self._node = node
+        history = None if node is None else node.inference.history
+        self._process: LearningProcess | None = getattr(history, "learning", None)
+
+    def change(self, operation: str, body: Any, caller: str | None) -> MarkedTrack | None:
+        """Runs one of the :data:`CHANGES`."""
+        request = converted(body, CHANGES[operation])
+        if request.camera not in self._archive.cameras():
+            raise UsageError(f"no such frame is recorded: {request.camera[:80]!r} has no history")
+        if refusal := self._access.refusal(request.camera, caller):
+            raise UsageError(refusal)
+        self._archive.check_version([request.camera])
+        if caller is not None:
+            log.info("%s requests %r", f"node {caller}" if caller else "an administrator", request)
+
+        if isinstance(request, EventMark):
+            return self._mark(request)
+        if isinstance(request, Verdict):
+            self._annotate(request)
+        else:
+            self._act(request)
+        return None
+
+    def status(self, caller: str | None) -> list[CameraLearning]:
+        """Describes each camera that *caller* may change."""
+        cameras = []
+        for camera, title in self._access.titles(self._archive.cameras(), caller).items():
+            if not self._access.refusal(camera, caller):
+                cameras.append(self._describe(camera, title))
+        return cameras
+
+    def _describe(self, camera: str, title: str) -> CameraLearning:
+        verdicts = read_verdicts(self._archive.verdicts(camera))
+        marks = {verdict.event or verdict for verdict in verdicts if verdict.verdict != "right"}
+        classes = sorted(self._detector_by_class(camera))
+        status = CameraLearning(camera=camera, title=title, classes=classes, marks=len(marks))
+        if self._node is None or self._process is None:
+            return status
+
+        run = self._process.latest  # before the report, which is complete once the run has ended
+        state = state_directory(self._node.config.node)
+        if stored := read_report(state, camera):
+            status.outcome = stored.outcome
+            status.report = stored.report
+        if run.camera == camera:
+            status.step = run.step
+            status.share = run.share
+            if stored is None or stored.report.created_ns < run.ended_ns:
+                status.error = run.error
+
+        for model in read_heads(state, camera).values():
+            if model.head is not None:
+                status.updates.append(f"{model.name}+{model.head.digest}")
+        return status
+
+    def _detector_by_class(self, camera: str) -> dict[str, str]:
+        plan = self._plan()
+        detectors: dict[str, str] = {}
+        for operator in () if plan is None else plan.operators:
+            if operator.camera == camera and operator.kind == "detect" and operator.model:
+                detectors |= dict.fromkeys(operator.model.labels.values(), operator.name)
+        return detectors
+
+    def _mark(self, mark: EventMark) -> MarkedTrack:
+        detectors = self._detector_by_class(mark.camera)
+        if mark.correct_label and detectors and mark.correct_label not in detectors:
+            raise UsageError(
+                f"the detector of {mark.camera} has no class {mark.correct_label!r}; choose one of "
+                "its classes, or mark the event as wrong"
+            )
+        with _marking_lock:
+            return mark_event(self._archive, self._index, mark, detectors.get(mark.label, mark.app))
+
+    def _annotate(self, verdict: Verdict) -> None:
+        if not len(self._archive.frame_rows(verdict.camera, verdict.utc_ns, verdict.utc_ns + 1)):
+            raise UsageError("no such frame is recorded")
+        try:
+            keep_verdict(self._archive.root, verdict)
+        except OSError as error:
+            raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
+
+    def _act(self, request: LearningAction) -> None:
+        camera = request.camera
+        if self._node is None or self._process is None or not self._access.is_configured(camera):
+            raise UsageError(f"{camera} is not a camera of this node now; use edgesdk models adapt")
+        if request.action == "learn":
+            self._process.start(self._node.config.node, camera)
+            return
+
+        from edgesdk.history.corrections.updates import confirm_update, undo_update
+
+        run = self._process.latest
+        if run.step and run.camera == camera:
+            raise UsageError(f"the node is learning from the marks of {camera}; await the result")
+        change_update = confirm_update if request.action == "confirm" else undo_update
+        change_update(state_directory(self._node.config.node), camera)

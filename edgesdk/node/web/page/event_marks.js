@@ -1,0 +1,86 @@
+// The controls that mark an event as wrong or as another class, and take the mark back.
+
+import { element } from "/common.js";
+import { classesOf, refreshLearning } from "/learning.js";
+import { postJson } from "/recordings.js";
+
+/**
+ * @typedef {object} ListedEvent
+ * @property {string} node
+ * @property {string} camera
+ * @property {string} app
+ * @property {string} output
+ * @property {string} label
+ * @property {number} track
+ * @property {number} start_us
+ * @property {number[] | null} box
+ * @property {boolean} is_wrong
+ * @property {string} correct_label
+ */
+
+/** @type {WeakMap<Element, {event: ListedEvent, show: () => void}>} */
+const controls = new WeakMap();
+
+/**
+ * Stores a mark, and shows it on all listed events of the track.
+ * @param {ListedEvent} event
+ * @param {string} verdict
+ * @param {string} correct_label
+ */
+async function storeMark(event, verdict, correct_label) {
+  const { node, camera, app, output, label, track, start_us } = event;
+  const marked = await postJson("/past/marks", { camera, app, output, label, track, start_us, verdict, correct_label }, node);
+
+  for (const tools of document.querySelectorAll(".marking")) {
+    const control = controls.get(tools);
+    if (!control) continue;
+    const other = control.event;
+    const hasSameId = other.node === node && other.camera === camera && other.app === app && other.track === track;
+    if (hasSameId && marked.start_us <= other.start_us && other.start_us <= marked.end_us) {
+      Object.assign(other, { is_wrong: verdict === "wrong", correct_label });
+      control.show();
+    }
+  }
+  refreshLearning();
+}
+
+/** @param {ListedEvent} event */
+export function markTools(event) {
+  if (!event.box) return element("p", "hint", `To mark such events, let the application ${event.app} return its tracks.`);
+
+  const tools = element("div", "tools marking");
+  const button = Object.assign(element("button"), { type: "button" });
+  const select = Object.assign(element("select"), { ariaLabel: "Other class", hidden: true });
+  const status = Object.assign(element("p"), { role: "status" });
+  let saving = Promise.resolve(); // arrow keys choose several classes in a row, and the last must win
+
+  function show() {
+    button.textContent = event.is_wrong ? "Unmark" : "Wrong";
+    select.value = event.correct_label;
+    status.textContent = event.is_wrong ? `Marked as ${event.correct_label || "wrong"}` : "";
+  }
+
+  /** @param {string} verdict @param {string} label */
+  function mark(verdict, label) {
+    status.textContent = "Saving…";
+    saving = saving.then(() => storeMark(event, verdict, label)).catch((error) => {
+      show();
+      status.textContent = `Not saved: ${error.message}`;
+    });
+  }
+
+  button.addEventListener("click", () => mark(event.is_wrong ? "right" : "wrong", ""));
+  select.addEventListener("change", () => mark("wrong", select.value));
+  classesOf(event.node, event.camera).then((classes) => {
+    const others = classes.filter((name) => name !== event.label);
+    const prompt = Object.assign(new Option("Other class", ""), { disabled: true });
+    select.append(prompt, ...others.map((name) => new Option(name, name)));
+    select.hidden = !others.length;
+    select.value = event.correct_label;
+  });
+
+  tools.append(button, select, status);
+  controls.set(tools, { event, show });
+  show();
+  return tools;
+}

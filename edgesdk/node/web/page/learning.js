@@ -1,0 +1,178 @@
+// The panel of each camera that has marks: it starts learning, and shows its progress and report.
+
+import { element } from "/common.js";
+import { SECOND, address, cameraAddress, duration, getJson, localTime, nameOf, postJson } from "/recordings.js";
+import { loadThumbnail } from "/thumbnails.js";
+
+/**
+ * @typedef {{change: string, label: string, line: string, direction: string, utc_ns: number,
+ *   box: number[] | null, marked: boolean}} Change
+ * @typedef {{created_ns: number, marks: number, corrected_marks: number, tested_seconds: number,
+ *   unchanged_events: number, changes: Change[], concerns: string[], notes: string[]}} Report
+ * @typedef {{node: string, camera: string, title: string, classes: string[], marks: number, step: string,
+ *   share: number | null, error: string, outcome: string, report: Report | null, updates: string[]}} Camera
+ */
+
+const IDLE_POLL_MS = 30 * SECOND;
+const RECENT_MS = 3600 * SECOND; // an older report is folded, unless it awaits confirmation
+const WARNING = "People who differ from the usual ones may be missed, so review what vanishes.";
+/** @type {Record<string, string>} */
+const OUTCOMES = { accepted: "Applied", unconfirmed: "Not applied: it needs your confirmation", refused: "Not applied", undone: "Undone" };
+
+const container = /** @type {HTMLElement} */ (document.getElementById("learning"));
+const failure = element("p", "advice");
+
+/** @type {Camera[]} */
+let cameras = [];
+/** @type {Map<string, HTMLElement>} by their content, so that an unchanged panel keeps its state */
+let panels = new Map();
+let refusal = "";
+let filter = "";
+let loading = Promise.resolve();
+let timer = 0;
+
+/** @param {number} count @param {string} noun */
+const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+
+/** @param {Camera} camera @param {string} action @param {string} text */
+function actionButton(camera, action, text) {
+  const button = Object.assign(element("button", action === "learn" ? "primary" : "", text), { type: "button" });
+  const message = Object.assign(element("p", "advice"), { role: "alert" });
+  button.disabled = Boolean(refusal || camera.step);
+  button.addEventListener("click", async () => {
+    button.disabled = true;
+    message.remove();
+    try {
+      await postJson("/past/learning", { camera: camera.camera, action }, camera.node);
+    } catch (error) {
+      message.textContent = /** @type {Error} */ (error).message;
+      button.parentElement.after(message);
+    }
+    await refreshLearning();
+    button.disabled = false;
+  });
+  return button;
+}
+
+/** @param {...Node} parts */
+function row(...parts) {
+  const tools = element("div", "tools");
+  tools.append(...parts);
+  return tools;
+}
+
+/** @param {Camera} camera @param {Change} change */
+function changeCard(camera, change) {
+  const at = Math.round(change.utc_ns / 1e6);
+  const link = element("a", "thumbnail");
+  link.href = address("/past", { node: camera.node, camera: camera.camera, at });
+  const image = Object.assign(element("img"), { alt: "" });
+  image.addEventListener("error", () => image.replaceWith("No preview"));
+  loadThumbnail(image, cameraAddress(camera, `thumbnails/${at}.jpg`, { box: change.box?.join(",") }));
+  link.append(image, element("span", "badge", change.marked ? `${change.change}, as marked` : change.change));
+
+  const crossing = change.line && ` crossed ${change.line}${change.direction && ` (${change.direction})`}`;
+  const item = element("li");
+  item.append(link, element("b", "", `${change.label || "object"}${crossing}`), element("div", "quiet", localTime(at)));
+  return item;
+}
+
+/** @param {Camera} camera @param {Report} report */
+function reportView(camera, report) {
+  const createdMs = report.created_ns / 1e6;
+  const isUnconfirmed = camera.outcome === "unconfirmed";
+  const details = element("details");
+  details.open = isUnconfirmed || (camera.outcome !== "undone" && Date.now() - createdMs < RECENT_MS);
+
+  let figures = `Marked boxes corrected: ${report.corrected_marks} of ${report.marks}.`;
+  if (report.tested_seconds) {
+    const changed = counted(report.changes.length, "event");
+    figures += ` In ${duration(report.tested_seconds * SECOND)} of other video, ${changed} changed and ${report.unchanged_events} did not.`;
+  }
+  const list = element("ul");
+  list.append(...report.changes.map((change) => changeCard(camera, change)));
+  details.append(
+    element("summary", "", `Result of ${localTime(createdMs)}. ${OUTCOMES[camera.outcome] ?? camera.outcome}.`),
+    element("p", "", figures),
+    ...report.concerns.map((text) => element("p", "advice", text)),
+    ...report.notes.map((text) => element("p", "", text)),
+    list,
+  );
+  if (isUnconfirmed) details.append(row(actionButton(camera, "confirm", "Apply anyway")));
+  return details;
+}
+
+/** @param {Camera} camera */
+function panel(camera) {
+  const place = cameras.some(({ node }) => node !== camera.node) ? ` on ${camera.node}` : "";
+  const marks = element("span", "quiet", `${counted(camera.marks, "mark")}${place}`);
+  const section = element("section");
+  section.append(row(element("h2", "", nameOf(camera)), marks, actionButton(camera, "learn", "Learn from marks")));
+  section.append(element("p", "hint", WARNING));
+  if (refusal) section.append(element("p", "hint", `You cannot mark events or learn, because ${refusal}`));
+  if (camera.updates.length) {
+    section.append(row(element("p", "", `Update in use: ${camera.updates.join(", ")}`), actionButton(camera, "undo", "Undo")));
+  }
+  if (camera.error) section.append(element("p", "advice", `Learning failed: ${camera.error}`));
+
+  if (camera.step) {
+    const progress = Object.assign(element("progress"), { ariaLabel: "Learning" });
+    if (camera.share !== null) progress.value = camera.share;
+    section.append(element("p", "", `In progress: ${camera.step}`), progress);
+  } else if (camera.report) {
+    section.append(reportView(camera, camera.report));
+  }
+  return section;
+}
+
+function draw() {
+  const shown = cameras.filter(({ marks, report, step, error }) => marks || report || step || error);
+  // All nodes of a shared camera have its update, which needs only one panel.
+  for (const camera of cameras) {
+    const isShown = shown.some((other) => other.camera === camera.camera && String(other.updates) === String(camera.updates));
+    if (camera.updates.length && !isShown) shown.push(camera);
+  }
+
+  const previous = panels;
+  panels = new Map();
+  for (const camera of shown.filter((one) => !filter || one.camera === filter)) {
+    const content = JSON.stringify([camera, refusal]);
+    panels.set(content, previous.get(content) ?? panel(camera));
+  }
+  if (String([...panels.keys()]) !== String([...previous.keys()])) container.replaceChildren(...panels.values());
+  document.body.classList.toggle("may-not-edit", Boolean(refusal));
+}
+
+async function load() {
+  clearTimeout(timer);
+  failure.textContent = "";
+  try {
+    /** @type {{nodes: Record<string, Camera[]>, absent: Record<string, string>, refusal: string}} */
+    const status = await getJson("/past/learning");
+    // A node that is learning may be too busy to answer once.
+    const silent = cameras.filter(({ node, step }) => step && node in status.absent);
+    failure.textContent = silent.map(({ node }) => `The progress on ${node} is unknown: ${status.absent[node]}.`).join(" ");
+    cameras = Object.entries(status.nodes).flatMap(([node, list]) => list.map((camera) => ({ ...camera, node })));
+    cameras.push(...silent);
+    refusal = status.refusal;
+    draw();
+  } catch (error) {
+    if (panels.size) failure.textContent = /** @type {Error} */ (error).message;
+  }
+  failure.hidden = !failure.textContent;
+  container.append(failure);
+  timer = setTimeout(() => refreshLearning(), cameras.some(({ step }) => step) ? SECOND : IDLE_POLL_MS);
+}
+
+// Loads the panels again: those of one camera, or of all if its name is empty.
+export function refreshLearning(camera = filter) {
+  filter = camera;
+  loading = loading.then(load);
+  return loading;
+}
+
+/** @param {string} node @param {string} camera */
+export async function classesOf(node, camera) {
+  await loading;
+  return cameras.find((one) => one.node === node && one.camera === camera)?.classes ?? [];
+}
