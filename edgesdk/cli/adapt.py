@@ -1,9 +1,11 @@
-"""``edgesdk models adapt``: calibrates a detector's scores for one camera."""
+"""``edgesdk models adapt``: corrects a detector's mistakes on one camera."""
 
 from __future__ import annotations
 
 import os
-from typing import Annotated
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,16 +13,20 @@ from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
 from edgesdk.errors import UsageError
 from edgesdk.support.records import print_line
 
+if TYPE_CHECKING:
+    from edgesdk.history.corrections.report import CorrectionReport
+
 __all__ = ["adapt"]
 
 
 def adapt(
     name: Annotated[
-        str, typer.Argument(metavar="MODEL", help="The model, as the application names it.")
-    ],
+        str | None,
+        typer.Argument(metavar="[MODEL]", help="The model. Default: the camera's own detector."),
+    ] = None,
     camera: Annotated[
         str, typer.Option("--camera", metavar="NAME", help="A camera with recordings, or NAME=URI.")
-    ],
+    ] = ...,  # type: ignore[assignment]  # Typer's mark of a required option
     since: Annotated[
         str,
         typer.Option(
@@ -33,7 +39,7 @@ def adapt(
     pictures: Annotated[
         int,
         typer.Option(
-            "--frames", "--pictures", metavar="N", help="Maximum number of training frames."
+            "--frames", "--pictures", metavar="N", help="Maximum number of frames for a teacher."
         ),
     ] = 300,
     teacher: Annotated[
@@ -41,23 +47,32 @@ def adapt(
         typer.Option(
             "--teacher",
             metavar="MODEL",
-            help='A more accurate model that labels the frames, or "none" to train on '
-            "annotations only. Default: chosen automatically.",
+            help='A more accurate model that labels the frames, or "none" to learn from '
+            "marks only. Default: marks, or else the best local model.",
         ),
     ] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Revert the latest adaptation.")] = False,
     history: HistoryFolder = None,
     config: ConfigFile = None,
     as_json: Json = False,
+    confirm: Annotated[
+        bool, typer.Option("--confirm", help="Apply the update that awaits confirmation.")
+    ] = False,
+    thumbnails: Annotated[
+        Path | None,
+        typer.Option(
+            "--thumbnails", metavar="FOLDER", help="Save an image of each event that changes."
+        ),
+    ] = None,
 ) -> None:
-    """Calibrate a detector's scores for one camera.
+    """Correct a detector's false alarms and misses on one camera.
 
-    Trains on annotations from the node's web UI and on the labels of a more accurate model. Runs at
-    low CPU priority.
+    Learns from the marks in the web UI, and reports which events change. With a teacher, it
+    calibrates the detector's scores instead. Runs at low CPU priority.
 
     \b
     Example:
-      edgesdk models adapt yolox-nano --camera yard --from 7d
+      edgesdk models adapt --camera yard
     """
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.site_time import settings_in_site_time
@@ -65,9 +80,18 @@ def adapt(
 
     if pictures < 10:
         raise UsageError(f"--frames is {pictures}; expected 10 or more")
+    if undo and confirm:
+        raise UsageError("--undo and --confirm exclude each other; give one of them")
+    if thumbnails is not None:
+        try:
+            thumbnails.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise UsageError(
+                f"--thumbnails {thumbnails}: {error.strerror}; expected a writable folder"
+            ) from None
 
     settings = settings_in_site_time(config)
-    if not undo:
+    if not undo and not confirm:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.
     with progress_display(as_json) as show_progress:
         document = adapt_model(
@@ -80,11 +104,18 @@ def adapt(
             teacher=teacher,
             max_frames=pictures,
             undo=undo,
+            confirm=confirm,
+            thumbnails=thumbnails,
             progress=show_progress,
         )
 
     if as_json:
         print_line(document)
+        return
+    if document.report is not None:
+        if not confirm:
+            _print_report(document.camera, document.report)
+        print(_UPDATE_MESSAGES[document.outcome].format(head=document.head))
         return
     if document.after is not None:
         print(
@@ -95,6 +126,34 @@ def adapt(
     print(_OUTCOME_MESSAGES[document.outcome])
 
 
+def _print_report(camera: str, report: CorrectionReport) -> None:
+    print(f"{camera}: {report.corrected_marks} of {report.marks} marks are corrected")
+    if report.tested_seconds:
+        print(
+            f"events in {report.tested_seconds:.0f} s of other video: {len(report.changes)} "
+            f"changed, {report.unchanged_events} unchanged"
+        )
+
+    for event in report.changes:
+        time_text = datetime.fromtimestamp(event.utc_ns / 1e9).isoformat(" ", "seconds")
+        text = f"  {event.change:8}  {time_text}  {event.label or 'object'}"
+        if event.line:
+            text += f" crossing {event.line} ({event.direction})"
+        if event.marked:
+            text += ", marked as wrong"
+        print(f"{text}  {event.thumbnail or ''}".rstrip())
+    if report.changes and not any(event.thumbnail for event in report.changes):
+        print("Their thumbnails are in the web UI, under Events.")
+
+    for sentence in (*report.notes, *report.concerns):
+        print(sentence)
+
+
+_UPDATE_MESSAGES = {
+    "accepted": "update {head} is now in use; revert with --undo",
+    "unconfirmed": "nothing has changed yet; apply this update with --confirm",
+    "refused": "nothing has changed",
+}
 _OUTCOME_MESSAGES = {
     "accepted": "the new scores are now in use; revert with --undo",
     "trial": "the new scores are on trial on 10% of the frames until the result is conclusive",

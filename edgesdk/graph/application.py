@@ -106,6 +106,7 @@ class Application(Generic[Returned]):
         self.params: Mapping[str, object] = {}
         self._arguments: dict[str, Any] = {}  # the params, as their annotated types
         self.model_pins: Mapping[str, str] | None = None
+        self._has_sinks = True
         self.__name__ = name
         self.__doc__ = function.__doc__
 
@@ -161,6 +162,12 @@ class Application(Generic[Returned]):
         application = copy(self)
         application.name = name
         application.__name__ = name
+        return application
+
+    def without_sinks(self) -> Application[Returned]:
+        """Returns a copy of the application whose streams send nothing to their own sinks."""
+        application = copy(self)
+        application._has_sinks = False
         return application
 
     def _locate_model(self, reference: str) -> str:
@@ -238,7 +245,9 @@ class Application(Generic[Returned]):
             name: self._output(name, stream, build)
             for name, stream in self._named_outputs(returned).items()
         }
-        return BuiltApplication(self, camera, outputs, tuple(build.sinks))
+        return BuiltApplication(
+            self, camera, outputs, tuple(build.sinks) if self._has_sinks else ()
+        )
 
     def _named_outputs(self, returned: object) -> dict[str, object]:
         if isinstance(returned, Stream):

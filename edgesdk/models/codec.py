@@ -35,6 +35,7 @@ from edgesdk.models.card_schema import (
     YoloV8,
     YoloX,
 )
+from edgesdk.models.corrections.classes import RAW_SCORES
 from edgesdk.models.features import FeatureEncoder
 from edgesdk.models.input_range import UNIT, convention_of, input_range
 from edgesdk.models.metadata import RT_DETR_HEAD, facts_of, labels_of, ultralytics_sidecar
@@ -179,11 +180,13 @@ class Codec:
         score: float | None = None,
         iou: float | None = None,
         named: bool = True,
+        raw_scores: bool = False,
     ) -> list[Value]:
         """Returns one value per image, in the order passed to encode().
 
         *score* and *iou* override the card's thresholds. Unless *named*, detections are labelled
-        with their class numbers. The outputs are read but not retained.
+        with their class numbers. With *raw_scores*, those of a YOLOX model get that attribute; see
+        :meth:`Detector.raw_scores`. The outputs are read but not retained.
         Raises ModelInvalid if one of the card's outputs is missing or has an invalid shape.
         """
         roles = self.by_role(outputs)
@@ -201,16 +204,20 @@ class Codec:
         threshold = decode.score if score is None else score
         mappings = [geometry.mapping for geometry in geometries]
         name_of = self._name_of if named else str
-        return [
-            Detections(
+        values: list[Value] = []
+        for i, detected in enumerate(self._detector.detect(roles, mappings, threshold, iou)):
+            detections = Detections(
                 detected.boxes,
                 detected.scores,
                 detected.classes,
                 tuple(map(name_of, detected.classes.tolist())),
                 keypoints=self._detector.keypoints(roles, i, mappings[i], threshold, detected),
             )
-            for i, detected in enumerate(self._detector.detect(roles, mappings, threshold, iou))
-        ]
+            if raw_scores and isinstance(decode, YoloX):
+                column = self._detector.raw_scores(roles, i, detected)
+                detections = detections.with_attribute(RAW_SCORES, column)
+            values.append(detections)
+        return values
 
     def bind(self, outputs: Mapping[str, Any]) -> Binding:
         """Deprecated: pass the session's description to the constructor. Binds roles to *outputs*,

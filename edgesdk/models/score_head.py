@@ -1,7 +1,7 @@
 """Rescores detections by appearance and position, with logistic regression.
 
 A score head belongs to one model on one camera. It learns which of the model's detections there are
-correct. It never adds detections.
+correct. It also carries the examples from the owner's marks; see :mod:`edgesdk.models.corrections`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.models.corrections.classes import ClassExample, ClassMatcher
+from edgesdk.models.corrections.false_objects import FalseObject, FalseObjectMatcher
 from edgesdk.support.images.opencv import contrib_class
 from edgesdk.values import Detections
 
 __all__ = [
     "FLOOR",
+    "THUMBNAIL_WIDTH",
+    "Corrections",
     "LabelledFrame",
     "ScoreHead",
     "average_precision",
@@ -36,7 +40,7 @@ be correct.
 """
 # The minimum score that applications receive, with or without a head.
 _MIN_TRAINED_SCORE = 0.05
-_THUMBNAIL_WIDTH = 640
+THUMBNAIL_WIDTH = 640
 _CROP_SIZE = (32, 64)  # width and height
 _COLOUR_GRID = (4, 8)  # columns and rows of mean colours per crop
 _HOG_FEATURES = 288
@@ -59,7 +63,7 @@ def glance(image: NDArray[np.uint8], colour: str = "BGR") -> NDArray[np.uint8]:
     import cv2
 
     height, width = image.shape[:2]
-    size = min(width, _THUMBNAIL_WIDTH), max(1, round(height * min(1.0, _THUMBNAIL_WIDTH / width)))
+    size = min(width, THUMBNAIL_WIDTH), max(1, round(height * min(1.0, THUMBNAIL_WIDTH / width)))
     small = cv2.resize(image, size, interpolation=cv2.INTER_LINEAR)
     if colour != "BGR":
         small = cv2.cvtColor(small, cv2.COLOR_GRAY2BGR if colour == "GRAY" else cv2.COLOR_RGB2BGR)
@@ -79,12 +83,37 @@ def brightened(image: NDArray[np.uint8], gain: float) -> NDArray[np.uint8]:
     return image if gain == 1 else np.asarray(cv2.convertScaleAbs(image, alpha=gain), np.uint8)
 
 
+class Corrections(msgspec.Struct, frozen=True, kw_only=True, dict=True):
+    """Holds the examples from a camera's marks, the most recently learned first."""
+
+    classes: tuple[ClassExample, ...] = ()
+    false_objects: tuple[FalseObject, ...] = ()
+
+    def __post_init__(self) -> None:
+        if len({len(example.logits[0]) for example in self.classes}) > 1:
+            raise ValueError("the examples have different numbers of classes")
+
+    @cached_property
+    def class_matcher(self) -> ClassMatcher:
+        """Returns the matcher of *classes*, which must not be empty."""
+        return ClassMatcher(self.classes)
+
+    @cached_property
+    def false_object_matcher(self) -> FalseObjectMatcher:
+        """Returns the matcher of *false_objects*."""
+        return FalseObjectMatcher(self.false_objects)
+
+
+_NO_CORRECTIONS = Corrections()
+
+
 class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Holds a trained head: *weights* by label over the features of :func:`_describe`, standardised
     with *mean* and *spread*.
 
     *seen_ns* (UTC) is the time of its newest training frame. If *bright*, dark frames are
-    brightened by :func:`gain_of` before detection.
+    brightened by :func:`gain_of` before detection. Unset *corrections* are not encoded, so that a
+    head without them has the same digest in every release.
     """
 
     seen_ns: int
@@ -92,6 +121,12 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     mean: tuple[float, ...]
     spread: tuple[float, ...]
     weights: dict[str, tuple[float, ...]]
+    corrections: Corrections | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def examples(self) -> Corrections:
+        """Returns its corrections, which may be empty."""
+        return _NO_CORRECTIONS if self.corrections is msgspec.UNSET else self.corrections
 
     @cached_property
     def digest(self) -> str:
@@ -197,7 +232,7 @@ def average_precision(samples: Sequence[LabelledFrame], head: ScoreHead | None =
     """
     labels = np.array([label for sample in samples for label in sample.detections.labels], object)
     right = np.concatenate([sample.right for sample in samples])
-    if head is None:
+    if head is None or not head.weights:
         scores = np.concatenate([sample.detections.scores for sample in samples])
     else:
         scores = np.concatenate([head.likely(s.detections, s.features) for s in samples])

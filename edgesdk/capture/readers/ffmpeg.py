@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
@@ -76,7 +77,8 @@ class FFmpegReader:
 
     With *copy*, packets go to *recorder* without decoding. With *keys_only*, only keyframes are
     returned. *qp* selects whether quantisation parameters are measured. A file that *is_recording*
-    has the geometry of its tag, and not that of *source*.
+    has the geometry of its tag, and not that of *source*. *start_ns* is the media time of the
+    keyframe from which a file is decoded.
 
     *defer* is asked at each keyframe whether only keyframes are likely to be needed. From then on
     every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
@@ -98,6 +100,7 @@ class FFmpegReader:
         copy: bool = False,
         keys_only: bool = False,
         is_recording: bool = False,
+        start_ns: int = 0,
         qp: bool = True,
         defer: Callable[[], bool] = lambda: False,
         sleep: Callable[[float], None] = time.sleep,
@@ -107,6 +110,7 @@ class FFmpegReader:
         self._source = source
         self._recorder = recorder
         self._is_copying = copy
+        self._start_ns = start_ns
         self._measures_qp = qp
         self._defer = defer
 
@@ -258,7 +262,7 @@ class FFmpegReader:
         packets_without_frame = 0
         last_packet_s = time.monotonic()
         try:
-            for received in self._demuxer.packets(self._stream):
+            for received in dropwhile(self._precedes_start, self._demuxer.packets(self._stream)):
                 last_packet_s = time.monotonic()
                 frames_before = self._frame_count
                 yield from self._frames_of(received)
@@ -280,6 +284,10 @@ class FFmpegReader:
                 f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
             )
         self.note = self._describe_missing_frames()
+
+    def _precedes_start(self, received: ReceivedPacket[Packet[Any]]) -> bool:
+        presentation_ns = nanoseconds(received.data.pts, self._time_base) or 0
+        return self._start_ns > 0 and not (received.is_key and presentation_ns >= self._start_ns)
 
     def _frames_of(self, received: ReceivedPacket[Packet[Any]]) -> Iterator[DecodedFrame]:
         """Records a packet, and decodes, defers or skips it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from dataclasses import replace
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -103,11 +104,12 @@ class RecordingReader:
         self._folder = Path(source.location).parent / VIDEO_FOLDER
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        files = itertools.groupby(self._rows, key=lambda row: (row["hour"], int(row["file_ms"])))
-        for (hour, file_ms), group in files:
+        # A new incarnation may go back to an earlier part of the same file.
+        parts = itertools.groupby(self._rows, key=itemgetter("hour", "file_ms", "incarnation"))
+        for (hour, file_ms, _), group in parts:
             rows = list(group)
             if any(row["decode"] for row in rows):
-                path = self._folder / hour.decode() / video_name(file_ms)
+                path = self._folder / hour.decode() / video_name(int(file_ms))
                 yield from self._decode_frames(path, {int(row["file_us"]): row for row in rows})
             else:
                 yield from map(_blank_frame, rows)
@@ -127,9 +129,15 @@ class RecordingReader:
             threads=self._source.threads,
         )
         needs_keyframes_only = all(row["key"] for row in rows_by_time.values())
+        first_us = min(rows_by_time)
+        start_us = first_us - 1 if rows_by_time[first_us]["key"] else 0  # the times are rounded
         try:
             reader = FFmpegReader(
-                file_source, keys_only=needs_keyframes_only, is_recording=True, qp=False
+                file_source,
+                keys_only=needs_keyframes_only,
+                is_recording=True,
+                start_ns=start_us * 1000,
+                qp=False,
             )
         except CaptureError as error:
             self.damaged += len(rows_by_time)
@@ -144,6 +152,8 @@ class RecordingReader:
                     frame.media_ns = None
                     frame.taken_ns = int(row["mono_ns"])
                     yield _without_padding(frame, row)
+                if not rows_by_time:
+                    break
         except CaptureError as error:
             self.note = str(error)
         finally:

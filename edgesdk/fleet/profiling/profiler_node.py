@@ -6,7 +6,6 @@ are discarded. It exits when the parent closes the channel.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import re
 import threading
@@ -20,7 +19,6 @@ import msgspec
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
 from edgesdk.graph import Application
-from edgesdk.graph.application import BuiltApplication
 from edgesdk.inference.host import cpu_seconds, helpers
 from edgesdk.runtime.loader import load_with_params
 from edgesdk.support.child import send_reply, wait_for_close
@@ -73,9 +71,6 @@ class Second(msgspec.Struct, frozen=True, kw_only=True, tag="second"):
 class Muted(Application[Any]):
     """Wraps an application so that its sinks get nothing."""
 
-    def build(self, camera: str = "camera") -> BuiltApplication:
-        return dataclasses.replace(super().build(camera), sinks=())
-
     @classmethod
     def load_all(
         cls, addresses: Sequence[str], params: Mapping[str, Any], fps: float | None
@@ -84,7 +79,9 @@ class Muted(Application[Any]):
         applications = []
         for application in load_with_params(addresses, params):
             muted = cls.__new__(cls)
-            vars(muted).update(vars(application), cameras=None, rate=fps, accuracy=1.0)
+            vars(muted).update(
+                vars(application.without_sinks()), cameras=None, rate=fps, accuracy=1.0
+            )
             applications.append(muted)
         return applications
 

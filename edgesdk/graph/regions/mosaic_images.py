@@ -19,23 +19,36 @@ def draw_mosaic(mosaic: Mosaic, view: FrameView, size: tuple[int, int]) -> NDArr
 
     They are cut from a sub-stream's frame unless *view* has received that of the main stream.
     """
-    frame_size = view.size
-    if view.reduced is not None:
-        view = view.reduced.full_view if view.reduced.has_detail else view.reduced.small
-    source = view.source
-    if isinstance(source, np.ndarray):
-        planes = ImagePlanes.of_pixels(source, view.colour)
-    else:
-        planes = source.planes()
-
+    planes = _available_planes(view)
     image = np.full((size[1], size[0], 3), BLANK, np.uint8)
     for patch in mosaic.patches:
         left, top, right, bottom = patch.place
         patch_size = right - left, bottom - top
-        part = _rectangle_in(planes, patch.region.box, frame_size)
+        part = _rectangle_in(planes, patch.region.box, view.size)
         pixels = TensorFormat(*patch_size, "BGR").convert(planes, part, (0, 0, *patch_size))
         image[top:bottom, left:right] = pixels
     return image
+
+
+def draw_thumbnail(view: FrameView, max_width: int) -> NDArray[np.uint8]:
+    """Returns a new BGR image of the whole frame, from the same stream as a mosaic."""
+    frame_width, frame_height = view.size
+    width = min(frame_width, max_width)
+    height = max(1, round(frame_height * width / frame_width))
+
+    planes = _available_planes(view)
+    whole = 0, 0, planes.width, planes.height
+    pixels = TensorFormat(width, height, "BGR").convert(planes, whole, (0, 0, width, height))
+    return pixels.reshape(height, width, 3)
+
+
+def _available_planes(view: FrameView) -> ImagePlanes:
+    if view.reduced is not None:
+        view = view.reduced.full_view if view.reduced.has_detail else view.reduced.small
+    source = view.source
+    if isinstance(source, np.ndarray):
+        return ImagePlanes.of_pixels(source, view.colour)
+    return source.planes()
 
 
 def _rectangle_in(planes: ImagePlanes, box: Box, frame_size: tuple[int, int]) -> Rectangle:

@@ -1,24 +1,45 @@
-"""Calibrates a detector's scores for one camera, or reverts the last calibration."""
+"""Adapts a detector to one camera, from marks or from a teacher, or reverts the last change."""
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.config import Config
-from edgesdk.errors import UsageError
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.history.corrections.learning import CameraDetector, detectors_on, learn_from_marks
+from edgesdk.history.corrections.marks import marks_of
+from edgesdk.history.corrections.report import CorrectionReport, StoredReport
+from edgesdk.history.corrections.updates import confirm_update, undo_update
+from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.store.location import history_root
-from edgesdk.history.store.spans import parse_span
-from edgesdk.history.tuning.adaptation import learn, recorded_samples, teacher_of, video_samples
+from edgesdk.history.store.spans import Span, parse_span
+from edgesdk.history.tuning.adaptation import (
+    SampleFrame,
+    learn,
+    recorded_samples,
+    teacher_of,
+    video_samples,
+)
 from edgesdk.models import ModelRegistry
 from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import YoloX
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.node_spec import cache_directory, state_directory
-from edgesdk.runtime.pipeline.score_heads import AdaptedModel, check_heads, read_heads, write_heads
+from edgesdk.runtime.pipeline.score_heads import (
+    AdaptedModel,
+    check_heads,
+    heads_file,
+    read_heads,
+    write_heads,
+)
 
 
 class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +47,7 @@ class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     head: the digest of the score head now in use.
     before, after: average precision on *pictures* held-out frames that contain *things* objects.
+    report: what an update from marks changes. An ``unconfirmed`` one awaits ``--confirm``.
     """
 
     schema: Literal[1] = 1
@@ -33,18 +55,19 @@ class AdaptDocument(msgspec.Struct, frozen=True, kw_only=True):
     camera: str
     model: str
     teacher: str | None = None
-    outcome: Literal["accepted", "trial", "refused", "undone"]
+    outcome: Literal["accepted", "trial", "unconfirmed", "refused", "undone"]
     head: str | None
     before: float | None = None
     after: float | None = None
     pictures: int = 0
     things: int = 0
+    report: CorrectionReport | None = None
     file: str
 
 
 def adapt_model(
     settings: Config,
-    name: str,
+    name: str | None,
     camera: str,
     *,
     since: str,
@@ -53,27 +76,125 @@ def adapt_model(
     history: Path | None = None,
     teacher: str | None = None,
     undo: bool = False,
+    confirm: bool = False,
+    thumbnails: Path | None = None,
     progress: Progress = no_progress,
 ) -> AdaptDocument:
     """Adapts the model *name* to *camera* (``NAME`` or ``NAME=VIDEO``), and stores the result.
 
-    The arguments are the options of ``edgesdk models adapt``. Raises UsageError and ModelError.
+    Without *name*, it is the detector of the camera's applications. The other arguments are the
+    options of ``edgesdk models adapt``. Raises EdgeError.
     """
     state = state_directory(settings.node)
-    registry = ModelRegistry(cache_directory(settings.node))
     check_heads(state)
-    card = registry.resolve(name)
+    card = None if name is None else ModelRegistry(cache_directory(settings.node)).resolve(name)
     camera, is_video, uri = camera.partition("=")
-    adapted = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
     if undo:
-        return _undo(state, camera, card, adapted)
-
+        return _undo(state, camera, card)
+    if confirm:
+        return _document_of(state, camera, confirm_update(state, camera))
     if is_video:
-        samples = video_samples(uri, max_frames)
-    else:
-        archive = Archive(history_root(settings, history))
-        samples = recorded_samples(archive, camera, *parse_span(since, until), max_frames)
+        if card is None:
+            raise UsageError(f"--camera {camera}=VIDEO needs a model: edgesdk models adapt MODEL")
+        return _calibrate(
+            settings, card, camera, video_samples(uri, max_frames), max_frames, teacher, progress
+        )
 
+    span = Span(Archive(history_root(settings, history)), *parse_span(since, until))
+    marks = marks_of(span.archive, camera, span.start_ns, span.end_ns)
+    uses_marks = teacher in (None, "none") and (
+        card is None or _teach_more_than_scores(marks, card)
+    )
+    if uses_marks and not marks:
+        raise UsageError(
+            f"camera {camera!r} has no marks in that period on this node; in the web UI, mark a "
+            "false alarm as Wrong, or a missed object as Missing"
+        )
+
+    detector = (
+        _marked_detector(settings, span, camera, card, marks) if uses_marks or not card else None
+    )
+    if detector is not None and uses_marks:
+        stored = learn_from_marks(settings.node, span, detector, marks, progress)
+        if thumbnails is not None:
+            stored = replace(
+                stored, report=_with_thumbnails(stored.report, span.archive, camera, thumbnails)
+            )
+        return _document_of(state, camera, stored)
+
+    card = card if detector is None else detector.card
+    if card is None:
+        raise UsageError(
+            f"camera {camera!r} has no application whose detector can be adapted; give its node's "
+            "file with --config, and check that the application is not exact"
+        )
+    samples = recorded_samples(span.archive, camera, span.start_ns, span.end_ns, max_frames)
+    return _calibrate(settings, card, camera, samples, max_frames, teacher, progress)
+
+
+def _teach_more_than_scores(marks: Sequence[Verdict], card: ModelCard) -> bool:
+    """Returns whether *marks* are learned as examples, even though the user has named a model."""
+    has_mistakes = any(mark.verdict != "right" for mark in marks)
+    return any(mark.event for mark in marks) or (has_mistakes and isinstance(card.decode, YoloX))
+
+
+def _marked_detector(
+    settings: Config, span: Span, camera: str, card: ModelCard | None, marks: Sequence[Verdict]
+) -> CameraDetector | None:
+    """Returns the camera's detector with *card*, or else the one that most *marks* may concern."""
+
+    def mark_count(detector: CameraDetector) -> int:
+        classes = set(map(str.casefold, detector.card.classes))
+        return sum(mark.label.casefold() in classes for mark in marks)
+
+    detectors = detectors_on(settings, span.archive, camera)
+    if card is not None:
+        detectors = [detector for detector in detectors if detector.card.digest == card.digest]
+    return max(detectors, key=mark_count, default=None)
+
+
+def _with_thumbnails(
+    report: CorrectionReport, archive: Archive, camera: str, folder: Path
+) -> CorrectionReport:
+    """Writes an image of each change into *folder*, which exists, and names it in the result."""
+    details = FrameDetails(archive, plan=lambda: None)
+    changes = []
+    for number, event in enumerate(report.changes, 1):
+        file = folder / f"{camera}-{number:03}-{event.change}.jpg"
+        jpeg = None
+        with suppress(CaptureError):  # retention has just deleted it
+            jpeg = details.thumbnail(camera, event.utc_ns, event.box)
+        if jpeg is not None:
+            file.write_bytes(jpeg)
+        changes.append(replace(event, thumbnail=str(file) if jpeg else None))
+    return replace(report, changes=changes)
+
+
+def _document_of(state: Path, camera: str, stored: StoredReport) -> AdaptDocument:
+    head = read_heads(state, camera).get(stored.card_digest, AdaptedModel(name=stored.model)).head
+    return AdaptDocument(
+        camera=camera,
+        model=stored.model,
+        outcome=stored.outcome,
+        head=None if head is None else head.digest,
+        report=stored.report,
+        file=str(heads_file(state, camera)),
+    )
+
+
+def _calibrate(
+    settings: Config,
+    card: ModelCard,
+    camera: str,
+    samples: Iterable[SampleFrame],
+    max_frames: int,
+    teacher: str | None,
+    progress: Progress,
+) -> AdaptDocument:
+    """Trains the weights of a score head on *samples*."""
+    state = state_directory(settings.node)
+    registry = ModelRegistry(cache_directory(settings.node))
+    adapted = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
     teacher_card = _teacher_card(teacher, card, registry)
     step = f"processing {camera}" + (f", with {teacher_card.name}" if teacher_card else "")
 
@@ -105,15 +226,13 @@ def _teacher_card(option: str | None, card: ModelCard, registry: ModelRegistry) 
     return None if option == "none" else registry.resolve(option)
 
 
-def _undo(state: Path, camera: str, card: ModelCard, adapted: AdaptedModel) -> AdaptDocument:
-    if adapted.trial is None and adapted.head is None:
-        raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
-
-    model = adapted.undo()
+def _undo(state: Path, camera: str, card: ModelCard | None) -> AdaptDocument:
+    digest = undo_update(state, camera, None if card is None else card.digest)
+    model = read_heads(state, camera)[digest]
     return AdaptDocument(
         camera=camera,
-        model=card.name,
+        model=model.name,
         outcome="undone",
         head=None if model.head is None else model.head.digest,
-        file=str(write_heads(state, camera, card.digest, model)),
+        file=str(heads_file(state, camera)),
     )

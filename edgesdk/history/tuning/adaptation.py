@@ -27,6 +27,7 @@ from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.history.video.reader import open_video, upright_pixels
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.postprocess.boxes import overlaps
 from edgesdk.models.registry import quality_of
 from edgesdk.models.score_head import (
     FLOOR,
@@ -278,11 +279,8 @@ def _detect(
 
 def _matches(boxes: NDArray[np.floating], box: NDArray[np.floating]) -> NDArray[np.bool_]:
     """Returns which of *boxes* overlap *box* enough to show the same object."""
-    common_sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
-    intersections = np.clip(common_sides.astype(np.float64), 0, None).prod(axis=1)
-    areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1)
-    unions = np.maximum(areas.astype(np.float64) + (box[2:] - box[:2]).prod() - intersections, 1e-9)
-    return np.asarray(intersections / unions >= _SAME_OBJECT_IOU)
+    iou, _ = overlaps(box, boxes)
+    return iou >= _SAME_OBJECT_IOU
 
 
 class HeadComparison(NamedTuple):
@@ -366,7 +364,8 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
             "(--from, --frames), or annotate some in the node's web UI"
         )
 
-    head = msgspec.structs.replace(head, seen_ns=samples[-1].utc_ns)
+    corrections = (adapted.head or head).corrections  # what the marks have taught stays
+    head = msgspec.structs.replace(head, seen_ns=samples[-1].utc_ns, corrections=corrections)
     if comparison.better and comparison.object_count >= _MIN_OBJECTS:
         return AdaptationResult(adapted.accept(head), "accepted", comparison)
     if comparison.after > comparison.before and comparison.won > 0.5:

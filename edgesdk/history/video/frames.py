@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -47,9 +48,9 @@ def pixels_in(path: Path, target_us: int) -> NDArray[np.uint8]:
             if shown_us == target_us:
                 break
         context = stream.codec_context
-        frames = [frame for packet in needed if packet.size for frame in context.decode(packet)]
-        frames += context.decode(None)
-        for frame in frames:
+        packets = [packet for packet in needed if packet.size]
+        # One frame at a time: ten seconds of decoded 1080p video take a gigabyte.
+        for frame in chain.from_iterable(map(context.decode, [*packets, None])):
             if frame.pts is not None and presentation_us(frame, stream) == target_us:
                 return upright_pixels(frame, stream, recorded_geometry(container))
     raise CaptureError(f"{path}: the frame is missing")

@@ -159,6 +159,16 @@ class Detector:
         points = rows[:, first_point_column:].reshape(len(rows), *shape)
         return decode_keypoints(points, boxes, kind.normalised, self._size, mapping)
 
+    def raw_scores(
+        self, roles: Mapping[str, NDArray[Any]], image: int, detected: ScoredBoxes
+    ) -> tuple[Any, ...]:
+        """Returns a new array for each box *detected* in image number *image*: its objectness, and
+        then the score of each class. The kind must be YOLOX."""
+        assert self._yolo is not None
+        if not len(detected.scores):
+            return ()
+        return tuple(self._predictions(roles, image, self._yolo)[detected.rows, 4:])
+
     def _suppress_oriented(
         self, selected: ScoredBoxes, predictions: NDArray[Any], iou: float
     ) -> ScoredBoxes:

@@ -32,6 +32,7 @@ from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.delivery.results import ResultStream, Sequencer
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
 from edgesdk.runtime.isolation.proxies import continued
+from edgesdk.runtime.models.session import LoadedModel
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog, WaitingCall
 from edgesdk.runtime.pipeline.counting import Counting
 from edgesdk.runtime.pipeline.frame_task import (
@@ -620,11 +621,14 @@ class CameraPipeline:
     ) -> FrameView:
         """Attaches the camera's score head to *task*, if any. Returns the detector's input."""
         heads = self._services.heads
-        if heads is None or self.ports[executing_stage.index].exact:
+        port = self.ports[executing_stage.index]
+        if heads is None or port.exact:
             return view
         rescoring = heads.rescoring(self.graph.camera, executing_stage.planned, task.info, view)
         if rescoring is None:
             return view
+        if rescoring.corrects_classes and not isinstance(port.model, LoadedModel):
+            rescoring = rescoring.without_classes(self.graph.camera)
         task.rescored[stage.index] = rescoring
         return rescoring.adjust_light(view)
 
@@ -639,8 +643,10 @@ class CameraPipeline:
             now_ns = time.monotonic_ns()
             deadline_ns = self._latencies.stage_deadline_ns(stage.index, deadline_ns, now_ns)
             holds_frame = self.keep_pixels or task.needs_pixels_later()
-        if stage.index in task.rescored:
-            port = replace(port, options=task.rescored[stage.index].options(port.options))
+        if (rescoring := task.rescored.get(stage.index)) is not None:
+            port = replace(port, options=rescoring.options(port.options))
+            if rescoring.corrects_classes and port.terms is not None:
+                port = replace(port, terms=replace(port.terms, reach="node"))
 
         on_done = partial(self._on_group_done, task, stage, start)
         if stage.regions is not None:
@@ -725,11 +731,17 @@ class CameraPipeline:
         """Returns the value of an inference whose groups have all completed, and stores it."""
         groups = task.inference_groups[stage.index]
         values = groups.values
+        rescoring = task.rescored.get(stage.index)
+        correct = None if rescoring is None else rescoring.correct_classes
         if stage.regions is not None and groups.region_frame is not None:
             is_in_time = time.monotonic_ns() <= task.deadline_ns
-            values = stage.regions.finish(groups.region_frame, values, in_time=is_in_time)
-        if stage.index in task.rescored:
-            values = [task.rescored[stage.index].rescore(values[0]), *values[1:]]
+            values = stage.regions.finish(
+                groups.region_frame, values, in_time=is_in_time, correct=correct
+            )
+        elif correct is not None:
+            values = [correct(values[0])]
+        if rescoring is not None:
+            values = [rescoring.rescore(values[0]), *values[1:]]
 
         executing_stage = self.ladders.executing_stage(task, stage)
         get_provenance = partial(self._stage_provenance, task, stage)

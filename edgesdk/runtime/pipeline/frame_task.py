@@ -16,9 +16,9 @@ from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult, ResultStream
+    from edgesdk.runtime.models.rescoring import Rescoring
     from edgesdk.runtime.pipeline.frame_views import FrameLease
     from edgesdk.runtime.pipeline.regions import RegionFrame
-    from edgesdk.runtime.pipeline.score_heads import Rescoring
     from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage
     from edgesdk.values import Detections, Measurement
 

@@ -152,17 +152,27 @@ class RegionControl:
             start_frame()
 
     def finish(
-        self, frame: RegionFrame, per_image: Sequence[Detections], *, in_time: bool
+        self,
+        frame: RegionFrame,
+        per_image: Sequence[Detections],
+        *,
+        in_time: bool,
+        correct: Callable[[Detections], Detections] | None = None,
     ) -> list[Detections]:
         """Adjusts the window, and returns the values of *frame* as they are stored.
 
-        They are the merged detections of its regions, and the regions themselves.
+        They are the merged detections of its regions, and the regions themselves. *correct*
+        changes the detections of each region before they are merged.
         """
         if not in_time:
             self.record_miss(frame)
         elif frame.plan.regions:
             self._window = min(_MAX_WINDOW, self._window * _GROWTH_FACTOR + _GROWTH_INCREMENT)
-        detections = self.planner.finish(frame.plan, frame.plan.by_region(per_image))
+
+        per_region = frame.plan.by_region(per_image)
+        if correct is not None:
+            per_region = list(map(correct, per_region))
+        detections = self.planner.finish(frame.plan, per_region)
         return [detections, as_detections(frame.plan.regions)]
 
     def record_miss(self, frame: RegionFrame) -> None:

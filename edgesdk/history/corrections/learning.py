@@ -1,0 +1,181 @@
+"""Learns an update from a camera's marks, tests it, and applies it if that is safe."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from edgesdk.config import Config, NodeConfig
+from edgesdk.core.limits import available_bytes
+from edgesdk.errors import UsageError
+from edgesdk.graph import Application
+from edgesdk.history.corrections.changes import EventChanges
+from edgesdk.history.corrections.clips import held_out_frames
+from edgesdk.history.corrections.examples import ExampleLearner, Lesson
+from edgesdk.history.corrections.marks import marked_image
+from edgesdk.history.corrections.rehearsal import Rehearsal
+from edgesdk.history.corrections.report import StoredReport, write_report
+from edgesdk.history.corrections.review import review
+from edgesdk.history.corrections.updates import confirm_update
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.frame_annotations import Verdict
+from edgesdk.history.store.location import recorded_applications
+from edgesdk.history.store.spans import Span
+from edgesdk.inference.host import cpu_seconds
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.score_head import Corrections, ScoreHead
+from edgesdk.runtime.loader import load_entry
+from edgesdk.runtime.models.choice import compile_with_choices
+from edgesdk.runtime.models.manager import Progress, open_sessions
+from edgesdk.runtime.node_spec import cache_directory, resolve, state_directory
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads
+from edgesdk.support.locks import locked_file
+
+# In CPU seconds from the start. The rest of two minutes is for starting and stopping.
+_LEARNING_CPU_S = 40
+_TOTAL_CPU_S = 95
+_MIN_TEST_CPU_S = 10
+_MAX_MARKS = 80  # a small copy of each one's frame stays in memory
+_NEEDED_MB = 200  # besides what this process holds once it has imported its modules
+_EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
+
+
+class CameraDetector(NamedTuple):
+    """A model that detects on a camera, the id of its operator, and the *apps* that use it."""
+
+    card: ModelCard
+    operator_id: str
+    apps: list[Application[Any]]
+
+
+def detectors_on(settings: Config, archive: Archive, camera: str) -> list[CameraDetector]:
+    """Returns the detectors of the applications that run on *camera*, except exact ones.
+
+    Raises UsageError if an application cannot be loaded, and ModelError.
+    """
+    try:
+        entries = recorded_applications(settings, camera)
+    except UsageError:
+        return []
+    loaded = [load_entry(name, entry) for name, entry in entries]
+    apps = [app for app in loaded if app.wants(camera) and not app.exact]
+    if not apps:
+        return []
+
+    for app in apps:
+        app.cameras = (camera,)
+    spec = resolve(Config(node=settings.node), apps, {camera: "recording:unread"})
+    registry = ModelRegistry(cache_directory(settings.node), backends=settings.node.backends)
+    plan = compile_with_choices(spec, {}, registry, archive=archive.root)
+
+    detectors: dict[str, CameraDetector] = {}
+    for planned in plan.operators:
+        card = planned.model
+        if planned.kind == "detect" and isinstance(card, ModelCard) and card.backbone is None:
+            users = detectors.setdefault(card.digest, CameraDetector(card, planned.id, [])).apps
+            users += [app for app in apps if app.name in planned.applications and app not in users]
+    return list(detectors.values())
+
+
+def learn_from_marks(
+    node: NodeConfig,
+    span: Span,
+    detector: CameraDetector,
+    marks: Sequence[Verdict],
+    progress: Progress,
+) -> StoredReport:
+    """Updates *detector* from the *marks* of one camera, and stores and returns the report.
+
+    The update is tested on the recordings of *span*. Raises UsageError if memory is short or
+    another update is being learned, and the errors of running the camera's applications.
+    """
+    available_mb = available_bytes() // 10**6
+    if available_mb < _NEEDED_MB:
+        raise UsageError(
+            f"learning needs another {_NEEDED_MB} MB of memory, and only {available_mb} MB are "
+            "available; stop another program or a camera, and try again"
+        )
+
+    state = state_directory(node)
+    state.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(locked_file(state / "learning.lock", wait=False))
+        except BlockingIOError:
+            raise UsageError(
+                "this node is already learning; try again when it has finished"
+            ) from None
+
+        camera = marks[0].camera
+        # One thread takes the least CPU time.
+        stored = _tested_update(replace(node, threads=1), span, detector, marks, progress)
+        write_report(state, camera, stored)
+        return stored if stored.report.concerns else confirm_update(state, camera)
+
+
+def _tested_update(
+    node: NodeConfig,
+    span: Span,
+    detector: CameraDetector,
+    marks: Sequence[Verdict],
+    progress: Progress,
+) -> StoredReport:
+    end_cpu_s = cpu_seconds(os.getpid()) + _TOTAL_CPU_S
+    camera = marks[0].camera
+    card = detector.card
+    heads = read_heads(state_directory(node), camera)
+    adapted = heads.get(card.digest, AdaptedModel(name=card.name))
+    head = adapted.head or _EMPTY_HEAD
+
+    lesson = _learn(node, span.archive, card, head.examples, marks, progress)
+    proposal = None
+    changes = None
+    if lesson.corrections != head.examples:
+        seen_ns = max(head.seen_ns, marks[0].utc_ns)
+        proposal = replace(head, corrections=lesson.corrections, seen_ns=seen_ns)
+        changes = EventChanges(marks)
+        rows = held_out_frames(span, camera, marks, detector.operator_id)
+        rehearsal = Rehearsal(detector.apps, span.archive.root / camera, node, progress)
+        max_cpu_s = max(_MIN_TEST_CPU_S, end_cpu_s - cpu_seconds(os.getpid()))
+        rehearsal.compare(
+            changes, rows, heads, heads | {card.digest: adapted.accept(proposal)}, max_cpu_s
+        )
+
+    return StoredReport(
+        model=card.name,
+        card_digest=card.digest,
+        report=review(lesson, changes, time.time_ns()),
+        outcome="refused" if proposal is None else "unconfirmed",
+        proposal=proposal,
+        compared_with=None if adapted.head is None else adapted.head.digest,
+    )
+
+
+def _learn(
+    node: NodeConfig,
+    archive: Archive,
+    card: ModelCard,
+    earlier: Corrections,
+    marks: Sequence[Verdict],
+    progress: Progress,
+) -> Lesson:
+    end_cpu_s = time.process_time() + _LEARNING_CPU_S
+    with closing(open_sessions(ModelRegistry(cache_directory(node)), node)) as loader:
+        learner = ExampleLearner(card, cache(partial(loader.load, card)), earlier, marks)
+        for number, mark in enumerate(learner.pending_marks):
+            progress("learning from the marks", number / len(learner.pending_marks))
+            if number >= _MAX_MARKS or time.process_time() > end_cpu_s:
+                learner.skip(
+                    "there are too many for one run; learn again, or choose them with --to"
+                )
+            elif (image := marked_image(archive, mark)) is None:
+                learner.skip("the video is gone")
+            else:
+                learner.add(mark, image)
+        return learner.finish()

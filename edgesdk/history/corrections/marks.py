@@ -1,0 +1,58 @@
+"""Reads the owner's marks on a camera, and the frames that they refer to."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import CaptureError
+from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict, read_verdicts
+from edgesdk.history.video.frames import pixels_of
+from edgesdk.support.time_units import MILLISECOND
+
+# A frame of a sub-stream has a slightly different time than the recorded one.
+_SAME_FRAME_NS = 100 * MILLISECOND
+
+
+def marks_of(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[Verdict]:
+    """Returns the marks on the frames of *camera* in a period, the newest frame first."""
+    files = [hour.folder / VERDICTS_FILE for hour in archive.hours(camera)]
+    marks = read_verdicts(file for file in files if file.exists())
+    in_period = [mark for mark in marks if start_ns <= mark.utc_ns < end_ns]
+    return sorted(in_period, key=lambda mark: -mark.utc_ns)
+
+
+def marked_image(archive: Archive, mark: Verdict) -> NDArray[np.uint8] | None:
+    """Returns the BGR frame of *mark*; None if its video is gone or damaged."""
+    rows = archive.frame_rows(
+        mark.camera, mark.utc_ns - _SAME_FRAME_NS, mark.utc_ns + _SAME_FRAME_NS
+    )
+    if len(rows):
+        with suppress(CaptureError):
+            row = rows[abs(rows["utc_ns"] - mark.utc_ns).argmin()]
+            return pixels_of(archive.root / mark.camera, row)
+    return None
+
+
+def mark_id(mark: Verdict) -> str:
+    """Returns the id that an example of *mark* has. It changes if the box is marked otherwise."""
+    statement = _digest(mark.verdict, mark.label, mark.correct_label)
+    return f"{_digest(mark.utc_ns, mark.box)}-{statement}"
+
+
+def box_id(id_of_mark: str) -> str:
+    """Returns the part of a :func:`mark_id` that names the frame and the box."""
+    return id_of_mark.partition("-")[0]
+
+
+def event_id(mark: Verdict) -> str:
+    """Returns an id that the marks of one event share, or else those of one frame."""
+    return _digest(mark.event or mark.utc_ns)
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:10]

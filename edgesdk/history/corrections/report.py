@@ -1,0 +1,86 @@
+"""Describes what an update changes on a camera, and stores the camera's latest report."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from edgesdk.models.score_head import ScoreHead
+from edgesdk.support.files import write_atomically
+
+
+class ChangedEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """An event that the camera's application reports only with the update, or only without it.
+
+    line, direction: those of a crossing; empty for a track.
+    utc_ns, box: the frame that shows the object best, and its place there in fractions of the
+    frame. The box is null if the application outputs only counts.
+    marked: whether the marks asked for this change.
+    thumbnail: the image file, with ``--thumbnails``.
+    """
+
+    change: Literal["appears", "vanishes"]
+    label: str
+    line: str = ""
+    direction: str = ""
+    utc_ns: int
+    box: tuple[float, float, float, float] | None
+    marked: bool = False
+    thumbnail: str | None = None
+
+
+class CorrectionReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What an update from a camera's marks changes.
+
+    marks, corrected_marks: the marked boxes that the detector gets wrong without the update, and
+    those of them that it gets right with it.
+    tested_seconds: the video on which the application ran twice, without the marked moments.
+    unchanged_events: the events of both runs.
+    concerns: sentences that say why the update needs confirmation, or cannot be used.
+    notes: other sentences for the owner.
+    """
+
+    created_ns: int
+    marks: int
+    corrected_marks: int
+    tested_seconds: float = 0.0
+    unchanged_events: int = 0
+    changes: list[ChangedEvent] = []
+    concerns: list[str] = []
+    notes: list[str] = []
+
+
+class StoredReport(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the latest *report* of a camera, for the model whose card has *card_digest*.
+
+    *proposal* is the update while it awaits confirmation. *compared_with* is the digest of the head
+    that was in use at the time; once another is, the proposal can no longer be confirmed.
+    """
+
+    model: str
+    card_digest: str
+    report: CorrectionReport
+    outcome: Literal["accepted", "unconfirmed", "refused", "undone"]
+    proposal: ScoreHead | None = None
+    compared_with: str | None = None
+
+
+def read_report(state: Path, camera: str) -> StoredReport | None:
+    """Returns the latest report of *camera* in a node's folder *state*; None without one."""
+    try:
+        return msgspec.json.decode(_report_file(state, camera).read_bytes(), type=StoredReport)
+    except (OSError, msgspec.DecodeError):
+        return None  # learning again replaces it
+
+
+def write_report(state: Path, camera: str, report: StoredReport) -> None:
+    """Replaces the latest report of *camera*. Raises OSError."""
+    file = _report_file(state, camera)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(file, msgspec.json.encode(report))
+
+
+def _report_file(state: Path, camera: str) -> Path:
+    return state / "heads" / "reports" / f"{camera}.json"
