@@ -156,6 +156,7 @@ class NodeServices(NodeHost):
 
     def _create_sharing(self, member: Member) -> list[NodeService]:
         from edgesdk.node.fitness_probe import FitnessProbe
+        from edgesdk.node.sharing.head_exchange import HeadExchange
         from edgesdk.node.sharing.service import CameraSharing
         from edgesdk.node.site.edits import SharedEdits
         from edgesdk.node.site.entry_store import EntryStore
@@ -168,7 +169,7 @@ class NodeServices(NodeHost):
         entries = source.entries
         probe = FitnessProbe(node, lambda: entries.faults, self._notifications.unsent_rules)
         self._sharing = CameraSharing(node, member, edits, probe.measure, self._problems)
-        return [edits, self._sharing]
+        return [edits, self._sharing, HeadExchange(node, member, entries)]
 
     def start(self, progress: Progress, cancel: threading.Event | None) -> None:
         """Starts the node, and then its services. Raises EdgeError; call :meth:`close` then."""

@@ -1,4 +1,4 @@
-"""Applies each camera's score heads from the node's state directory.
+"""Stores each camera's score heads in the node's state directory, and merges those of peers.
 
 A *score head* is a small model that recalibrates a detector's scores for one camera.
 ``edgesdk models adapt`` writes the heads. They take effect without a restart.
