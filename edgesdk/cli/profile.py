@@ -92,9 +92,12 @@ def profile(
         from edgesdk.cli.interrupts import interrupts
         from edgesdk.cli.replay import compare_over, find_span
 
-        span = find_span(settings_in_site_time(config), since, until, history, quiet=as_json)
+        settings = settings_in_site_time(config)
+        span = find_span(settings, since, until, history, quiet=as_json)
         with interrupts:
-            compare_over(span, apps or (), camera or (), as_json=as_json, params=params)
+            compare_over(
+                span, apps or (), camera or (), as_json=as_json, params=params, config=settings
+            )
         return
 
     rates = sorted(set(fps or _DEFAULT_RATES))

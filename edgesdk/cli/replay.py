@@ -72,16 +72,17 @@ def run_over(
     """Runs *apps* over *span* with a progress display. Returns the stopped node, or None if a
     signal arrived before it started.
 
-    config: the local node's configuration. Its cache has the models, and its cluster may share
-    the work.
+    config: the local node's configuration. Its cache has the models, its state folder has the score
+    heads, and its cluster may share the work.
 
     If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
     command resumes from there.
     """
-    from edgesdk.config import Config, NodeConfig
+    from edgesdk.config import Config, NodeConfig, state_directory
     from edgesdk.history.replay.runner import replay_node, share_done
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.node.reprocessing import enlist_peers
+    from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 
     initial_size = out.stat().st_size if out is not None and out.is_file() else 0
     started: list[Node] = []
@@ -98,6 +99,9 @@ def run_over(
             return None
 
     (node,) = started
+    if config is not None:  # all else in that folder belongs to the running node
+        node.inference.heads = ScoreHeads(state_directory(config.node))
+
     fraction_done = 0.0
     helpers: list[Helpers] = []
     try:
@@ -105,7 +109,7 @@ def run_over(
             if not in_background(lambda: node.start(show_progress, interrupts.requested)):
                 return None
         with progress_display(quiet) as show_progress:
-            helpers = enlist_peers(config, node, apps)
+            helpers = [] if quick else enlist_peers(config, node, apps)
             while True:
                 has_ended = node.wait(_POLL_S)
                 if has_ended or interrupts.requested.is_set():
@@ -140,10 +144,14 @@ def run_over(
 
 
 def print_estimate(
-    span: Span, apps: Sequence[Application[Any] | str], cameras: Sequence[str]
+    span: Span,
+    apps: Sequence[Application[Any] | str],
+    cameras: Sequence[str],
+    *,
+    config: Config | None = None,
 ) -> None:
     """Runs *apps* over the keyframes of *span* and prints the summary. Exits if interrupted."""
-    node = run_over(span, apps, cameras, quick=True)
+    node = run_over(span, apps, cameras, quick=True, config=config)
     if node is None or interrupts.requested.is_set():
         raise typer.Exit(130)
 
@@ -159,6 +167,7 @@ def compare_over(
     *,
     as_json: bool,
     params: Mapping[str, object] | None = None,
+    config: Config | None = None,
 ) -> None:
     """Runs two applications over *span*, sharing any missing inference, and prints how their
     outputs differ. Raises UsageError unless there are exactly two.
@@ -181,7 +190,7 @@ def compare_over(
 
     with tempfile.TemporaryDirectory(prefix="edgesdk-") as folder:
         out = Path(folder) / "results.jsonl"
-        node = run_over(span, loaded, cameras, out=out, quiet=as_json)
+        node = run_over(span, loaded, cameras, out=out, quiet=as_json, config=config)
         if node is None or interrupts.requested.is_set():
             return
         comparisons = compare_results(out, (names[0], names[1]))

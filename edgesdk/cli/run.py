@@ -144,7 +144,7 @@ def run(
     applications = load_applications()
     cameras = camera or ()
     if quick and not as_json:
-        print_estimate(span, applications, cameras)
+        print_estimate(span, applications, cameras, config=settings)
     node = run_over(
         span, applications, cameras, out=out, complete=complete, quiet=as_json, config=settings
     )

@@ -55,7 +55,11 @@ def enlist_peers(
     for camera in history.rows:
         # The node may not have reloaded the file yet.
         is_local_only = camera in config.cameras and config.cameras[camera].frames == "node"
-        if is_local_only or _needs_pixels(node.plan, camera):
+        if (
+            is_local_only
+            or _needs_pixels(node.plan, camera)
+            or _uses_head(config, node.plan, camera)
+        ):
             continue
 
         peers = _CameraPeers(note, credentials, camera, history.folder(camera))
@@ -123,6 +127,16 @@ def _needs_pixels(plan: ExecutionPlan, camera: str) -> bool:
         if is_custom and any(plan.operators[index].gives == "frames" for index in operator.inputs):
             return True
     return False
+
+
+def _uses_head(config: Config, plan: ExecutionPlan, camera: str) -> bool:
+    """Returns whether a model on *camera* has a score head, which peers would not apply."""
+    from edgesdk.config import state_directory
+    from edgesdk.runtime.pipeline.score_heads import read_heads
+
+    models = read_heads(state_directory(config.node), camera)
+    adapted = {digest for digest, model in models.items() if model.all_heads}
+    return any(op.camera == camera and op.card_digest in adapted for op in plan.operators)
 
 
 def _shareable_operator_ids(plan: ExecutionPlan, camera: str) -> list[str]:
