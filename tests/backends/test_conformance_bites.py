@@ -39,7 +39,8 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[str, str], 
     wanted += [f"{file}::TestGood::{test}" for test in sorted(set(CAUGHT_BY.values()))]
     settings = Path(__file__).parents[2] / "pyproject.toml"
     command = [sys.executable, "-m", "pytest", "-q", "-n0", "-p", "no:cacheprovider"]
-    command += ["--tb=short", "-c", str(settings)]
+    # Where CI is set, pytest would spend most of the run on a full diff of two tensors' bytes.
+    command += ["--assert=plain", "--tb=short", "-c", str(settings)]
     # This is a whole suite, too long for the patience. pytest's timeout ends a hang.
     subprocess.run(
         [*command, f"--junitxml={report}", *wanted], cwd=report.parent, capture_output=True
