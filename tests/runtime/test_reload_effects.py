@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import shutil
 import typing
 
 import msgspec
@@ -158,10 +159,20 @@ def test_every_key_has_a_case():
     assert OTHER.keys() == declared_effects().keys()
 
 
+@pytest.fixture
+def folder(tmp_path_factory):
+    """A new folder at the same path for each case, so that the application and the catalogue's
+    cards, which are cached by their paths, are loaded once."""
+    path = tmp_path_factory.getbasetemp() / "reload-effects"
+    path.mkdir()
+    (path / "app.py").write_text(APPLICATION)
+    yield path
+    shutil.rmtree(path)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("key", OTHER)
-def test_a_reload_reports_the_declared_effect(key, tmp_path):
-    (tmp_path / "app.py").write_text(APPLICATION)
+def test_a_reload_reports_the_declared_effect(key, folder):
     value, needed = OTHER[key] if isinstance(OTHER[key], tuple) else (OTHER[key], {})
     documents = [FIRST | needed, copy.deepcopy(FIRST | needed)]
     *tables, name = key.split(".")
@@ -169,7 +180,7 @@ def test_a_reload_reports_the_declared_effect(key, tmp_path):
     for table_name in tables:
         table = table.setdefault(table_name, {})
     table[name] = value
-    first, second = (parse_config(tomlkit.dumps(one), directory=tmp_path) for one in documents)
+    first, second = (parse_config(tomlkit.dumps(one), directory=folder) for one in documents)
 
     with Node(config=first, standing=True, assembled=True) as node:
         changes = node.apply(second)
