@@ -9,6 +9,7 @@ the code.
 
 from __future__ import annotations
 
+import gc
 import inspect
 import json
 import re
@@ -221,8 +222,10 @@ def set_chart_version() -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()  # each collection would search the syntax trees of the whole package
     if sys.argv[1:]:
         main(Path(sys.argv[1]))
     else:
         main(Path(__file__).parents[1])
         set_chart_version()
+    gc.freeze()  # Python collects once more when it exits
