@@ -23,7 +23,7 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, settings
 
-from edgesdk.capture import supervisor
+from edgesdk.capture import fork_server, supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.cli import main as cli
 from tests import collecting, costs, preloading, tls_roots, waiting
@@ -300,7 +300,8 @@ def shared_root_certificates() -> Iterator[None]:
 def shared_fork_server(away_from_the_checkout: None) -> Iterator[None]:
     """All nodes of this process have their capture workers from one server: to start one takes
     0.3 s of CPU. It ends with the thread that has started it, so this one does."""
-    server = ForkServer()
+    # Each worker of a synthetic camera would import numpy.random, which is half of its start-up.
+    server = ForkServer(f"import numpy.random; {fork_server._START}")
     first = server.start("first", "synthetic")
     first.kill()
     first.wait(waiting.PATIENCE)

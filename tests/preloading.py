@@ -49,6 +49,7 @@ PRELOADED = (
     *("edgesdk.node.peer_cameras", "edgesdk.node.running", "edgesdk.node.site.edits"),
     *("edgesdk.node.sharing.service", "edgesdk.node.web.app", "edgesdk.programs"),
     *("edgesdk.runtime.isolation.server", "edgesdk.support.web.server"),
+    *("edgesdk.cli.manage", "numpy.ma"),
 )
 
 _COMMAND_CODE = "from edgesdk.cli.entry import main; main()"
@@ -100,8 +101,15 @@ class Request(NamedTuple):
 def install() -> None:
     """Makes ``subprocess.Popen`` of this process use a preloaded parent, from its first need on."""
     global _parent
+    # OpenCV sets LD_LIBRARY_PATH. If a test imported it first, later processes would start cold.
+    importlib.import_module("cv2")
     _parent = PreloadedParent()
     subprocess.Popen._execute_child = _start_child
+
+
+def startup_variables() -> dict[str, str]:
+    """Returns the variables that a process's environment needs for the process to be forked."""
+    return {name: os.environ[name] for name in os.environ if name.startswith(_STARTUP_VARIABLES)}
 
 
 def close_mock_parent() -> None:
@@ -424,13 +432,29 @@ def _run(request: Request) -> None:
             runpy.run_path(script, run_name="__main__")
 
 
+def _warm_up() -> None:
+    """Does the lazy imports, and fills the caches, that are the same in every process."""
+    import numpy.random
+
+    from edgesdk.cli.main import command_line
+    from edgesdk.graph.source_files import user_modules
+    from edgesdk.models.card import load_card
+    from edgesdk.models.registry import card_paths
+
+    os.register_at_fork(after_in_child=numpy.random.seed)
+    # Typer imports Pydantic when it first parses arguments. This does not run the command.
+    command_line({"agent", "run"}).make_context("edgesdk", ["agent"])
+    load_card(card_paths()[0])
+    user_modules()  # last, because it classifies each imported module
+
+
 def _preload_and_serve() -> Request:
     del sys.path[0]  # this folder
     gc.disable()
     for module in sys.argv[2:] or PRELOADED:
         importlib.import_module(module)
-    if cli := sys.modules.get("edgesdk.cli.main"):
-        cli.command_line({"agent", "run"})  # Typer imports more then
+    if not sys.argv[2:]:
+        _warm_up()
     gc.freeze()  # a collection in a child would copy the shared pages
     gc.enable()
 

@@ -14,11 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from edgesdk.support.child import python_command
 from tests.waiting import PATIENCE
 
 __all__ = ["NodeProcess", "There"]
 
 _PROGRAM = Path(__file__).with_name("transport_process.py")
+# As a worker's command, which tests/preloading.py forks.
+_RUN_PROGRAM = f"import runpy; runpy.run_path({str(_PROGRAM)!r}, run_name='__main__')"
 
 
 @dataclass(frozen=True)
@@ -39,11 +42,13 @@ class NodeProcess:
         port: int = 0,
         *seeds: str,
         inside: Callable[[Sequence[str]], list[str]] = list,
+        starts_cold: bool = False,
     ) -> None:
         self.events: list[list[Any]] = []
         self.node_id = bundle.stem
         self._lines: queue.SimpleQueue[str] = queue.SimpleQueue()
-        words = [sys.executable, str(_PROGRAM), str(bundle), host, str(port), *seeds]
+        command = [sys.executable, str(_PROGRAM)] if starts_cold else python_command(_RUN_PROGRAM)
+        words = [*command, str(bundle), host, str(port), *seeds]
         self.process = subprocess.Popen(
             inside(words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )

@@ -49,7 +49,7 @@ def origin(cluster):
 @pytest.fixture(scope="module")
 def peer(cluster, origin):
     """A node in another process, which no test here harms."""
-    made = NodeProcess(cluster.bundle(2))
+    made = NodeProcess(cluster.bundle(2), starts_cold=True)  # its memory and its exit are tested
     yield made
     made.end()
 

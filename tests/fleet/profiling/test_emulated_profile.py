@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.preloading import startup_variables
 from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
@@ -46,7 +47,7 @@ def profile(folder: Any, *words: str) -> "subprocess.CompletedProcess[str]":
             *words,
         ],
         cwd=folder,
-        env={"PATH": "/usr/bin:/bin", "HOME": str(folder)},
+        env=startup_variables() | {"PATH": "/usr/bin:/bin", "HOME": str(folder)},
         capture_output=True,
         text=True,
         timeout=PATIENCE,

@@ -10,6 +10,7 @@ from edgesdk.errors import ConfigError, UsageError
 from edgesdk.fleet.profiling import load_profile
 from edgesdk.fleet.profiling.estimation import ResourceUse
 from edgesdk.fleet.profiling.profile import Profile, ResolutionProfile
+from tests.preloading import startup_variables
 from tests.waiting import PATIENCE, wait_for
 
 APPLICATION = """
@@ -41,7 +42,7 @@ def edgesdk(*words, folder):
     return subprocess.run(
         [sys.executable, "-c", "from edgesdk.cli.entry import main; main()", "profile", *words],
         cwd=folder,
-        env={"PATH": "/usr/bin:/bin", "HOME": str(folder)},
+        env=startup_variables() | {"PATH": "/usr/bin:/bin", "HOME": str(folder)},
         capture_output=True,
         text=True,
         timeout=PATIENCE,
