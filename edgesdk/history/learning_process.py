@@ -20,7 +20,9 @@ from edgesdk.support.redaction import redact
 
 log = logging.getLogger(__name__)
 
-_SINCE = "7d"
+# The web UI counts all stored marks, so all are used.
+_SINCE = "2000-01-01"
+_UNTIL = "2100-01-01"
 _MAX_FRAMES = 300
 
 
@@ -101,6 +103,7 @@ def _learn(request: bytes) -> bytes:
         None,
         camera,
         since=_SINCE,
+        until=_UNTIL,
         max_frames=_MAX_FRAMES,
         history=Path(os.fsdecode(folder)),
         teacher="none",

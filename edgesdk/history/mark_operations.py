@@ -143,7 +143,7 @@ class MarkOperations:
         detectors: dict[str, str] = {}
         for operator in () if plan is None else plan.operators:
             if operator.camera == camera and operator.kind == "detect" and operator.model:
-                detectors |= dict.fromkeys(operator.model.labels.values(), operator.name)
+                detectors |= dict.fromkeys(operator.model.classes, operator.name)
         return detectors
 
     def _mark(self, mark: EventMark) -> MarkedTrack:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 
 from edgesdk.errors import UsageError
-from edgesdk.history.events.index import LATEST_US, EventIndex, EventRow
 from edgesdk.history.events.result_columns import columns_of
 from edgesdk.history.events.summary import StoredEvent
 from edgesdk.history.operation_body import BoundedName
@@ -19,6 +18,9 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import MAX_NAME, Verdict, keep_verdict, read_verdicts
 from edgesdk.history.video.overlay import results_between
 from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.history.events.index import EventIndex, EventRow
 
 _MAX_FRAMES = 8
 _EXCERPT_NS = 15 * SECOND  # a long track is read in one excerpt per frame
@@ -36,7 +38,7 @@ class EventMark(msgspec.Struct, frozen=True, kw_only=True):
     camera: BoundedName
     app: BoundedName
     track: Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
-    start_us: Annotated[int, msgspec.Meta(ge=0, lt=LATEST_US)]
+    start_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
     output: BoundedName = ""
     label: BoundedName = ""
     verdict: Literal["wrong", "right"]
