@@ -58,6 +58,10 @@ def adapt(
     confirm: Annotated[
         bool, typer.Option("--confirm", help="Apply the update that awaits confirmation.")
     ] = False,
+    yes: Annotated[
+        bool,
+        typer.Option("--yes", help="Learn, and apply the update even if it needs confirmation."),
+    ] = False,
     thumbnails: Annotated[
         Path | None,
         typer.Option(
@@ -105,6 +109,7 @@ def adapt(
             max_frames=pictures,
             undo=undo,
             confirm=confirm,
+            yes=yes,
             thumbnails=thumbnails,
             progress=show_progress,
         )

@@ -95,12 +95,12 @@ class Corrections(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def class_matcher(self) -> ClassMatcher:
-        """Returns the matcher of *classes*, which must not be empty."""
+        """Returns the matcher of :attr:`classes`, which must not be empty."""
         return ClassMatcher(self.classes)
 
     @cached_property
     def false_object_matcher(self) -> FalseObjectMatcher:
-        """Returns the matcher of *false_objects*."""
+        """Returns the matcher of :attr:`false_objects`."""
         return FalseObjectMatcher(self.false_objects)
 
 

@@ -75,8 +75,10 @@ def record(
     *,
     stamped_fps: int = 10,
     arrival: Callable[[np.ndarray], np.ndarray] = lambda utc_ns: utc_ns,
+    draw: Callable[[int], np.ndarray] | None = None,
 ) -> Path:
-    """Adds a segment with ten frames per second that show :func:`box_at`.
+    """Adds a segment with ten frames per second that show :func:`box_at`, or what *draw* returns
+    for their numbers.
 
     The camera stamps them as *stamped_fps*, and the index has the *arrival* of their true times.
     """
@@ -95,7 +97,7 @@ def record(
             )
             x1, y1, x2, y2 = (scale * corner for corner in box_at(utc_ns))
             image[y1:y2, x1:x2] = 230
-            frame = av.VideoFrame.from_ndarray(image, "bgr24")
+            frame = av.VideoFrame.from_ndarray(draw(number) if draw else image, "bgr24")
             frame.pts, frame.time_base = number, Fraction(1, stamped_fps)
             output.mux(stream.encode(frame))
         output.mux(stream.encode())

@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.recordings import SELECTED_ROW
 from edgesdk.errors import HistoryError
-from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.store.spans import Span
@@ -94,11 +93,14 @@ def _from_keyframe(rows: NDArray[np.void]) -> NDArray[np.void]:
         return rows
     rows = rows[rows["incarnation"] == rows["incarnation"][0]]
     is_early_keyframe = rows["key"] & (rows["utc_ns"] < rows["utc_ns"][0] + _LEAD_NS)
-    return rows[is_early_keyframe.argmax() :]
+    return rows[int(is_early_keyframe.argmax()) :]
 
 
 def _event_times(span: Span, camera: str, marks: Sequence[Verdict]) -> tuple[list[int], list[int]]:
     """Returns when the latest events began: those at a marked place, and the others."""
+    # Imported late, because only a command that tests an update needs the index.
+    from edgesdk.history.events.index import LATEST_US, EventIndex, EventQuery
+
     query = EventQuery(
         start_us=span.start_ns // MICROSECOND,
         end_us=min(LATEST_US, span.end_ns // MICROSECOND),

@@ -11,7 +11,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE
+from edgesdk.graph.streams.detections import HIGH_SCORE
 from edgesdk.history.corrections.marks import box_id, event_id, mark_id
 from edgesdk.history.corrections.views import MIRRORINGS, views_of
 from edgesdk.history.store.frame_annotations import Verdict
@@ -59,7 +59,7 @@ _MIN_OBJECTNESS = 0.1
 _NO_SUCH_CLASS = "the model has no such class"
 _NO_RAW_SCORES = "only YOLOX models learn missing objects; for others, try --teacher MODEL"
 _NOT_FOUND = "the detector finds no clear object there; try a larger model, or another viewpoint"
-_ALREADY_FOUND = "the detector finds the object already; `edgesdk why` shows where it is lost"
+_ALREADY_FOUND = "the detector knows its class already; edgesdk why shows where it is lost"
 _LONE_MARK = "no other mark resembles it; mark the object in a few more frames"
 
 
@@ -97,7 +97,8 @@ class _MarkedObject(NamedTuple):
         return self.distance(examples) < limit
 
     def distance(self, examples: Sequence[FalseObject]) -> float:
-        return FalseObjectMatcher(examples).relative_distance(self.label, self.box, self.thumbnail)
+        matcher = FalseObjectMatcher(examples)
+        return float(matcher.relative_distances([self.label], self.box[None], self.thumbnail)[0])
 
     def resembles(self, examples: Sequence[ClassExample]) -> bool:
         if not examples:
@@ -211,12 +212,11 @@ class ExampleLearner:
         replaces = marked.label if marked.label != label else ""
         box = _in_pixels(marked.box, image)
         marked.views.extend(views_of(self._get_model(), image, box))
-        clear_views = sum(
-            len(view) > 0 and raw_scores_of(view)[:, 0].max() >= HIGH_SCORE for view in marked.views
-        )
-        if not clear_views:
+        clearest_labels = _clearest_labels(marked.views)
+        if not clearest_labels:
             return _NOT_FOUND
-        if not replaces and marked.views_with(label, self._earlier_classes) == clear_views:
+        is_corrected = marked.views_with(label, self._earlier_classes) == len(clearest_labels)
+        if not replaces and (is_corrected or set(clearest_labels) == {label}):
             return _ALREADY_FOUND
 
         views = list(marked.views)
@@ -262,19 +262,24 @@ class ExampleLearner:
         """Keeps a new example only if another mark agrees, so that one mistake teaches nothing."""
         examples = []
         for marked, example in self._new_classes:
-            self._lesson.marks += 1
             others = [
                 other
                 for other in self._all_classes()
                 if other is not example and other.label == example.label
             ]
-            if not marked.resembles(others):
+            is_lone = not marked.resembles(others)
+            if is_lone and example.replaces:
+                self._add_false_object(marked)
+                continue
+            self._lesson.marks += 1
+            if is_lone:
                 self.skip(_LONE_MARK)
                 continue
 
             examples.append(example)
             # It is judged without its own example, as a later object would be.
-            self._lesson.corrected_marks += marked.views_with(example.label, others) > 0
+            views_before = marked.views_with(example.label, self._earlier_classes)
+            self._lesson.corrected_marks += marked.views_with(example.label, others) > views_before
             if example.replaces and not is_supported.get(example.event):
                 of_other_events = [other for other in others if other.event != example.event]
                 is_supported[example.event] = marked.resembles(of_other_events)
@@ -319,11 +324,20 @@ def _in_pixels(box: NDArray[Any], image: NDArray[np.uint8]) -> NDArray[np.float3
     return np.asarray(box * (width, height, width, height), np.float32)
 
 
+def _clearest_labels(views: Sequence[Detections]) -> list[str]:
+    """Returns the class of the best detection in each view that shows a clear object."""
+    labels = []
+    for view in views:
+        if len(view) and raw_scores_of(view)[:, 0].max() >= HIGH_SCORE:
+            labels.append(view.labels[view.scores.argmax()])
+    return labels
+
+
 def _mistaken_logits(views: Sequence[Detections], label_id: int) -> tuple[bytes, ...]:
-    """Returns the logits of the clearest detections that could start no track of *label_id*."""
+    """Returns the logits of the clearest detections of other classes than *label_id*."""
     candidates: list[tuple[float, bytes]] = []
     for view in views:
-        mistaken = view.select((view.label_ids != label_id) | (view.scores < START_SCORE))
+        mistaken = view.select(view.label_ids != label_id)
         if len(mistaken):
             raw_scores = raw_scores_of(mistaken)
             candidates += zip(raw_scores[:, 0], map(bytes, logits_of(raw_scores)), strict=True)

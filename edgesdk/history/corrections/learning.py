@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import cache, partial
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from edgesdk.config import Config, NodeConfig
 from edgesdk.core.limits import available_bytes
-from edgesdk.errors import UsageError
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.clips import held_out_frames
@@ -33,25 +33,31 @@ from edgesdk.models.score_head import Corrections, ScoreHead
 from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.manager import Progress, open_sessions
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, resolve, state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads
 from edgesdk.support.locks import locked_file
 
 # In CPU seconds from the start. The rest of two minutes is for starting and stopping.
 _LEARNING_CPU_S = 40
-_TOTAL_CPU_S = 95
+_TOTAL_CPU_S = 85
 _MIN_TEST_CPU_S = 10
 _MAX_MARKS = 80  # a small copy of each one's frame stays in memory
 _NEEDED_MB = 200  # besides what this process holds once it has imported its modules
+_SMALLEST_RUNTIME = "onnxruntime"
 _EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
 
 
 class CameraDetector(NamedTuple):
-    """A model that detects on a camera, the id of its operator, and the *apps* that use it."""
+    """A model that detects on a camera, the id of its operator, and the *apps* that use it.
+
+    *all_cards* are the models of all applications on that camera.
+    """
 
     card: ModelCard
     operator_id: str
     apps: list[Application[Any]]
+    all_cards: list[ModelCard]
 
 
 def detectors_on(settings: Config, archive: Archive, camera: str) -> list[CameraDetector]:
@@ -74,11 +80,13 @@ def detectors_on(settings: Config, archive: Archive, camera: str) -> list[Camera
     registry = ModelRegistry(cache_directory(settings.node), backends=settings.node.backends)
     plan = compile_with_choices(spec, {}, registry, archive=archive.root)
 
+    cards = [planned.model for planned in plan.operators if isinstance(planned.model, ModelCard)]
     detectors: dict[str, CameraDetector] = {}
     for planned in plan.operators:
         card = planned.model
         if planned.kind == "detect" and isinstance(card, ModelCard) and card.backbone is None:
-            users = detectors.setdefault(card.digest, CameraDetector(card, planned.id, [])).apps
+            detector = CameraDetector(card, planned.id, [], cards)
+            users = detectors.setdefault(card.digest, detector).apps
             users += [app for app in apps if app.name in planned.applications and app not in users]
     return list(detectors.values())
 
@@ -113,10 +121,23 @@ def learn_from_marks(
             ) from None
 
         camera = marks[0].camera
-        # One thread takes the least CPU time.
-        stored = _tested_update(replace(node, threads=1), span, detector, marks, progress)
+        stored = _tested_update(_frugal(node, detector.all_cards), span, detector, marks, progress)
         write_report(state, camera, stored)
         return stored if stored.report.concerns else confirm_update(state, camera)
+
+
+def _frugal(node: NodeConfig, cards: Sequence[ModelCard]) -> NodeConfig:
+    """Returns the settings that run *cards* with the least CPU time and memory."""
+    node = replace(node, threads=1)
+    smallest = replace(node, backends=(_SMALLEST_RUNTIME,), devices=())
+    with suppress(EdgeError), closing(_open_loader(smallest)) as loader:
+        if not any(map(loader.obstacle, cards)):
+            return smallest
+    return node
+
+
+def _open_loader(node: NodeConfig) -> ModelLoader:
+    return open_sessions(ModelRegistry(cache_directory(node)), node)
 
 
 def _tested_update(
@@ -166,7 +187,7 @@ def _learn(
     progress: Progress,
 ) -> Lesson:
     end_cpu_s = time.process_time() + _LEARNING_CPU_S
-    with closing(open_sessions(ModelRegistry(cache_directory(node)), node)) as loader:
+    with closing(_open_loader(node)) as loader:
         learner = ExampleLearner(card, cache(partial(loader.load, card)), earlier, marks)
         for number, mark in enumerate(learner.pending_marks):
             progress("learning from the marks", number / len(learner.pending_marks))

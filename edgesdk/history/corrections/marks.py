@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import CaptureError
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict, read_verdicts
+from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.support.time_units import MILLISECOND
 
@@ -20,8 +20,7 @@ _SAME_FRAME_NS = 100 * MILLISECOND
 
 def marks_of(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[Verdict]:
     """Returns the marks on the frames of *camera* in a period, the newest frame first."""
-    files = [hour.folder / VERDICTS_FILE for hour in archive.hours(camera)]
-    marks = read_verdicts(file for file in files if file.exists())
+    marks = read_verdicts(archive.verdicts(camera))
     in_period = [mark for mark in marks if start_ns <= mark.utc_ns < end_ns]
     return sorted(in_period, key=lambda mark: -mark.utc_ns)
 

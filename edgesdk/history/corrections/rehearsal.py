@@ -30,7 +30,7 @@ from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, write_heads
 from edgesdk.support.time_units import SECOND
 
-_POLL_S = 0.25
+_POLL_S = 0.5
 
 
 class _AppResult(ResultLine, gc=False):
@@ -60,7 +60,7 @@ class Rehearsal:
         """
         after = self._run(rows, heads_after, "testing with the update", max_cpu_s / 2)
         rows = _rows_up_to(rows, after)
-        before = self._run(rows, heads_before, "testing without the update", max_cpu_s / 2 * 1.2)
+        before = self._run(rows, heads_before, "testing without the update", max_cpu_s / 2)
         rows = _rows_up_to(rows, before)
 
         frames = set(rows[["incarnation", "sequence"]].tolist())
@@ -108,6 +108,7 @@ class Rehearsal:
             with node:
                 share_done = 0.0
                 while not node.wait(_POLL_S) and share_done < 1:
+                    release_memory()
                     decoder_cpu_s = cpu_seconds(node.supervisor.status(camera).pid)
                     used_cpu_s = cpu_seconds(os.getpid()) + decoder_cpu_s - started_cpu_s
                     share_done = used_cpu_s / max_cpu_s

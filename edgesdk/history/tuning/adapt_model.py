@@ -77,6 +77,7 @@ def adapt_model(
     teacher: str | None = None,
     undo: bool = False,
     confirm: bool = False,
+    yes: bool = False,
     thumbnails: Path | None = None,
     progress: Progress = no_progress,
 ) -> AdaptDocument:
@@ -116,6 +117,8 @@ def adapt_model(
     )
     if detector is not None and uses_marks:
         stored = learn_from_marks(settings.node, span, detector, marks, progress)
+        if yes and stored.proposal is not None:
+            stored = confirm_update(state, camera)
         if thumbnails is not None:
             stored = replace(
                 stored, report=_with_thumbnails(stored.report, span.archive, camera, thumbnails)

@@ -24,12 +24,13 @@ MIN_CANDIDATE_SCORE = 0.03
 
 _SCORE_RANGE = 1e-6, 1 - 1e-3  # beyond it, runtimes differ by their rounding
 _LOGIT_STEPS = 8  # per unit, which fits that range into a byte
-_MIN_SIMILARITY = 0.81  # the cosine between two patterns
+_MIN_SIMILARITY = 0.76  # the cosine between two patterns
 _MAX_SIZE_RATIO = 3.0
 _DUPLICATE_IOU = 0.45
 
 # A *margin* is the logarithm of the marked class's score over the best class's. Related classes,
-# such as car and truck, have one pattern, and only the margin tells them apart.
+# such as car and truck, have one pattern, and only the margin tells them apart. Where the
+# examples are mostly taken for unrelated classes, their margins say nothing.
 _RELATED_MARGIN = -5.0
 _MARGIN_TOLERANCE = 1.5
 # Missing one of these costs most, so they only ever get a related class.
@@ -63,7 +64,7 @@ class ClassExample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def raw_scores_of(detections: Detections) -> NDArray[np.float32]:
-    """Returns the attribute :data:`RAW_SCORES` as ``[n, 1 + classes]``; *n* must not be 0."""
+    """Returns the attribute :data:`RAW_SCORES` as ``[n, 1 + classes]``. There must be a row."""
     return np.array(detections.attributes[RAW_SCORES], np.float32)
 
 
@@ -84,11 +85,14 @@ class ClassMatcher:
 
         self._patterns = _patterns(logits)
         self._sizes = np.array([example.size for example in self._examples], np.float32)
+        self._label_ids = np.array([example.label_id for example in self._examples])
         self._columns = np.array([example.column for example in self._examples])
         margins = _margins(logits)[np.arange(len(logits)), self._columns]
-        self._min_margins = np.where(
-            margins > _RELATED_MARGIN, margins - _MARGIN_TOLERANCE, -np.inf
-        )
+        self._min_margins = margins - _MARGIN_TOLERANCE
+        for column in np.unique(self._columns):
+            is_of_class = self._columns == column
+            if np.median(margins[is_of_class]) < _RELATED_MARGIN:
+                self._min_margins[is_of_class] = -np.inf
 
     def matches(self, detections: Detections, frame_width: int) -> dict[int, ClassExample]:
         """Returns by row the most similar example of those *detections* that have one."""
@@ -105,6 +109,8 @@ class ClassMatcher:
             margins = _margins(logits[row])[self._columns]
             is_match = (similarities[row] >= _MIN_SIMILARITY) & (margins >= self._min_margins)
             is_match &= (ratios < _MAX_SIZE_RATIO) & (ratios > 1 / _MAX_SIZE_RATIO)
+            # Raising the scores of a class would only lower its threshold, and split its tracks.
+            is_match &= self._label_ids != detections.label_ids[row]
             if detections.labels[row].casefold() == _PROTECTED_LABEL:
                 is_match &= margins > _RELATED_MARGIN
             if is_match.any():

@@ -17,8 +17,11 @@ from edgesdk.models.postprocess.boxes import overlaps
 from edgesdk.values import Detections
 
 _SIDE = 6  # cells
+_SAMPLES = 5 * _SIDE
+_SIDE_RANGE = 0.01, 0.1  # of a box, as a fraction of the frame, as far as it affects a thumbnail
 _GRID_SHAPE = _SIDE, _SIDE, 3
 _GRID_BYTES = _SIDE * _SIDE * 3
+_MEAN_OF_HALF = np.full(_GRID_BYTES // 2, 2 / _SIDE**2, np.float32)  # per cell
 _DARK_LEVEL = 10  # added to the mean brightness, so that the noise of a dark box is not amplified
 # From blue, green and red to brightness and two colour differences, which count double.
 _OPPONENT_COLOURS = np.array([[1 / 3, 0, 2], [1 / 3, -2, -2], [1 / 3, 2, 0]], np.float32)
@@ -61,10 +64,13 @@ def colour_grid(thumbnail: NDArray[np.uint8], box: NDArray[Any]) -> bytes:
     import cv2
 
     height, width = thumbnail.shape[:2]
-    corners = (box * (width, height, width, height)).clip(0, (width - 1, height - 1) * 2)
-    left, top, right, bottom = corners.astype(int).tolist()
-    crop = thumbnail[top : max(top, bottom) + 1, left : max(left, right) + 1]
-    return cv2.resize(crop, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA).tobytes()
+    x1, y1, x2, y2 = box.tolist()
+    left = min(max(0, int(x1 * width)), width - 1)
+    top = min(max(0, int(y1 * height)), height - 1)
+    crop = thumbnail[top : max(top, int(y2 * height)) + 1, left : max(left, int(x2 * width)) + 1]
+    # Averaging a fixed number of samples is several times faster than averaging all pixels.
+    samples = cv2.resize(crop, (_SAMPLES, _SAMPLES), interpolation=cv2.INTER_LINEAR)
+    return cv2.resize(samples, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA).tobytes()
 
 
 def tolerance_of(grid: bytes) -> float:
@@ -75,62 +81,73 @@ def tolerance_of(grid: bytes) -> float:
 
 
 class FalseObjectMatcher:
-    """Compares detections with *examples*. Immutable."""
+    """Compares detections with *examples*. Immutable.
+
+    Attributes:
+        thumbnail_width: The width in pixels at which a frame shows all of them in enough detail.
+    """
 
     def __init__(self, examples: Sequence[FalseObject]) -> None:
-        # Each array has an entry per grid.
-        owners = [example for example in examples for _ in example.grids]
-        self._grids = _normalised([grid for example in examples for grid in example.grids])
-        self._boxes = np.array([example.box for example in owners], np.float32).reshape(-1, 4)
-        self._tolerances = np.array([example.tolerance for example in owners], np.float32)
-        self._rows_of_label: dict[str, NDArray[np.intp]] = {}
-        for label in {example.label for example in examples}:
-            self._rows_of_label[label] = np.flatnonzero([owner.label == label for owner in owners])
+        self._labels = np.array([example.label for example in examples], str)
+        self._boxes = np.array([example.box for example in examples], np.float32).reshape(-1, 4)
+        self._tolerances = np.array([example.tolerance for example in examples], np.float32)
+        self._halves = _halves([grid for example in examples for grid in example.grids])
+        self._first_grids = np.cumsum([0, *(len(example.grids) for example in examples[:-1])])
+
+        smallest_side = (self._boxes[:, 2:] - self._boxes[:, :2]).min(initial=_SIDE_RANGE[1])
+        self.thumbnail_width = round(_SAMPLES / max(float(smallest_side), _SIDE_RANGE[0]))
 
     def corrected(
         self, detections: Detections, thumbnail: NDArray[np.uint8], frame_size: tuple[int, int]
     ) -> Detections:
         """Returns *detections* without the false objects. *thumbnail* shows the whole frame."""
         boxes = detections.boxes / np.array(frame_size * 2, np.float32)
-        is_kept = [
-            self.relative_distance(label, box, thumbnail) >= 1
-            for label, box in zip(detections.labels, boxes, strict=True)
-        ]
-        return detections if all(is_kept) else detections.select(is_kept)
+        is_kept = self.relative_distances(detections.labels, boxes, thumbnail) >= 1
+        return detections if is_kept.all() else detections.select(is_kept)
 
-    def relative_distance(
-        self, label: str, box: NDArray[Any], thumbnail: NDArray[np.uint8]
-    ) -> float:
-        """Returns the distance of *box* from the closest example, over that example's tolerance.
+    def relative_distances(
+        self, labels: Sequence[str], boxes: NDArray[Any], thumbnail: NDArray[np.uint8]
+    ) -> NDArray[np.float64]:
+        """Returns each box's distance from the closest example, over that example's tolerance.
 
-        Below 1, it is a false object. It is infinite if no example of *label* is nearby.
+        *boxes* is ``[n, 4]``, in fractions of the frame. Below 1, a box shows a false object. Its
+        distance is infinite if no example with its label is nearby.
         """
-        rows = self._rows_of_label.get(label)
-        if rows is not None:
-            rows = rows[_are_nearby(box, self._boxes[rows], thumbnail)]
-        if rows is None or not len(rows):
-            return np.inf
+        result = np.full(len(boxes), np.inf)
+        are_comparable = np.array(labels, str)[:, None] == self._labels
+        are_comparable &= self._are_nearby(boxes, thumbnail)
+        rows = np.flatnonzero(are_comparable.any(axis=1))
+        if not len(rows):
+            return result
 
-        grid = _normalised([colour_grid(thumbnail, box)])
-        differences = np.abs(self._grids[rows] - grid).reshape(len(rows), -1)
-        whole, left_half, right_half = (differences @ _PART_WEIGHTS).T
-
-        iou, share_inside = overlaps(box, self._boxes[rows])
+        # The following arrays have a row per box, and a column per example.
+        whole, better_half = self._distances([colour_grid(thumbnail, box) for box in boxes[rows]])
+        iou, share_inside = overlaps(boxes[rows, None], self._boxes)
         is_at_place = (iou > _SAME_PLACE_IOU) | (share_inside > _INSIDE_SHARE)
         distances = np.where(is_at_place, whole, whole / _NEARBY_TOLERANCE)
-        better_half = np.minimum(left_half, right_half) / _HALF_TOLERANCE
-        distances = np.where(iou > _SAME_OUTLINE_IOU, np.minimum(whole, better_half), distances)
-        return float((distances / self._tolerances[rows]).min())
+        np.minimum(
+            distances, better_half / _HALF_TOLERANCE, out=distances, where=iou > _SAME_OUTLINE_IOU
+        )
 
+        distances[~are_comparable[rows]] = np.inf
+        result[rows] = (distances / self._tolerances).min(axis=1)
+        return result
 
-def _are_nearby(
-    box: NDArray[Any], example_boxes: NDArray[np.float32], thumbnail: NDArray[np.uint8]
-) -> NDArray[np.bool_]:
-    height, width = thumbnail.shape[:2]
-    x1, y1, x2, y2 = example_boxes.T
-    long_sides = np.maximum((x2 - x1) * width, (y2 - y1) * height)
-    offsets = np.hypot((x1 + x2 - box[0] - box[2]) * width, (y1 + y2 - box[1] - box[3]) * height)
-    return np.asarray(offsets / 2 < _NEARBY_SIDES * long_sides)
+    def _are_nearby(self, boxes: NDArray[Any], thumbnail: NDArray[np.uint8]) -> NDArray[np.bool_]:
+        height, width = thumbnail.shape[:2]
+        starts = self._boxes[:, :2]
+        ends = self._boxes[:, 2:]
+        long_sides = ((ends - starts) * (width, height)).max(axis=1)
+        offsets = ((boxes[:, :2] + boxes[:, 2:])[:, None] - (starts + ends)) / 2
+        distances = np.hypot(offsets[..., 0] * width, offsets[..., 1] * height)
+        return np.asarray(distances < _NEARBY_SIDES * long_sides)
+
+    def _distances(self, grids: Sequence[bytes]) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Returns the distances of *grids* from each example: whole, and of the better half."""
+        differences = np.abs(_halves(grids)[:, :, None] - self._halves[:, None])
+        left, right = differences @ _MEAN_OF_HALF
+        whole = np.minimum.reduceat((left + right) / 2, self._first_grids, axis=1)
+        return whole, np.minimum.reduceat(np.minimum(left, right), self._first_grids, axis=1)
 
 
 def _normalised(grids: Sequence[bytes]) -> NDArray[np.float32]:
@@ -140,13 +157,7 @@ def _normalised(grids: Sequence[bytes]) -> NDArray[np.float32]:
     return np.asarray(cells @ _OPPONENT_COLOURS / brightness)
 
 
-def _part_weights() -> NDArray[np.float32]:
-    """Returns the matrix that averages a flat grid's cells: all, the left half and the right."""
-    weights = np.zeros((*_GRID_SHAPE, 3), np.float32)
-    weights[..., 0] = 1
-    weights[:, : _SIDE // 2, :, 1] = 2
-    weights[:, _SIDE // 2 :, :, 2] = 2
-    return weights.reshape(-1, 3) / np.float32(_SIDE * _SIDE)
-
-
-_PART_WEIGHTS = _part_weights()
+def _halves(grids: Sequence[bytes]) -> NDArray[np.float32]:
+    """Returns ``[2, n, 54]``: the left and the right halves of the normalised *grids*."""
+    cells = _normalised(grids).reshape(len(grids), _SIDE, 2, _SIDE // 2, 3)
+    return cells.transpose(2, 0, 1, 3, 4).reshape(2, len(grids), _GRID_BYTES // 2)

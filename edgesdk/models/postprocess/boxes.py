@@ -72,9 +72,9 @@ def finite_boxes(boxes: NDArray[Any], scores: NDArray[Any], classes: NDArray[Any
 
 def overlaps(box: NDArray[Any], boxes: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     """Returns for each of *boxes* ``[n, 4]`` its intersection with *box*, as a share of their union
-    and as a share of *box*."""
-    shared_sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
-    shared_areas = shared_sides.clip(0).prod(axis=1)
-    area = max(float((box[2:] - box[:2]).prod()), 1e-9)
-    areas = (boxes[:, 2:] - boxes[:, :2]).clip(0).prod(axis=1)
+    and as a share of *box*. Given ``[m, 1, 4]`` as *box*, both results are ``[m, n]``."""
+    shared_sides = np.minimum(boxes[:, 2:], box[..., 2:]) - np.maximum(boxes[:, :2], box[..., :2])
+    shared_areas = np.maximum(shared_sides, 0).prod(axis=-1)
+    area = np.maximum((box[..., 2:] - box[..., :2]).prod(axis=-1), 1e-9)
+    areas = np.maximum(boxes[:, 2:] - boxes[:, :2], 0).prod(axis=1)
     return shared_areas / (areas + area - shared_areas), shared_areas / area

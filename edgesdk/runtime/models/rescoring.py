@@ -49,7 +49,8 @@ class Rescoring(NamedTuple):
         if head.weights or head.bright:  # they were trained on exactly these pixels
             thumbnail = glance(view.image, view.colour)
         elif head.examples.false_objects:
-            thumbnail = draw_thumbnail(view, THUMBNAIL_WIDTH)
+            needed_width = head.examples.false_object_matcher.thumbnail_width
+            thumbnail = draw_thumbnail(view, min(needed_width, THUMBNAIL_WIDTH))
 
         gain = gain_of(thumbnail) if head.bright else 1.0
         width, height = view.size

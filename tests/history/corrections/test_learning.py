@@ -1,0 +1,179 @@
+"""Marks on recordings become an update, which is tested before a camera uses it."""
+
+import os
+import shutil
+
+import cv2
+import pytest
+
+from edgesdk.config import Config, NodeConfig
+from edgesdk.errors import UsageError
+from edgesdk.history.corrections import learning, review
+from edgesdk.models.corrections.classes import RAW_SCORES
+from edgesdk.programs import watch
+from edgesdk.runtime import Node
+from edgesdk.runtime.execution.request import Outcome
+from edgesdk.support.locks import locked_file
+from tests.history.corrections.yard import CAR, PERSON, POSTER, Yard
+from tests.waiting import wait_for
+
+
+@pytest.fixture
+def yard(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "nice", lambda increment: 0)  # it would slow all later tests
+    yard = Yard(tmp_path)
+    yard.record(0, CAR)
+    yard.mark(0, CAR, "missing", "car")
+    return yard
+
+
+def changes_in(document):
+    return sorted(
+        (event["change"], event["label"], event["line"]) for event in document["report"]["changes"]
+    )
+
+
+def test_missed_cars_are_counted_in_other_video_and_no_sink_hears_of_it(yard, tmp_path):
+    (tmp_path / "alarm.py").write_text(
+        "import edgesdk as edge\n"
+        "from edgesdk.programs import watch\n"
+        "@edge.app()\n"
+        "def alarm(camera, *, model, classes, lines):\n"
+        "    outputs = watch(camera, model=model, classes=classes, lines=lines)\n"
+        f"    outputs['gate'].to_jsonl({str(tmp_path / 'sink.jsonl')!r})\n"
+        "    return outputs\n"
+    )
+    Yard(tmp_path, "alarm.py:alarm")
+    yard.record(1, CAR)
+    yard.record(2, PERSON)
+    history_files = set((tmp_path / "history").rglob("*"))
+
+    document = yard.adapt("--thumbnails", str(tmp_path / "images"))
+
+    report = document["report"]
+    assert (document["outcome"], document["head"]) == ("accepted", yard.head().digest)
+    assert (report["marks"], report["corrected_marks"], report["unchanged_events"]) == (3, 3, 2)
+    assert changes_in(document) == [("appears", "car", ""), ("appears", "car", "gate")]
+    assert "too little video" in report["notes"][0]
+    assert cv2.imread(report["changes"][0]["thumbnail"])[..., CAR].max() > 200
+    assert not (tmp_path / "sink.jsonl").exists()
+    assert set((tmp_path / "history").rglob("*")) == history_files
+
+
+def test_a_removal_that_loses_unmarked_events_awaits_confirmation(yard, monkeypatch):
+    monkeypatch.setattr(review, "_MIN_TEST_SECONDS", 5)
+    for minute in (1, 2, 3):
+        yard.record(minute, POSTER)
+    yard.record(4, PERSON)  # through the poster's place
+    yard.mark(1, POSTER, "wrong", "person")
+    yard.mark(2, POSTER, "wrong", "person")
+
+    document = yard.adapt()
+
+    assert (document["outcome"], yard.head()) == ("unconfirmed", None)
+    assert changes_in(document) == [("vanishes", "person", "")]
+    assert document["report"]["unchanged_events"] == 2
+    (concern,) = document["report"]["concerns"]
+    assert "loses 1 event" in concern
+
+    assert "now in use" in yard.run("--confirm")
+    assert len(yard.head().examples.false_objects) == 1
+    with pytest.raises(UsageError, match="awaits confirmation"):
+        yard.run("--confirm")
+    assert yard.adapt("--undo")["head"] is None
+    with pytest.raises(UsageError, match="nothing to undo"):
+        yard.run("--undo")
+
+
+@pytest.mark.parametrize("correct_label", ["", "dog"])
+def test_one_mistaken_event_changes_nothing_and_can_be_taken_back(yard, monkeypatch, correct_label):
+    monkeypatch.setattr(review, "_MIN_TEST_SECONDS", 0)
+    yard.record(1, PERSON)
+    yard.mark(1, PERSON, "wrong", "person", correct_label=correct_label)
+
+    assert "marked by mistake" in yard.run()
+    assert yard.head() is None
+
+    yard.run("--yes")
+    assert yard.head().examples.false_objects
+    yard.mark(1, PERSON, "right", "person")
+    assert yard.adapt()["outcome"] == "accepted"
+    assert not yard.head().examples.false_objects
+
+
+@pytest.mark.parametrize(
+    ("shown", "label", "numbers", "reason"),
+    [
+        ((), "person", (10, 20), "no clear object"),
+        ((PERSON,), "person", (10, 20), "already"),
+        ((CAR,), "dog", (10,), "no other mark"),
+        ((CAR,), "tractor", (10, 20), "no such class"),
+    ],
+)
+def test_marks_that_cannot_help_are_explained(yard, shown, label, numbers, reason):
+    head = yard.adapt()["head"]
+    yard.record(1, *shown)
+    yard.mark(1, CAR, "missing", label, numbers)
+
+    document = yard.adapt()
+
+    assert (document["outcome"], document["head"]) == ("refused", head)
+    assert reason in document["report"]["notes"][0]
+
+
+def test_examples_outlive_their_video_and_an_undo_reverts_one_update(yard):
+    yard.run(str(yard.card), "--teacher", "none")
+    first_head = yard.head()
+    shutil.rmtree(yard.folder / "history/yard")
+    with pytest.raises(UsageError, match="has no marks"):
+        yard.run()
+
+    yard.record(1, POSTER)
+    yard.mark(1, POSTER, "wrong", "person")
+    assert any(
+        "too little video" in concern for concern in yard.adapt("--yes")["report"]["concerns"]
+    )
+    assert yard.head().examples.classes == first_head.examples.classes != ()
+
+    yard.run("--undo")
+    assert yard.head() == first_head
+
+
+def test_learning_is_refused_without_memory_or_beside_another_run(yard, monkeypatch):
+    yard.state.mkdir()
+    with locked_file(yard.state / "learning.lock"), pytest.raises(UsageError, match="already"):
+        yard.run()
+
+    monkeypatch.setattr(learning, "available_bytes", lambda: 90 * 10**6)
+    with pytest.raises(UsageError, match="only 90 MB"):
+        yard.run()
+
+
+def test_frames_stay_on_their_node_only_while_classes_are_corrected(yard):
+    video = yard.record(1, POSTER, CAR)
+    yard.mark(1, POSTER, "wrong", "person", numbers=[0])
+    yard.run("--yes")
+
+    class MockMember:
+        """Refuses every request, and notes how far it could have gone."""
+
+        def join(self, node):
+            self.node = node
+
+        def place(self, request):
+            requests.append((request.terms.reach, RAW_SCORES in dict(request.options)))
+            self.node.report([Outcome(request, dropped="queue")])
+
+        attach = close = lambda self: None
+
+    requests = []
+    app = watch.with_params(model=str(yard.card))
+    config = Config(node=NodeConfig(state=str(yard.state)))
+    with Node([app], {"yard": f"file:{video}?loop=1"}, config=config, member=MockMember()):
+        wait_for(lambda: requests, "a request")
+        assert set(requests) == {("node", True)}
+
+        yard.mark(0, CAR, "right", "car")
+        yard.run("--yes")
+        assert yard.head().examples.false_objects
+        wait_for(lambda: requests[-1] == ("cluster", False), "a request that may leave")
