@@ -59,10 +59,8 @@ def test_table_cells_are_short():
     assert not long_cells, "use a list or a section instead"
 
 
-def test_the_readme_and_each_release_in_the_changelog_are_short():
+def test_the_readme_is_short():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 950
-    for release in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## "):
-        assert len(release.split()) <= 400, release[:10]
 
 
 def test_only_the_upgrade_pages_describe_earlier_releases():

@@ -93,7 +93,7 @@ def _from_keyframe(rows: NDArray[np.void]) -> NDArray[np.void]:
         return rows
     rows = rows[rows["incarnation"] == rows["incarnation"][0]]
     is_early_keyframe = rows["key"] & (rows["utc_ns"] < rows["utc_ns"][0] + _LEAD_NS)
-    return rows[int(is_early_keyframe.argmax()) :]
+    return np.asarray(rows[is_early_keyframe.argmax() :])
 
 
 def _event_times(span: Span, camera: str, marks: Sequence[Verdict]) -> tuple[list[int], list[int]]:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.errors import CaptureError
-from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.support.time_units import MILLISECOND
+
+if TYPE_CHECKING:
+    from edgesdk.history.store.archive import Archive
 
 # A frame of a sub-stream has a slightly different time than the recorded one.
 _SAME_FRAME_NS = 100 * MILLISECOND

@@ -160,4 +160,4 @@ def _normalised(grids: Sequence[bytes]) -> NDArray[np.float32]:
 def _halves(grids: Sequence[bytes]) -> NDArray[np.float32]:
     """Returns ``[2, n, 54]``: the left and the right halves of the normalised *grids*."""
     cells = _normalised(grids).reshape(len(grids), _SIDE, 2, _SIDE // 2, 3)
-    return cells.transpose(2, 0, 1, 3, 4).reshape(2, len(grids), _GRID_BYTES // 2)
+    return np.asarray(cells.transpose(2, 0, 1, 3, 4).reshape(2, len(grids), _GRID_BYTES // 2))

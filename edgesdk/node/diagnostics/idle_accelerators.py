@@ -53,8 +53,8 @@ def _model_advice(
     names = {card.name for card in cards}
     tasks = {card.task for card in cards}
     with suppress(EdgeError):  # the loading of models reports a damaged cache
-        known = [entry.card for entry in registry.list() if entry.card and entry.card.task in tasks]
-        suitable = [card for card in known if has_variant_for(card, accelerator.runs)]
+        cards = [entry.card for entry in registry.list() if entry.card and entry.card.task in tasks]
+        suitable = [card for card in cards if has_variant_for(card, accelerator.runs)]
         commands = []
         for text, name in registry.choices().items():
             requirements = parse_requirements(text) or Requirements()
