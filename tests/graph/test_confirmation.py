@@ -108,3 +108,10 @@ def test_weak_objects_do_not_exhaust_the_fixed_capacity_of_firmware():
     for number in range(3):
         step = ffi.new("edge_tracker_frame *", (number * SECOND, SECOND, SECOND, 0, 1, *columns))
         assert lib.edge_tracker_step(tracker, step, ffi.new("int64_t[]", 1), *scratch(1024)) == 0
+
+
+def test_a_car_that_grows_along_the_line_and_is_confirmed_on_it_counts():
+    boxes = [(200 + 70 * step, 300 - 10 * step, 660 + 70 * step, 420) for step in range(6)]
+    scores = [0.4, 0.45, 0.95, 0.95, 0.95, 0.95]
+    script = [[("car", box, score)] for box, score in zip(boxes, scores, strict=True)]
+    assert tracks_and_crossings(script) == (1, 1)

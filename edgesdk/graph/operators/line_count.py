@@ -225,7 +225,7 @@ class LineCount:
         sides = path.sides
         is_changing_sides = side not in (0, sides.side) or sides.next_side != 0
         may_be_steady = is_changing_sides and self._confirm <= USUAL_CONFIRM
-        is_steady = may_be_steady and _is_steady(path, box, distance, info)
+        is_steady = may_be_steady and _is_steady(path, box, line, distance, info)
         path.step = None if path.box is None else distance - path.distance
         path.box = box
         path.distance = distance
@@ -262,8 +262,8 @@ class LineCount:
         return sides.frames >= self._confirm or is_steady
 
 
-def _is_steady(path: _Path, box: Box, distance: float, info: FrameInfo) -> bool:
-    """Returns whether the step to *box*, at *distance* from the line, continues the motion of
+def _is_steady(path: _Path, box: Box, line: _Line, distance: float, info: FrameInfo) -> bool:
+    """Returns whether the step to *box*, at *distance* from *line*, continues the motion of
     *path*. A detector's error instead deforms the box, or moves it abruptly."""
     if path.box is None:
         return False
@@ -273,7 +273,13 @@ def _is_steady(path: _Path, box: Box, distance: float, info: FrameInfo) -> bool:
     if path.step is not None and path.step * step <= _STEADY_RATIO * step**2:
         return False
     is_deformed_in_x = _is_deformed(path.box[0::2], box[0::2], info.width)
-    return not is_deformed_in_x and not _is_deformed(path.box[1::2], box[1::2], info.height)
+    is_deformed_in_y = _is_deformed(path.box[1::2], box[1::2], info.height)
+    if path.step is None:
+        # A track's first step may span several frames, in which an approaching object grows. Growth
+        # along the line cannot have taken it across.
+        is_deformed_in_x &= abs(line.along_y) > _STEADY_RATIO * abs(line.along_x)
+        is_deformed_in_y &= abs(line.along_x) > _STEADY_RATIO * abs(line.along_y)
+    return not is_deformed_in_x and not is_deformed_in_y
 
 
 def _is_deformed(before: Sequence[float], after: Sequence[float], frame_side: int) -> bool:
