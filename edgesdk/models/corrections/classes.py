@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -25,6 +25,10 @@ MIN_CANDIDATE_SCORE = 0.03
 _SCORE_RANGE = 1e-6, 1 - 1e-3  # beyond it, runtimes differ by their rounding
 _LOGIT_STEPS = 8  # per unit, which fits that range into a byte
 _MIN_SIMILARITY = 0.76  # the cosine between two patterns
+# The objectness of an unfamiliar view is too low, so its track would start late. A close match is
+# further evidence: its score is the objectness to the power of an exponent that falls to this.
+_CLOSE_SIMILARITY = 0.9
+_CLOSE_EXPONENT = 0.5
 _MAX_SIZE_RATIO = 3.0
 _DUPLICATE_IOU = 0.45
 
@@ -74,6 +78,13 @@ def logits_of(raw_scores: NDArray[np.float32]) -> NDArray[np.int8]:
     return np.asarray(np.round(np.log(scores / (1 - scores)) * _LOGIT_STEPS), np.int8)
 
 
+class ClassMatch(NamedTuple):
+    """The *example* that a detection resembles most, and its *score* for that example's class."""
+
+    example: ClassExample
+    score: float
+
+
 class ClassMatcher:
     """Compares detections with one or more *examples* of one model. Immutable."""
 
@@ -94,11 +105,12 @@ class ClassMatcher:
             if np.median(margins[is_of_class]) < _RELATED_MARGIN:
                 self._min_margins[is_of_class] = -np.inf
 
-    def matches(self, detections: Detections, frame_width: int) -> dict[int, ClassExample]:
-        """Returns by row the most similar example of those *detections* that have one."""
+    def matches(self, detections: Detections, frame_width: int) -> dict[int, ClassMatch]:
+        """Returns by row the match of those *detections* that have one."""
         if not detections.attributes.get(RAW_SCORES):
             return {}
-        logits = logits_of(raw_scores_of(detections))
+        raw_scores = raw_scores_of(detections)
+        logits = logits_of(raw_scores)
         if logits.shape[1] != self._patterns.shape[1]:
             return {}
         similarities = _patterns(logits) @ self._patterns.T
@@ -114,14 +126,20 @@ class ClassMatcher:
             if detections.labels[row].casefold() == _PROTECTED_LABEL:
                 is_match &= margins > _RELATED_MARGIN
             if is_match.any():
-                matches[row] = self._examples[(similarities[row] * is_match).argmax()]
+                view = (similarities[row] * is_match).argmax()
+                exponent = np.interp(
+                    similarities[row, view],
+                    (_MIN_SIMILARITY, _CLOSE_SIMILARITY),
+                    (1, _CLOSE_EXPONENT),
+                )
+                matches[row] = ClassMatch(self._examples[view], raw_scores[row, 0] ** exponent)
         return matches
 
     def corrected(self, detections: Detections, frame_width: int, min_score: float) -> Detections:
         """Returns the *detections* of one image, in frame pixels, with corrected classes.
 
-        A match is added under its example's class, with its objectness as the score. The result
-        has the rows of at least *min_score*, best first, and lacks :data:`RAW_SCORES`.
+        A match is added under its example's class. The result has the rows of at least
+        *min_score*, best first, and lacks :data:`RAW_SCORES`.
         """
         matches = self.matches(detections, frame_width)
         is_kept = detections.scores >= min_score
@@ -129,12 +147,11 @@ class ClassMatcher:
         if not matches:
             return plain.select(is_kept)
 
-        objectness = raw_scores_of(detections)[:, 0]
-        rows = sorted(matches, key=lambda row: -objectness[row])
-        examples = [matches[row] for row in rows]
+        rows = sorted(matches, key=lambda row: -matches[row].score)
+        examples = [matches[row].example for row in rows]
         both = Detections(
             np.concatenate([plain.boxes, plain.boxes[rows]]),
-            np.concatenate([plain.scores, objectness[rows]]),
+            np.array([*plain.scores, *(matches[row].score for row in rows)], np.float32),
             np.array([*plain.label_ids, *(example.label_id for example in examples)], np.int32),
             (*plain.labels, *(example.label for example in examples)),
         )
