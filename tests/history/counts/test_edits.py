@@ -29,7 +29,7 @@ class MockNode:
         self.history = CountingNode(site.folder, name, is_shared=False)
         self.config = Config(node=NodeConfig(name=name, state=str(site.folder / f"{name}.state")))
         self.credentials = SimpleNamespace(node_id=name)
-        self.inference = SimpleNamespace(member=self)
+        self.inference = SimpleNamespace(history=None, member=self)
         self.host = SimpleNamespace(count_exchange=lambda: self.exchange, owner_periods=tuple)
         self.peer_requests = self
         self.plan = None
