@@ -21,6 +21,8 @@ class MockHeads:
 
     def rescoring(self, camera, planned, info, view):
         return SimpleNamespace(
+            corrects_classes=False,
+            correct_classes=lambda detections: detections,
             adjust_light=lambda view: view,
             options=lambda options: options,
             rescore=lambda found: replace(found, scores=found.scores / 2),
