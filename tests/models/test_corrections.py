@@ -72,6 +72,19 @@ def test_a_person_gets_no_unrelated_class():
     assert corrected(person, "car", person, replaces="person") == ["person"]
 
 
+def matcher_of(image, box):
+    grid = colour_grid(image, box)
+    example = FalseObject(
+        mark="",
+        event="",
+        label="person",
+        box=tuple(box),
+        grids=(grid,),
+        tolerance=tolerance_of(grid),
+    )
+    return FalseObjectMatcher([example])
+
+
 def poster_at(left, gain=1.0, hidden_columns=0):
     image = np.full((100, 400, 3), 60, np.uint8)
     image[20:50, left : left + 30] = 40, 90, 200
@@ -93,17 +106,9 @@ def poster_at(left, gain=1.0, hidden_columns=0):
 )
 def test_a_false_object_is_known_by_its_colours_and_place(label, scene, is_removed):
     box, image = poster_at(50)
-    grid = colour_grid(image, box)
-    example = FalseObject(
-        mark="",
-        event="",
-        label="person",
-        box=tuple(box),
-        grids=(grid,),
-        tolerance=tolerance_of(grid),
-    )
+    matcher = matcher_of(image, box)
     box, image = scene
-    (distance,) = FalseObjectMatcher([example]).relative_distances([label], box[None], image)
+    (distance,) = matcher.relative_distances([label], box[None], image)
     assert (distance < 1) == is_removed
 
 
@@ -115,3 +120,16 @@ def test_a_released_head_keeps_its_digest():
 
 def test_the_score_of_the_right_class_is_not_raised():
     assert corrected({"dog": 0.2, "person": 0.1}, "person", {"person": 0.11, "dog": 0.1}) == []
+
+
+def test_under_infrared_light_a_figure_in_other_clothes_is_not_the_false_object():
+    def figure(top_level, bottom_level):
+        image = np.full((60, 60, 3), 40, np.uint8)
+        image[:30, 10:50] = top_level
+        image[30:, 10:50] = bottom_level
+        return image
+
+    box = np.array([0.0, 0.0, 1.0, 1.0])
+    matcher = matcher_of(figure(160, 100), box)
+    assert matcher.relative_distances(["person"], box[None], figure(150, 100))[0] < 1
+    assert matcher.relative_distances(["person"], box[None], figure(105, 150))[0] > 1

@@ -53,7 +53,6 @@ _BOX_CHANGES = 0.08 * np.array(
 )
 _REDUNDANT_DISTANCE = 0.4  # relative: a mark this close to an example adds nothing
 _SAFETY_FACTOR = 0.9  # of the distance to a real object, as an example's new tolerance
-_MIN_TOLERANCE = 0.001
 _MIN_OBJECTNESS = 0.1
 
 _NO_SUCH_CLASS = "the model has no such class"
@@ -177,6 +176,8 @@ class ExampleLearner:
 
         self._real_objects.append(marked)
         if mark.verdict == "missing":
+            if marked.is_false_by(self._earlier_false):
+                return  # an earlier update has removed it
             if obstacle := self._add_class_example(marked, image, label_id):
                 self.skip(obstacle)
                 self._lesson.marks += obstacle != _ALREADY_FOUND
@@ -307,7 +308,7 @@ class ExampleLearner:
         examples += self._earlier_false
         for real in self._real_objects:
             if real.is_false_by(examples):
-                examples = [_sparing(example, real) for example in examples]
+                examples = _sparing(examples, real)
             if real.is_false_by(self._earlier_false):
                 self._lesson.marks += 1
                 self._lesson.corrected_marks += not real.is_false_by(examples)
@@ -346,11 +347,14 @@ def _mistaken_logits(views: Sequence[Detections], label_id: int) -> tuple[bytes,
     return tuple(logits for objectness, logits in clearest if objectness >= _MIN_OBJECTNESS)
 
 
-def _sparing(example: FalseObject, real: _MarkedObject) -> FalseObject:
-    """Returns *example* with a tolerance that spares the *real* object."""
-    distance = real.distance([example])
-    if distance >= 1:
-        return example
-    return replace(
-        example, tolerance=max(_MIN_TOLERANCE, example.tolerance * distance * _SAFETY_FACTOR)
-    )
+def _sparing(examples: Sequence[FalseObject], real: _MarkedObject) -> list[FalseObject]:
+    """Returns *examples* with tolerances that spare the *real* object, but none that equals it."""
+    narrowed_examples = []
+    for example in examples:
+        distance = real.distance([example])
+        if distance >= 1:
+            narrowed_examples.append(example)
+        elif distance >= _REDUNDANT_DISTANCE:
+            tolerance = example.tolerance * distance * _SAFETY_FACTOR
+            narrowed_examples.append(replace(example, tolerance=tolerance))
+    return narrowed_examples

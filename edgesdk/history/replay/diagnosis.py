@@ -73,8 +73,15 @@ def explain(
     if frame.holding_gate is not None:
         reason = "the gate held the frame: too little motion"
         return [Finding(frame.holding_gate.name, frame.holding_gate.location, False, reason)]
-    walk = _Walk(plan, frame, point, label)
-    return walk.findings()
+    findings = _Walk(plan, frame, point, label).findings()
+
+    # What an update has removed is not stored, so it can only be a suspect.
+    if not all(finding.passed for finding in findings):
+        for index, update in frame.updates.items():
+            detector = plan.operators[index]
+            reason = f"or the update {update} has removed it; mark it as Missing, and learn again"
+            findings.append(Finding(detector.name, detector.location, None, reason))
+    return findings
 
 
 class _Walk:

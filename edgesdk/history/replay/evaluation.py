@@ -19,6 +19,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.store.values import ValueReader
+from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
 from edgesdk.values import Detections
@@ -30,7 +31,8 @@ class EvaluatedFrame(NamedTuple):
 
     *typical_scores* is the median score of each label's best detection in the preceding frames.
     *regions* holds the regions of detectors that run on regions, by operator index. *damage* names
-    a file of stored values that could not be read.
+    a file of stored values that could not be read. *updates* has each detector that the camera's
+    update has changed, by operator index, with its name as in provenance.
     """
 
     info: FrameInfo
@@ -39,6 +41,7 @@ class EvaluatedFrame(NamedTuple):
     typical_scores: dict[str, float]
     regions: Mapping[int, Detections] = MappingProxyType({})
     damage: str = ""
+    updates: Mapping[int, str] = MappingProxyType({})
 
     @property
     def detections(self) -> dict[int, Detections]:
@@ -117,9 +120,10 @@ def _frames(
 
         values: dict[int, Any] = {}
         regions: dict[int, Detections] = {}
+        updates: dict[int, str] = {}
         for stage in active.stages:
             if stage.planned.role == "inference":
-                _read_model_output(stage, info, stored, values, regions)
+                _read_model_output(stage, info, stored, values, regions, updates)
             elif _can_run(stage, values):
                 inputs = [values[index] for index in stage.inputs]
                 tracker = graph.stages[stage.tracker].step if stage.tracker in values else None
@@ -130,7 +134,7 @@ def _frames(
         if gates.holding_gate is not None and not active.stages:
             operators_by_id = {stage.planned.id: stage.planned for stage in graph.stages.values()}
             holding_gate = operators_by_id[gates.holding_gate]
-        yield EvaluatedFrame(info, holding_gate, values, {}, regions)
+        yield EvaluatedFrame(info, holding_gate, values, {}, regions, updates=updates)
 
 
 def _read_model_output(
@@ -139,8 +143,9 @@ def _read_model_output(
     stored: ValueReader,
     values: dict[int, Any],
     regions: dict[int, Detections],
+    updates: dict[int, str],
 ) -> None:
-    """Adds the stored output of an inference *stage* to *values*, and any *regions* that it has."""
+    """Adds the stored output of an inference *stage* to *values*, *regions* and *updates*."""
     if stage.crops and stage.boxes not in values:
         return
     image_count = len(values[stage.boxes]) if stage.crops else 1
@@ -155,6 +160,8 @@ def _read_model_output(
             values[stage.index] = stage.gathered(entry.values)
             if stage.regions is not None:
                 regions[stage.index] = entry.values[1]
+            if is_rescored(entry.provenance):
+                updates[stage.index] = str(entry.provenance[0].card)
             return
 
 

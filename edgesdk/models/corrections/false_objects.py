@@ -28,8 +28,9 @@ _OPPONENT_COLOURS = np.array([[1 / 3, 0, 2], [1 / 3, -2, -2], [1 / 3, 2, 0]], np
 
 # A *distance* is the mean difference between the cells of two grids. An example with little
 # contrast tolerates less, because everything in its dim or plain surroundings resembles it.
-_TOLERANCE_RANGE = 0.12, 0.4
-_TOLERANCE_PER_CONTRAST = 1.2
+_TOLERANCE_RANGE = 0.03, 0.4
+# By channel. Brightness alone, as under infrared light, tells two figures apart only narrowly.
+_TOLERANCE_PER_CONTRAST = 0.5, 1.2, 1.2
 _NEARBY_TOLERANCE = 0.75  # of that at the example's own place
 _NEARBY_SIDES = 1.5  # between the centres, in long sides of the example's box
 _SAME_PLACE_IOU = 0.3
@@ -76,8 +77,8 @@ def colour_grid(thumbnail: NDArray[np.uint8], box: NDArray[Any]) -> bytes:
 def tolerance_of(grid: bytes) -> float:
     """Returns the tolerance of an example whose box has the colours *grid*."""
     cells = _normalised([grid]).reshape(-1, 3)
-    contrast = np.abs(cells - cells.mean(axis=0)).sum(axis=1).mean()
-    return round(float(np.clip(_TOLERANCE_PER_CONTRAST * contrast, *_TOLERANCE_RANGE)), 3)
+    contrasts = np.abs(cells - cells.mean(axis=0)).mean(axis=0)
+    return round(float(np.clip(contrasts @ _TOLERANCE_PER_CONTRAST, *_TOLERANCE_RANGE)), 3)
 
 
 class FalseObjectMatcher:

@@ -78,6 +78,7 @@ def test_a_removal_that_loses_unmarked_events_awaits_confirmation(yard, monkeypa
 
     assert "now in use" in yard.run("--confirm")
     assert len(yard.head().examples.false_objects) == 1
+    assert f"mock-yolox+{yard.head().digest} has removed it" in yard.why(3)
     with pytest.raises(UsageError, match="awaits confirmation"):
         yard.run("--confirm")
     assert yard.adapt("--undo")["head"] is None
@@ -137,6 +138,20 @@ def test_examples_outlive_their_video_and_an_undo_reverts_one_update(yard):
 
     yard.run("--undo")
     assert yard.head() == first_head
+
+
+def test_a_missing_mark_brings_back_what_an_update_removes(yard):
+    for minute in (1, 2):
+        yard.record(minute, PERSON)
+    yard.mark(1, PERSON, "wrong", "person", numbers=[20])
+    yard.run("--yes")
+    (before,) = yard.head().examples.false_objects
+
+    yard.mark(2, PERSON, "missing", "person", numbers=[20])
+    report = yard.adapt()["report"]
+
+    assert (report["marks"], report["corrected_marks"], report["notes"][:-1]) == (1, 1, [])
+    assert before not in yard.head().examples.false_objects
 
 
 def test_learning_is_refused_without_memory_or_beside_another_run(yard, monkeypatch):

@@ -1,11 +1,14 @@
 """A recorded yard with coloured boxes, and a mock of YOLOX that mistakes some of them."""
 
 import json
+from datetime import datetime, timezone
 
 import numpy as np
 import onnx
+import typer
 from typer.testing import CliRunner
 
+from edgesdk.cli.history import why
 from edgesdk.cli.models import app as models
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
 from edgesdk.runtime.pipeline.score_heads import read_heads
@@ -135,6 +138,21 @@ class Yard:
 
     def adapt(self, *options):
         return json.loads(self.run("--json", *options))
+
+    def why(self, minute):
+        """Returns what ``edgesdk why`` prints of the poster's place."""
+        moment = datetime.fromtimestamp(START // SECOND + 60 * minute + 1, timezone.utc)
+        command = typer.Typer()
+        command.command()(why)
+        words = [
+            "yard",
+            moment.isoformat(),
+            "--at",
+            "0.5,0.5",
+            "--config",
+            str(self.folder / "node.toml"),
+        ]
+        return CliRunner().invoke(command, words, catch_exceptions=False).stdout
 
     def head(self):
         return next((model.head for model in read_heads(self.state, "yard").values()), None)
