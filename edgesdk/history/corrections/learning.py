@@ -37,13 +37,15 @@ from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, resolve, state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads
 from edgesdk.support.locks import locked_file
+from edgesdk.support.time_units import SECOND
 
 # In CPU seconds from the start. The rest of two minutes is for starting and stopping.
 _LEARNING_CPU_S = 40
 _TOTAL_CPU_S = 85
 _MIN_TEST_CPU_S = 10
 _MAX_MARKS = 80  # a small copy of each one's frame stays in memory
-_NEEDED_MB = 200  # besides what this process holds once it has imported its modules
+_NEEDED_MB = 180  # besides what this process holds once it has imported its modules
+_BYTES_PER_PIXEL = 15  # for the frames of the decoder and the ring
 _SMALLEST_RUNTIME = "onnxruntime"
 _EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
 
@@ -103,12 +105,7 @@ def learn_from_marks(
     The update is tested on the recordings of *span*. Raises UsageError if memory is short or
     another update is being learned, and the errors of running the camera's applications.
     """
-    available_mb = available_bytes() // 10**6
-    if available_mb < _NEEDED_MB:
-        raise UsageError(
-            f"learning needs another {_NEEDED_MB} MB of memory, and only {available_mb} MB are "
-            "available; stop another program or a camera, and try again"
-        )
+    _require_memory(span.archive, marks[0])
 
     state = state_directory(node)
     state.mkdir(parents=True, exist_ok=True)
@@ -124,6 +121,18 @@ def learn_from_marks(
         stored = _tested_update(_frugal(node, detector.all_cards), span, detector, marks, progress)
         write_report(state, camera, stored)
         return stored if stored.report.concerns else confirm_update(state, camera)
+
+
+def _require_memory(archive: Archive, mark: Verdict) -> None:
+    rows = archive.frame_rows(mark.camera, mark.utc_ns - SECOND, mark.utc_ns + SECOND)
+    pixels = int(rows["width"].max(initial=0)) * int(rows["height"].max(initial=0))
+    needed_mb = _NEEDED_MB + pixels * _BYTES_PER_PIXEL // 10**6
+    available_mb = available_bytes() // 10**6
+    if available_mb < needed_mb:
+        raise UsageError(
+            f"learning needs another {needed_mb} MB of memory, and only {available_mb} MB are "
+            "available; stop another program or a camera, and try again"
+        )
 
 
 def _frugal(node: NodeConfig, cards: Sequence[ModelCard]) -> NodeConfig:

@@ -783,7 +783,11 @@ def slots_needed(
     see :class:`~edgesdk.runtime.pipeline.frame_views.HeldFrames`.
     """
     waiting_frames = LOSSLESS_HELD if pipeline.lossless else queue
-    running_frames = max(1, len(pipeline.graph.pixel_stages))
+    pixel_stages = pipeline.graph.pixel_stages
+    has_only_regions = bool(pixel_stages) and all(stage.regions for stage in pixel_stages)
+    if pipeline.lossless and has_only_regions and not keeps_pixels:
+        waiting_frames = 0  # such frames run one at a time, so more would only take memory
+    running_frames = max(1, len(pixel_stages))
     observed_frames = 1 if keeps_pixels else 0
     slots = _WRITER_SLOTS + waiting_frames + running_frames + observed_frames
     return min(_MAX_SLOTS, max(configured, slots) + spare)
