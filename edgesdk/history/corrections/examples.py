@@ -59,11 +59,11 @@ _NO_SUCH_CLASS = "the model has no such class"
 _NO_RAW_SCORES = "only YOLOX models learn missing objects; for others, try --teacher MODEL"
 _NOT_FOUND = "the detector finds no clear object there; try a larger model, or another viewpoint"
 _ALREADY_FOUND = "the detector knows its class already; edgesdk why shows where it is lost"
-_LONE_MARK = "no other mark resembles it; mark the object in a few more frames"
+_UNMATCHED_MARK = "no other mark resembles it; mark the object in a few more frames"
 
 
 @dataclass
-class Lesson:
+class LearningResult:
     """Holds the *corrections* that the marks give, including the earlier ones that still hold.
 
     Attributes:
@@ -71,7 +71,7 @@ class Lesson:
         corrected_marks: How many of them these satisfy.
         unused_marks: The number of marks that gave no example, by the reason.
         removes: Whether a new example removes detections.
-        lone_events: How many of the events behind such examples resemble no other marked event.
+        unmatched_events: How many events behind such examples resemble no other marked event.
     """
 
     corrections: Corrections
@@ -79,7 +79,7 @@ class Lesson:
     corrected_marks: int = 0
     unused_marks: Counter[str] = field(default_factory=Counter)
     removes: bool = False
-    lone_events: int = 0
+    unmatched_events: int = 0
 
 
 class _MarkedObject(NamedTuple):
@@ -145,7 +145,9 @@ class ExampleLearner:
         self._earlier_false = [
             example for example in earlier.false_objects if example.mark not in revoked_ids
         ]
-        self._lesson = Lesson(earlier, marks=len(revoked_ids), corrected_marks=len(revoked_ids))
+        self._result = LearningResult(
+            earlier, marks=len(revoked_ids), corrected_marks=len(revoked_ids)
+        )
         self._new_classes: list[tuple[_MarkedObject, ClassExample]] = []
         self._new_false: list[tuple[_MarkedObject, FalseObject]] = []
         self._real_objects: list[_MarkedObject] = []
@@ -155,7 +157,7 @@ class ExampleLearner:
 
     def skip(self, reason: str) -> None:
         """Records that a mark gives no example."""
-        self._lesson.unused_marks[reason] += 1
+        self._result.unused_marks[reason] += 1
 
     def add(self, mark: Verdict, image: NDArray[np.uint8]) -> None:
         """Learns from *mark* on the BGR frame *image*. Raises the errors of loading a model."""
@@ -180,7 +182,7 @@ class ExampleLearner:
                 return  # an earlier update has removed it
             if obstacle := self._add_class_example(marked, image, label_id):
                 self.skip(obstacle)
-                self._lesson.marks += obstacle != _ALREADY_FOUND
+                self._result.marks += obstacle != _ALREADY_FOUND
         elif any(example.replaces == label for example in self._all_classes()):
             marked.views.extend(views_of(self._get_model(), image, _in_pixels(box, image)))
 
@@ -244,20 +246,20 @@ class ExampleLearner:
     def _all_classes(self) -> list[ClassExample]:
         return [*(example for _, example in self._new_classes), *self._earlier_classes]
 
-    def finish(self) -> Lesson:
+    def finish(self) -> LearningResult:
         """Returns what was learned."""
         is_supported: dict[str, bool] = {}  # by each event that removes detections
         classes = self._finish_classes(is_supported)
         false_objects = self._finish_false_objects(is_supported)
 
-        lesson = self._lesson
-        lesson.corrections = Corrections(
+        learned = self._result
+        learned.corrections = Corrections(
             classes=tuple(classes[:_MAX_CLASS_EXAMPLES]),
             false_objects=tuple(false_objects[:_MAX_FALSE_OBJECTS]),
         )
-        lesson.removes = bool(is_supported)
-        lesson.lone_events = list(is_supported.values()).count(False)
-        return lesson
+        learned.removes = bool(is_supported)
+        learned.unmatched_events = list(is_supported.values()).count(False)
+        return learned
 
     def _finish_classes(self, is_supported: dict[str, bool]) -> list[ClassExample]:
         """Keeps a new example only if another mark agrees, so that one mistake teaches nothing."""
@@ -268,19 +270,19 @@ class ExampleLearner:
                 for other in self._all_classes()
                 if other is not example and other.label == example.label
             ]
-            is_lone = not marked.resembles(others)
-            if is_lone and example.replaces:
+            is_unmatched = not marked.resembles(others)
+            if is_unmatched and example.replaces:
                 self._add_false_object(marked)
                 continue
-            self._lesson.marks += 1
-            if is_lone:
-                self.skip(_LONE_MARK)
+            self._result.marks += 1
+            if is_unmatched:
+                self.skip(_UNMATCHED_MARK)
                 continue
 
             examples.append(example)
             # It is judged without its own example, as a later object would be.
             views_before = marked.views_with(example.label, self._earlier_classes)
-            self._lesson.corrected_marks += marked.views_with(example.label, others) > views_before
+            self._result.corrected_marks += marked.views_with(example.label, others) > views_before
             if example.replaces and not is_supported.get(example.event):
                 of_other_events = [other for other in others if other.event != example.event]
                 is_supported[example.event] = marked.resembles(of_other_events)
@@ -310,11 +312,11 @@ class ExampleLearner:
             if real.is_false_by(examples):
                 examples = _sparing(examples, real)
             if real.is_false_by(self._earlier_false):
-                self._lesson.marks += 1
-                self._lesson.corrected_marks += not real.is_false_by(examples)
+                self._result.marks += 1
+                self._result.corrected_marks += not real.is_false_by(examples)
 
-        self._lesson.marks += len(self._new_false)
-        self._lesson.corrected_marks += sum(
+        self._result.marks += len(self._new_false)
+        self._result.corrected_marks += sum(
             marked.is_false_by(examples) for marked, _ in self._new_false
         )
         return examples

@@ -17,9 +17,9 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.clips import held_out_frames
-from edgesdk.history.corrections.examples import ExampleLearner, Lesson
+from edgesdk.history.corrections.comparison import UpdateComparison
+from edgesdk.history.corrections.examples import ExampleLearner, LearningResult
 from edgesdk.history.corrections.marks import marked_image
-from edgesdk.history.corrections.rehearsal import Rehearsal
 from edgesdk.history.corrections.report import StoredReport, write_report
 from edgesdk.history.corrections.review import review
 from edgesdk.history.corrections.updates import confirm_update
@@ -51,7 +51,7 @@ _EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
 
 
 class CameraDetector(NamedTuple):
-    """A model that detects on a camera, the id of its operator, and the *apps* that use it.
+    """A model that detects on a camera, the id of its operator, and the *apps* that can test it.
 
     *all_cards* are the models of all applications on that camera.
     """
@@ -81,6 +81,11 @@ def detectors_on(settings: Config, archive: Archive, camera: str) -> list[Camera
     spec = resolve(Config(node=settings.node), apps, {camera: "recording:unread"})
     registry = ModelRegistry(cache_directory(settings.node), backends=settings.node.backends)
     plan = compile_with_choices(spec, {}, registry, archive=archive.root)
+
+    # A second instance of an operator with close() could overwrite the files of the running one.
+    for planned in plan.operators:
+        if planned.custom is not None and planned.custom.declares_close:
+            apps = [app for app in apps if app.name not in planned.applications]
 
     cards = [planned.model for planned in plan.operators if isinstance(planned.model, ModelCard)]
     detectors: dict[str, CameraDetector] = {}
@@ -118,7 +123,9 @@ def learn_from_marks(
             ) from None
 
         camera = marks[0].camera
-        stored = _tested_update(_frugal(node, detector.all_cards), span, detector, marks, progress)
+        stored = _tested_update(
+            _cheapest_settings(node, detector.all_cards), span, detector, marks, progress
+        )
         write_report(state, camera, stored)
         return stored if stored.report.concerns else confirm_update(state, camera)
 
@@ -135,7 +142,7 @@ def _require_memory(archive: Archive, mark: Verdict) -> None:
         )
 
 
-def _frugal(node: NodeConfig, cards: Sequence[ModelCard]) -> NodeConfig:
+def _cheapest_settings(node: NodeConfig, cards: Sequence[ModelCard]) -> NodeConfig:
     """Returns the settings that run *cards* with the least CPU time and memory."""
     node = replace(node, threads=1)
     smallest = replace(node, backends=(_SMALLEST_RUNTIME,), devices=())
@@ -163,24 +170,24 @@ def _tested_update(
     adapted = heads.get(card.digest, AdaptedModel(name=card.name))
     head = adapted.head or _EMPTY_HEAD
 
-    lesson = _learn(node, span.archive, card, head.examples, marks, progress)
+    learned = _learn(node, span.archive, card, head.examples, marks, progress)
     proposal = None
     changes = None
-    if lesson.corrections != head.examples:
+    if learned.corrections != head.examples:
         seen_ns = max(head.seen_ns, marks[0].utc_ns)
-        proposal = replace(head, corrections=lesson.corrections, seen_ns=seen_ns)
+        proposal = replace(head, corrections=learned.corrections, seen_ns=seen_ns)
         changes = EventChanges(marks)
         rows = held_out_frames(span, camera, marks, detector.operator_id)
-        rehearsal = Rehearsal(detector.apps, span.archive.root / camera, node, progress)
+        comparison = UpdateComparison(detector.apps, span.archive.root / camera, node, progress)
         max_cpu_s = max(_MIN_TEST_CPU_S, end_cpu_s - cpu_seconds(os.getpid()))
-        rehearsal.compare(
+        comparison.run(
             changes, rows, heads, heads | {card.digest: adapted.accept(proposal)}, max_cpu_s
         )
 
     return StoredReport(
         model=card.name,
         card_digest=card.digest,
-        report=review(lesson, changes, time.time_ns()),
+        report=review(learned, changes, time.time_ns()),
         outcome="refused" if proposal is None else "unconfirmed",
         proposal=proposal,
         compared_with=None if adapted.head is None else adapted.head.digest,
@@ -194,7 +201,7 @@ def _learn(
     earlier: Corrections,
     marks: Sequence[Verdict],
     progress: Progress,
-) -> Lesson:
+) -> LearningResult:
     end_cpu_s = time.process_time() + _LEARNING_CPU_S
     with closing(_open_loader(node)) as loader:
         learner = ExampleLearner(card, cache(partial(loader.load, card)), earlier, marks)

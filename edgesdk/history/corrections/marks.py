@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from edgesdk.errors import CaptureError
@@ -24,7 +25,8 @@ _SAME_FRAME_NS = 100 * MILLISECOND
 def marks_of(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[Verdict]:
     """Returns the marks on the frames of *camera* in a period, the newest frame first."""
     marks = read_verdicts(archive.verdicts(camera))
-    in_period = [mark for mark in marks if start_ns <= mark.utc_ns < end_ns]
+    # A renamed folder has marks with its former name.
+    in_period = [replace(mark, camera=camera) for mark in marks if start_ns <= mark.utc_ns < end_ns]
     return sorted(in_period, key=lambda mark: -mark.utc_ns)
 
 

@@ -17,7 +17,7 @@ class ChangedEvent(msgspec.Struct, frozen=True, kw_only=True):
     line, direction: those of a crossing; empty for a track.
     utc_ns, box: the frame that shows the object best, and its place there in fractions of the
     frame. The box is null if the application outputs only counts.
-    marked: whether the marks asked for this change.
+    marked: whether it vanishes because its own track is marked as wrong.
     thumbnail: the image file, with ``--thumbnails``.
     """
 

@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 from edgesdk.history.corrections.changes import EventChanges
-from edgesdk.history.corrections.examples import Lesson
+from edgesdk.history.corrections.examples import LearningResult
 from edgesdk.history.corrections.report import CorrectionReport
 
 _MIN_TEST_SECONDS = 60
 _MAX_LISTED_CHANGES = 100
 
 
-def review(lesson: Lesson, changes: EventChanges | None, now_ns: int) -> CorrectionReport:
+def review(learned: LearningResult, changes: EventChanges | None, now_ns: int) -> CorrectionReport:
     """Returns the report of an update, which may be applied at once if it has no concerns.
 
     *changes* is None if the marks gave no update to test.
     """
     notes = [
         f"{_counted(count, 'mark')} could not be used: {reason}."
-        for reason, count in lesson.unused_marks.items()
+        for reason, count in learned.unused_marks.items()
     ]
     if changes is None:
         concerns = ["The marks teach the detector nothing new."]
         changes = EventChanges(marks=())
     else:
-        concerns = _concerns(lesson, changes)
+        concerns = _concerns(learned, changes)
         if changes.seconds < _MIN_TEST_SECONDS:
-            sentences = concerns if lesson.removes else notes
+            sentences = concerns if learned.removes else notes
             sentences.append(
                 f"There was too little video for a full test: {changes.seconds:.0f} s without "
                 f"marks were tested, and it takes {_MIN_TEST_SECONDS} s."
@@ -40,8 +40,8 @@ def review(lesson: Lesson, changes: EventChanges | None, now_ns: int) -> Correct
 
     return CorrectionReport(
         created_ns=now_ns,
-        marks=lesson.marks,
-        corrected_marks=lesson.corrected_marks,
+        marks=learned.marks,
+        corrected_marks=learned.corrected_marks,
         tested_seconds=round(changes.seconds, 1),
         unchanged_events=changes.unchanged,
         changes=events[:_MAX_LISTED_CHANGES],
@@ -50,11 +50,11 @@ def review(lesson: Lesson, changes: EventChanges | None, now_ns: int) -> Correct
     )
 
 
-def _concerns(lesson: Lesson, changes: EventChanges) -> list[str]:
+def _concerns(learned: LearningResult, changes: EventChanges) -> list[str]:
     concerns = []
-    if not lesson.corrected_marks:
+    if not learned.corrected_marks:
         concerns.append("The update corrects none of the marks.")
-    elif lesson.corrected_marks < lesson.marks / 2:
+    elif learned.corrected_marks < learned.marks / 2:
         concerns.append("The update corrects fewer than half of the marks.")
 
     lost_count = sum(event.change == "vanishes" and not event.marked for event in changes.events)
@@ -65,10 +65,10 @@ def _concerns(lesson: Lesson, changes: EventChanges) -> list[str]:
         )
     if changes.repeated:
         concerns.append(f"The update reports {_counted(changes.repeated, 'object')} twice.")
-    if lesson.lone_events:
+    if learned.unmatched_events:
         concerns.append(
-            f"Nothing else that you marked resembles {lesson.lone_events} of the wrong events. "
-            "Check that none was marked by mistake."
+            f"Nothing else that you marked resembles {learned.unmatched_events} of the wrong "
+            "events. Check that none was marked by mistake."
         )
     if changes.failure:
         concerns.append(f"The application failed during the test: {changes.failure}.")

@@ -79,6 +79,7 @@ def mark_event(archive: Archive, index: EventIndex, mark: EventMark, detector: s
         is_right = mark.verdict == "right" or verdict.label == mark.correct_label
         annotation = replace(
             verdict,
+            camera=mark.camera,  # its folder may have been renamed
             verdict="right" if is_right else "wrong",
             correct_label="" if is_right else mark.correct_label,
             operator=detector[:MAX_NAME],

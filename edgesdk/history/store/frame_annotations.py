@@ -57,6 +57,6 @@ def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
                 annotation = msgspec.json.decode(line, type=Verdict)
             except msgspec.MsgspecError:
                 continue  # half a line of a killed process
-            frame = annotation.camera, annotation.incarnation, annotation.sequence
+            frame = file.parent, annotation.incarnation, annotation.sequence
             latest[frame, annotation.box] = annotation
     return list(latest.values())

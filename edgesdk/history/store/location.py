@@ -51,8 +51,8 @@ def recorded_applications(
     config: Config, camera: str, addresses: Sequence[str] = ()
 ) -> list[tuple[str | None, ApplicationConfig]]:
     """Returns the name, if it is known, and the entry of the applications on *camera*, or else of
-    all. They are those of *config* and its node's deployments, or of the last node with a history
-    on this machine.
+    all. They are those of *config* with its node's deployments and shared cameras, or of the last
+    node with a history on this machine.
 
     With *addresses*, it returns these applications, as they are configured if they are among those.
     Raises UsageError if there are none.
@@ -60,7 +60,9 @@ def recorded_applications(
     entries: list[tuple[str | None, ApplicationConfig]] = [*config.apps.items()]
     for name, entry in _noted_applications(read_note(config)):
         is_deployed = getattr(entry, "model_pins", None) is not None
-        if not config.apps or (is_deployed and name not in config.apps):
+        is_shared = camera not in config.cameras and camera in (entry.cameras or ())
+        is_from_site = config.cluster is not None and is_shared
+        if not config.apps or ((is_deployed or is_from_site) and name not in config.apps):
             entries.append((name, entry))
 
     on_camera = [

@@ -112,9 +112,9 @@ def adapt_model(
             "false alarm as Wrong, or a missed object as Missing"
         )
 
-    detector = (
-        _marked_detector(settings, span, camera, card, marks) if uses_marks or not card else None
-    )
+    detector = None
+    if uses_marks or card is None:
+        detector = _marked_detector(settings, span, camera, card, marks)
     if detector is not None and uses_marks:
         stored = learn_from_marks(settings.node, span, detector, marks, progress)
         if yes and stored.proposal is not None:

@@ -57,6 +57,7 @@ def test_missed_cars_are_counted_in_other_video_and_no_sink_hears_of_it(yard, tm
     assert "too little video" in report["notes"][0]
     assert cv2.imread(report["changes"][0]["thumbnail"])[..., CAR].max() > 200
     assert not (tmp_path / "sink.jsonl").exists()
+    assert not (yard.state / "learning.tmp").exists()
     assert set((tmp_path / "history").rglob("*")) == history_files
 
 
@@ -152,6 +153,38 @@ def test_a_missing_mark_brings_back_what_an_update_removes(yard):
 
     assert (report["marks"], report["corrected_marks"], report["notes"][:-1]) == (1, 1, [])
     assert before not in yard.head().examples.false_objects
+
+
+def test_an_operator_that_closes_gets_no_second_instance(yard, tmp_path):
+    (tmp_path / "logged.py").write_text(
+        "import edgesdk as edge\n"
+        "@edge.operator(version=1)\n"
+        "class Log:\n"
+        "    def __init__(self):\n"
+        f"        self.file = open({str(tmp_path / 'log')!r}, 'w')\n"
+        "    def step(self, detections) -> edge.Detections:\n"
+        "        return detections\n"
+        "    def close(self):\n"
+        "        self.file.close()\n"
+        "@edge.app()\n"
+        "def logged(camera, *, model, classes, lines):\n"
+        "    return camera.detect(model).apply(Log)\n"
+    )
+    Yard(tmp_path, "logged.py:logged")
+    yard.record(1, CAR)
+
+    assert yard.adapt()["outcome"] == "accepted"
+    assert not (tmp_path / "log").exists()
+
+
+def test_the_marks_of_a_renamed_camera_are_learned_and_can_be_taken_back(yard):
+    (file,) = yard.folder.glob("history/yard/*/*/verdicts")
+    file.write_text(file.read_text().replace('"yard"', '"former"'))
+    yard.mark(0, CAR, "right", "car", numbers=[10])
+
+    yard.run()
+
+    assert len(yard.head().examples.classes) == 2
 
 
 def test_learning_is_refused_without_memory_or_beside_another_run(yard, monkeypatch):

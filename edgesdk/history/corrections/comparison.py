@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import gc
 import os
-import tempfile
+import shutil
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from edgesdk.history.events.result_columns import ResultLine, columns_of
 from edgesdk.inference.host import cpu_seconds
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.manager import Progress
+from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, write_heads
 from edgesdk.support.time_units import SECOND
 
@@ -38,15 +40,18 @@ class _AppResult(ResultLine, gc=False):
 
 
 @dataclass(frozen=True)
-class Rehearsal:
-    """Runs *apps* on the camera whose history is in *camera_folder*, with a node's *settings*."""
+class UpdateComparison:
+    """Runs *apps* on the camera whose history is in *camera_folder*, with a node's *settings*.
+
+    Only one may run per node at a time.
+    """
 
     apps: Sequence[Application[Any]]
     camera_folder: Path
     settings: NodeConfig
     progress: Progress
 
-    def compare(
+    def run(
         self,
         changes: EventChanges,
         rows: NDArray[np.void],
@@ -58,9 +63,9 @@ class Rehearsal:
 
         The heads are by card digest. Raises the errors of :class:`Node`.
         """
-        after = self._run(rows, heads_after, "testing with the update", max_cpu_s / 2)
+        after = self._results(rows, heads_after, "testing with the update", max_cpu_s / 2)
         rows = _rows_up_to(rows, after)
-        before = self._run(rows, heads_before, "testing without the update", max_cpu_s / 2)
+        before = self._results(rows, heads_before, "testing without the update", max_cpu_s / 2)
         rows = _rows_up_to(rows, before)
 
         frames = set(rows[["incarnation", "sequence"]].tolist())
@@ -77,47 +82,56 @@ class Rehearsal:
         for clip in {clip for _, clip in runs_by_clip}:
             changes.seconds += float(np.ptp(rows["utc_ns"][rows["incarnation"] == clip])) / SECOND
 
-    def _run(
+    def _results(
         self, rows: NDArray[np.void], heads: Mapping[str, AdaptedModel], step: str, max_cpu_s: float
     ) -> list[_AppResult]:
-        if not len(rows):
+        if not len(rows) or not self.apps:
             return []
         gc.collect()  # the previous session must be gone before the next is loaded
         release_memory()
 
         camera = self.camera_folder.name
-        with tempfile.TemporaryDirectory(prefix="edgesdk-rehearsal-") as folder:
-            state = Path(folder)
+        with _scratch_folder(state_directory(self.settings)) as state:
             (state / VIDEO_FOLDER).symlink_to(self.camera_folder.absolute())
             (state / "selection").write_bytes(rows.tobytes())
             for digest, model in heads.items():
-                write_heads(
-                    state,
-                    camera,
-                    digest,
-                    AdaptedModel(name=model.name, accepted=model.accepted[-1:]),
-                )
+                without_trial = AdaptedModel(name=model.name, accepted=model.accepted[-1:])
+                write_heads(state, camera, digest, without_trial)
 
             node = Node(
                 [app.without_sinks() for app in self.apps],
                 {camera: f"recording:{state / 'selection'}"},
-                config=Config(node=msgspec.structs.replace(self.settings, state=folder)),
+                config=Config(node=msgspec.structs.replace(self.settings, state=str(state))),
                 out=state / "results.jsonl",
             )
-            started_cpu_s = cpu_seconds(os.getpid())
-            with node:
-                share_done = 0.0
-                while not node.wait(_POLL_S) and share_done < 1:
-                    release_memory()
-                    decoder_cpu_s = cpu_seconds(node.supervisor.status(camera).pid)
-                    used_cpu_s = cpu_seconds(os.getpid()) + decoder_cpu_s - started_cpu_s
-                    share_done = used_cpu_s / max_cpu_s
-                    self.progress(
-                        step, min(1, max(share_done, node.feeds[camera].frames / len(rows)))
-                    )
-            return msgspec.json.Decoder(_AppResult).decode_lines(
-                (state / "results.jsonl").read_bytes()
-            )
+            self._play(node, len(rows), step, max_cpu_s)
+            lines = (state / "results.jsonl").read_bytes()
+        return msgspec.json.Decoder(_AppResult).decode_lines(lines)
+
+    def _play(self, node: Node, frame_count: int, step: str, max_cpu_s: float) -> None:
+        """Runs *node* until its frames end, or it has used *max_cpu_s* with its decoder."""
+        camera = self.camera_folder.name
+        started_cpu_s = cpu_seconds(os.getpid())
+        share_of_time = 0.0
+        with node:
+            while not node.wait(_POLL_S) and share_of_time < 1:
+                release_memory()
+                cpu_s = cpu_seconds(os.getpid()) + cpu_seconds(node.supervisor.status(camera).pid)
+                share_of_time = (cpu_s - started_cpu_s) / max_cpu_s
+                share_of_frames = node.feeds[camera].frames / frame_count
+                self.progress(step, min(1, max(share_of_time, share_of_frames)))
+
+
+@contextmanager
+def _scratch_folder(node_state: Path) -> Iterator[Path]:
+    """Yields an empty folder. It is always the same, so that killed runs cannot pile up results."""
+    folder = (node_state / "learning.tmp").absolute()
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(mode=0o700, parents=True)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _rows_up_to(rows: NDArray[np.void], results: Sequence[ResultLine]) -> NDArray[np.void]:
