@@ -83,7 +83,7 @@ class LearningResult:
 
 
 class _MarkedObject(NamedTuple):
-    """What is kept of a marked frame. *box* is in fractions of it, and *views* may be empty."""
+    """Holds a marked object. *box* is in fractions of its frame, and *views* may be empty."""
 
     mark: Verdict
     label: str

@@ -112,7 +112,10 @@ def _find_track(index: EventIndex, event: EventMark | EventRow) -> tuple[str, St
         return "", None
 
     # An application can have several trackers, and several applications can share one.
-    track = max(candidates, key=lambda one: (event.output in one.outputs, event.label in one.votes))
+    track = max(
+        candidates,
+        key=lambda candidate: (event.output in candidate.outputs, event.label in candidate.votes),
+    )
     first_app = min(app for app, other in tracks if other.box == track.box)
     event_id = f"{track.track}/{track.start_us}/{first_app}"
     if sum(other.start_us == track.start_us for other in candidates) > 1:
@@ -141,7 +144,10 @@ def _choose_frames(archive: Archive, mark: EventMark, track: StoredEvent) -> lis
     verdicts = []
     for part in np.array_split(np.arange(len(sightings)), min(_MAX_FRAMES, len(sightings))):
         candidates = sightings[part[0] : part[-1] + 1]
-        best = max(candidates, key=lambda one: (one.is_best, one.is_detected, one.score))
+        best = max(
+            candidates,
+            key=lambda candidate: (candidate.is_best, candidate.is_detected, candidate.score),
+        )
         verdicts.append(best.verdict)
     return verdicts
 
