@@ -48,7 +48,8 @@ def adapt(
             "--teacher",
             metavar="MODEL",
             help='A more accurate model that labels the frames, or "none" to learn from '
-            "marks only. Default: marks, or else the best local model.",
+            "marks only. Default: marks; if you name the model to adapt and the camera has no "
+            "marked events, the best local model.",
         ),
     ] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Revert the latest adaptation.")] = False,

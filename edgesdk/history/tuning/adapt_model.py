@@ -109,7 +109,8 @@ def adapt_model(
     if uses_marks and not marks:
         raise UsageError(
             f"camera {camera!r} has no marks in that period on this node; in the web UI, mark a "
-            "false alarm as Wrong, or a missed object as Missing"
+            "false alarm as Wrong, or a missed object as Missing. To calibrate scores without "
+            "marks, name a more accurate model with --teacher MODEL"
         )
 
     detector = None

@@ -127,7 +127,7 @@ def test_examples_outlive_their_video_and_an_undo_reverts_one_update(yard):
     yard.run(str(yard.card), "--teacher", "none")
     first_head = yard.head()
     shutil.rmtree(yard.folder / "history/yard")
-    with pytest.raises(UsageError, match="has no marks"):
+    with pytest.raises(UsageError, match=r"has no marks.*--teacher MODEL"):
         yard.run()
 
     yard.record(1, POSTER)
