@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import re
 import secrets
+import shutil
+import sys
 import threading
 import time
 from collections import deque
@@ -16,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.demand import ring_slots
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import CaptureError, RingBusy, RingError
 from edgesdk.node.loop.images import STOP_S, as_bgr
@@ -26,9 +29,16 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
 _RING_NAME = re.compile(r"live-loop-[0-9a-f]{16}")
+_SHM = Path("/dev/shm")  # noqa: S108
 _SLOTS = 6  # of which the analysis may hold four
+_AMPLE_RINGS = 4  # a ring gets all its slots if this many like it would fit
+_HEADER_BYTES = 100_000  # at most, with the padding of the slots
+_RELEASE_S = 5.0  # for the analysis to finish the frames of a replaced ring
 _RATE_FRAMES = 32
 _POLL_S = 0.001
+
+# Two rings that are allocated at the same time can both fail, although one would fit.
+_allocation_lock = threading.Lock()
 
 
 class LiveFeeder:
@@ -50,6 +60,8 @@ class LiveFeeder:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._writer: RingWriter | None = None
+        self._slots = 0
+        self._slot_bytes = 0
         self._writer_lock = threading.Lock()
 
     def start(self, node: Node) -> None:
@@ -110,13 +122,58 @@ class LiveFeeder:
         )
         with self._writer_lock:
             while not self._stopping.is_set():
-                if self._writer is None:
-                    self._writer = RingWriter(self._ring, slot_bytes=frame.nbytes, slots=_SLOTS)
                 with suppress(RingBusy):  # the ring's monitor holds the last slot for a moment
-                    self._writer.publish(frame, properties)
+                    self._writer_for(frame).publish(frame, properties)
+                    self._slot_bytes = max(self._slot_bytes, frame.nbytes)
                     self._arrivals_ns.append(arrival_ns)
                     return
                 self._stopping.wait(_POLL_S)
+
+    def _writer_for(self, frame: NDArray[np.uint8]) -> RingWriter:
+        """Returns a writer whose ring holds *frame*, or can grow to it. Raises RingError."""
+        if self._writer is not None and frame.nbytes <= self._slot_bytes:
+            return self._writer
+
+        height, width = frame.shape[:2]
+        slots = _SLOTS
+        if _AMPLE_RINGS * _SLOTS * frame.nbytes > _free_bytes():
+            slots = ring_slots(_SLOTS, 0, frame.nbytes, width * height)
+        needed_bytes = slots * frame.nbytes + _HEADER_BYTES
+
+        if self._writer is not None:
+            if slots == self._slots and needed_bytes <= _free_bytes():
+                return self._writer
+            self._release_ring(needed_bytes)
+
+        with _allocation_lock:
+            free_bytes = _free_bytes()
+            if needed_bytes <= free_bytes:
+                return self._replace_writer(slots, frame.nbytes)
+        raise RingError(
+            f"frames of {width}x{height} need {needed_bytes / 1e6:.0f} MB in {_SHM}, and only "
+            f"{free_bytes / 1e6:.0f} MB are free; enlarge it (in a container: --shm-size=1g), or "
+            "yield smaller frames"
+        )
+
+    def _release_ring(self, needed_bytes: int) -> None:
+        """Gives up the ring's memory, and waits for *needed_bytes* to be free."""
+        # The node keeps a segment until it has a successor, which another slot count forces.
+        self._replace_writer(_SLOTS + 1, 1)
+
+        give_up_at = time.monotonic() + _RELEASE_S
+        while needed_bytes > _free_bytes() and time.monotonic() < give_up_at:
+            if self._stopping.wait(_POLL_S):
+                return
+
+    def _replace_writer(self, slots: int, slot_bytes: int) -> RingWriter:
+        if self._writer is not None:
+            self._writer.close(unlink=False)  # so that the frames' numbers continue
+            self._writer = None
+
+        self._writer = RingWriter(self._ring, slot_bytes=slot_bytes, slots=slots)
+        self._slots = slots
+        self._slot_bytes = slot_bytes
+        return self._writer
 
     def _frame_rate(self) -> float:
         """Returns the recent rate, or 0. The extremes are left out, since one may be a pause."""
@@ -130,9 +187,14 @@ class LiveFeeder:
             self._stopping.wait(_POLL_S)
 
 
+def _free_bytes() -> int:
+    usage = shutil.disk_usage(_SHM)
+    return usage.free if usage.total else sys.maxsize  # a tmpfs without a limit reports 0
+
+
 def _remove_abandoned_rings() -> None:
     """Frees the shared memory of loops whose process was killed."""
-    for file in Path("/dev/shm").glob("*live-loop-*"):  # noqa: S108
+    for file in _SHM.glob("*live-loop-*"):
         if match := _RING_NAME.search(file.name):
             with suppress(RingError):  # its writer is alive, or is another user
                 RingWriter(match[0], slot_bytes=1).close()

@@ -2,6 +2,9 @@
 
 import inspect
 import itertools
+import os
+import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -10,7 +13,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.core.ring import RingWriter
-from edgesdk.errors import CaptureError, UsageError
+from edgesdk.errors import CaptureError, RingError, UsageError
 from edgesdk.node.loop import camera_pace, live_images
 from edgesdk.node.loop.camera_pace import Read, has_camera_pace
 from tests.leaks import assert_leaves_nothing
@@ -89,6 +92,45 @@ def test_the_ring_of_a_killed_loop_is_removed():
     RingWriter(name, slot_bytes=1).close(unlink=False)
     list(edge.run(levels, iter([grey(1)]), live=True))
     assert not list(Path("/dev/shm").glob(f"*{name}*"))
+
+
+def run_in_64_mb():
+    """Runs in a process whose /dev/shm has Docker's default size."""
+    live_images._RELEASE_S = PATIENCE
+
+    def start(*sizes):
+        def camera():
+            for level, (width, height) in enumerate(sizes):
+                yield grey(level, height, width)
+                was_received.acquire(timeout=PATIENCE)
+
+        was_received = threading.Semaphore(0)
+        for result in edge.run(levels, camera(), live=True):
+            yield result.index, result["level"].fields["mean"], result.frame.shape[1]
+            was_received.release()
+
+    # The last two rings do not fit side by side.
+    growing = start((640, 480), (2688, 1520), (2880, 1620), (640, 480))
+    assert list(growing) == [(0, 0, 640), (1, 1, 2688), (2, 2, 2880), (3, 3, 640)]
+
+    loops = [start((1920, 1080)) for _ in range(4)]
+    assert [next(loop) for loop in loops[:3]] == [(0, 0, 1920)] * 3
+    with pytest.raises(RingError, match=r"1920x1080 need 19 MB in /dev/shm.*--shm-size"):
+        next(loops[3])
+    for loop in loops[:3]:
+        assert list(loop) == []
+    assert not list(Path("/dev/shm").iterdir())
+
+
+@pytest.mark.slow
+def test_large_frames_adapt_to_a_small_shared_memory():
+    mount = "mount -t tmpfs -o size=64m tmpfs /dev/shm"
+    if os.geteuid() != 0 or subprocess.call(["unshare", "-m", "sh", "-c", mount]):
+        pytest.skip("capability: mounting a small tmpfs needs root")
+
+    program = "from tests.node.loop.test_live import run_in_64_mb; run_in_64_mb()"
+    command = ["unshare", "-m", "sh", "-c", f'{mount} && exec "$@"', "sh", sys.executable]
+    subprocess.run([*command, "-c", program], cwd=Path(__file__).parents[3], check=True)
 
 
 @pytest.mark.parametrize(
