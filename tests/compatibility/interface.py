@@ -359,8 +359,8 @@ def sharing_protocol() -> Facts:
     from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
     from edgesdk.history.operations import NodeEvents
     from edgesdk.integrations.clients import relay
-    from edgesdk.node import peer_cameras, watch_editor
-    from edgesdk.node.sharing import claims, handover
+    from edgesdk.node import integration_services, peer_cameras, watch_editor
+    from edgesdk.node.sharing import claims, handover, head_exchange
     from edgesdk.node.site import edits, entries
 
     facts: Facts = {f"ClaimState.{state.name}": state.value for state in claims.ClaimState}
@@ -370,6 +370,7 @@ def sharing_protocol() -> Facts:
     requests = (
         *(handover.HANDOVER, edits._INDEX, edits._BLOB, relay.FRAMES),
         *(peer_cameras._CAMERAS, peer_cameras._IMAGES, watch_editor._READ, exchange._FETCH),
+        *(head_exchange._EXCHANGE, integration_services._RELAY),
     )
     facts |= {f"verb {request.verb}": None for request in requests}
 
@@ -390,6 +391,7 @@ def sharing_protocol() -> Facts:
         "counts": NodeCounts,
         "copies request": exchange._Request,
         "copies": exchange._Reply,
+        "heads request": head_exchange._Request,
         "events": NodeEvents,
     }
     for name, kind in messages.items():

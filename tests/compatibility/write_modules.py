@@ -28,7 +28,7 @@ def main() -> None:
     for file in package.rglob("*.py"):
         parts = file.relative_to(package.parent).with_suffix("").parts
         path = ".".join(parts).removesuffix(".__init__")
-        if file.stem != "__main__":
+        if file.stem != "__main__" and file.stem.isidentifier():  # not PyInstaller's hook
             modules.setdefault(path, {}).setdefault("id", released_path(path))
 
     former_paths = {f"edgesdk.{path}" for path in MOVED_MODULES}
