@@ -13,6 +13,7 @@ import pytest
 from edgesdk.graph.source_digest import _library_name
 from edgesdk.support.aliases import new_paths, released_path
 from edgesdk.support.moved_modules import MOVED_MODULES, PUBLIC_PATHS
+from tests.compatibility.write_modules import public_modules
 
 RELEASED = json.loads(Path(__file__).with_name("modules.json").read_text())
 
@@ -108,3 +109,20 @@ def test_operator_ids_name_a_moved_function_by_its_released_path():
     from edgesdk.support.durations import parse_space
 
     assert _library_name(parse_space) == "edgesdk.durations.parse_space"
+
+
+def test_only_documented_and_exported_modules_are_pinned(tmp_path, monkeypatch):
+    files = {
+        "__init__.py": "from mock_release.home import Door\n__all__ = ['Door', 'listed']",
+        "home.py": "class Door: ...",
+        "listed.py": "",
+        "documented.py": "",
+        "internal.py": "__all__ = []",
+    }
+    (tmp_path / "mock_release").mkdir()
+    for name, text in files.items():
+        (tmp_path / "mock_release" / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    pinned = public_modules(importlib.import_module("mock_release"), ["mock_release.documented"])
+    assert pinned == {f"mock_release.{name}" for name in ("home", "listed", "documented")}
