@@ -7,18 +7,49 @@ import select
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any
 
 _START_CANCEL_S = 1.0
+_MAX_POLL_S = 86_400.0  # poll refuses more than 24 days
 _SHOW_CURSOR = b"\x1b[?25h"  # a live table hides the cursor
+
+
+class _SignalledEvent(threading.Event):
+    """An event that a signal handler sets, and for which any thread may wait.
+
+    The main thread must not wait for a plain event. Only that thread runs handlers, so it would
+    sleep through a signal that another thread takes, and a handler could need the lock it holds.
+    """
+
+    def __init__(self, owner: Interrupts) -> None:
+        super().__init__()
+        self._owner = owner
+
+    def set(self) -> None:
+        super().set()
+        self._owner.wake()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if threading.current_thread() is not threading.main_thread():
+            return super().wait(timeout)
+
+        end_s = None if timeout is None else time.monotonic() + timeout
+        while not self.is_set():
+            remaining_s = None if end_s is None else end_s - time.monotonic()
+            if remaining_s is not None and remaining_s <= 0:
+                return False
+            self._owner.wait(remaining_s)
+        return True
 
 
 class Interrupts:
     """Context manager that sets :attr:`requested` on the first SIGINT or SIGTERM. A second signal
-    exits the process immediately. Enter it on the main thread.
+    exits the process immediately. Enter it on the main thread, which must then wait through
+    :attr:`requested` or :meth:`wait`, or else in short steps.
 
     ``left_behind`` is true if a thread is stuck in a library, so the process must exit without
     joining it. After :meth:`heed_hangups`, each SIGHUP sets :attr:`hung_up`; until then, SIGHUP has
@@ -26,7 +57,7 @@ class Interrupts:
     """
 
     def __init__(self) -> None:
-        self.requested = threading.Event()
+        self.requested: threading.Event = _SignalledEvent(self)
         self.hung_up = threading.Event()
         self.left_behind = False
         self._previous_handlers: dict[int, Any] = {}
@@ -41,9 +72,11 @@ class Interrupts:
         # The kernel may deliver a signal to another thread, which would not interrupt this one.
         previous_descriptor = signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)
         try:
+            # This changes no mask, but runs the handler of a signal that came before the last line.
+            signal.pthread_sigmask(signal.SIG_BLOCK, ())
             events = select.poll()
             events.register(self._pipe[0], select.POLLIN)
-            if events.poll(None if timeout is None else max(0.0, timeout) * 1000):
+            if events.poll(None if timeout is None else min(max(0.0, timeout), _MAX_POLL_S) * 1000):
                 os.read(self._pipe[0], 4096)
         finally:
             signal.set_wakeup_fd(previous_descriptor)
@@ -85,7 +118,6 @@ class Interrupts:
                 os.write(sys.stderr.fileno(), _SHOW_CURSOR)
             os._exit(128 + number)
         self.requested.set()
-        self.wake()
 
 
 def clear_shared_memory() -> None:
