@@ -12,6 +12,7 @@ from edgesdk.cli.options import ConfigFile, HistoryFolder
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
+    from edgesdk.history.store.spans import Span
 
 
 def export(
@@ -52,7 +53,7 @@ def export(
 
     settings = settings_in_site_time(config)
     span = find_span(settings, since, until, history)
-    _warn_of_other_nodes(settings, camera, span.end_ns)
+    _warn_of_other_nodes(settings, camera, span)
     with interrupts, progress_display(False) as show_progress:
         summary, warnings = export_clip(
             span, camera, out, boxes=boxes, overwrite=force, progress=progress
@@ -62,14 +63,22 @@ def export(
     print(summary)
 
 
-def _warn_of_other_nodes(settings: Config, camera: str, end_ns: int) -> None:
-    """Warns if *camera* is shared, and has run on another node before *end_ns*."""
+def _warn_of_other_nodes(settings: Config, camera: str, span: Span) -> None:
+    """Warns if *camera* is shared, and has run on another node during *span*."""
     from edgesdk.config import state_directory
     from edgesdk.node.sharing.owner_log import OwnerLog
     from edgesdk.support.time_units import MILLISECOND
 
-    periods = OwnerLog(state_directory(settings.node)).periods()
-    nodes = {p.node for p in periods if p.camera == camera and p.start_ms * MILLISECOND < end_ns}
+    begun = []
+    for period in OwnerLog(state_directory(settings.node)).periods():
+        if period.camera == camera and period.start_ms * MILLISECOND < span.end_ns:
+            begun.append(period)
+
+    nodes = {period.node for period in begun if period.end_ms * MILLISECOND > span.start_ns}
+    # The log gives a period that still lasts the time of its saving as its end.
+    if begun and not nodes and not len(span.archive.frame_rows(camera, span.start_ns, span.end_ns)):
+        nodes.add(begun[-1].node)
+
     if nodes:
         print(
             f"warning: {camera} has also run on {', '.join(sorted(nodes))}, and this command "
