@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
-from edgesdk.history.sql.query import CameraRow, ask, lacks_results
+from edgesdk.history.sql.query import CameraRow, QueryResult, ask, lacks_results
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.runtime.video_probe import VideoProbe, VideoProperties
 
@@ -17,7 +18,8 @@ log = logging.getLogger(__name__)
 
 Cameras = tuple[str, ...]
 
-_STATEMENT = re.compile(r"(?:[\s(]|--.*\n|/\*.*?\*/)*(?:SELECT|WITH|FROM|VALUES)\b", re.IGNORECASE)
+_BLANKS_AND_COMMENTS = re.compile(r"\s+|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_STATEMENT = re.compile(r"(?P<brackets>[ (]*)(?:SELECT|WITH|FROM|VALUES)\b", re.IGNORECASE)
 _VIDEO = re.compile(r"\b(?:width|height|fps|codec)\b", re.IGNORECASE)
 
 
@@ -85,10 +87,7 @@ def select_cameras(
         return set()
     results = Path(config.history.path) if config.history else ()
     remote = others() if re.search(r"\bcameras\b", where, re.IGNORECASE) else ()
-    if not _STATEMENT.match(where):
-        # The user's own SQL: `ask` accepts a single SELECT that can read nothing but these tables.
-        where = f"SELECT name, node FROM cameras WHERE (\n{where}\n)"
-    result = ask(results, where, cameras=[*own, *remote])
+    where, result = _ask_where(results, where, [*own, *remote])
     columns = [column.lower() for column in result.columns]
     if "node" in columns[1:]:
         node_column = columns.index("node", 1)
@@ -99,3 +98,23 @@ def select_cameras(
         distinct = [row for row in remote if row.name not in names]
         result = ask(results, where, cameras=[*own, *distinct])
     return {str(row[0]) for row in result.rows}
+
+
+def _ask_where(
+    results: Path | Sequence[Path], where: str, cameras: Sequence[CameraRow]
+) -> tuple[str, QueryResult]:
+    """Returns the statement that *where* stands for, and its result. Raises UsageError."""
+    start = _STATEMENT.match(_BLANKS_AND_COMMENTS.sub(" ", where))
+    if start and "(" not in start["brackets"]:
+        return where, ask(results, where, cameras=cameras)
+
+    # "(SELECT" begins a union of statements, or a condition. Only the former yields names.
+    if start:
+        with suppress(UsageError):
+            result = ask(results, where, cameras=cameras)
+            if not any(isinstance(row[0], bool) for row in result.rows):
+                return where, result
+
+    # The user's own SQL: `ask` accepts a single SELECT that can read nothing but these tables.
+    statement = f"SELECT name, node FROM cameras WHERE (\n{where}\n)"
+    return statement, ask(results, statement, cameras=cameras)
