@@ -56,6 +56,7 @@ _BROWSE_S = 2.0
 _MAX_HOSTS = 4
 _OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
 _HANDSHAKE_S = 5.0
+_ACCEPT_PAUSE_S = 0.05
 _MAX_CONCURRENT = 8
 _UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
 # Guessing 68 bits of entropy is infeasible anyway. This limit protects the log and the CPU.
@@ -277,12 +278,23 @@ class JoinServer:
                 connection, address = listener.accept()
             except TimeoutError:
                 continue
-            except OSError:
-                return
-            if not self._busy.acquire(blocking=False):
-                connection.close()
+            except OSError as error:
+                # The listener was closed, or the error passes, as a lack of descriptors does.
+                log.debug("a join attempt was not accepted: %s", error)
+                time.sleep(_ACCEPT_PAUSE_S)
                 continue
-            threading.Thread(target=self._serve, args=(connection, address[0]), daemon=True).start()
+            self._start_serving(connection, address[0])
+
+    def _start_serving(self, connection: socket.socket, host: str) -> None:
+        if not self._busy.acquire(blocking=False):
+            connection.close()
+            return
+        try:
+            threading.Thread(target=self._serve, args=(connection, host), daemon=True).start()
+        except RuntimeError as error:
+            log.warning("join attempt from %s was refused: %s", host, error)
+            connection.close()
+            self._busy.release()
 
     def _serve(self, connection: socket.socket, host: str) -> None:
         context = anonymous_server_context(self._credentials)

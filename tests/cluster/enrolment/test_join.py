@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +19,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import JoinError, UsageError
 from edgesdk.support.listen import free_port
+from tests.waiting import PATIENCE
 
 
 @pytest.fixture(autouse=True)
@@ -150,3 +153,32 @@ def test_an_inviter_that_is_not_at_the_tokens_address_is_found_by_discovery(
     assert join_cluster(token._replace(host="127.0.0.2"), "attic", tmp_path / "box") == [
         "127.0.0.1:7440"
     ]
+
+
+@pytest.mark.parametrize("number", [errno.ECONNABORTED, errno.EMFILE])
+def test_tokens_are_answered_after_a_failed_accept(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    accept = socket.socket.accept
+
+    def fail_once(listener: socket.socket) -> object:
+        if threading.current_thread().name != "join":
+            return accept(listener)
+        monkeypatch.setattr(socket.socket, "accept", accept)
+        raise OSError(number, "mock failure")
+
+    monkeypatch.setattr(socket.socket, "accept", fail_once)
+    for name in ("attic", "cellar"):
+        join_cluster(server.invite(), name, tmp_path / name)
+    assert socket.socket.accept is accept
+
+
+def test_a_token_is_answered_after_a_lack_of_threads(
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = server.invite()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+        with socket.create_connection(("127.0.0.1", token.port), PATIENCE) as connection:
+            assert connection.recv(1) == b""
+    join_cluster(token, "attic", tmp_path / "box")
