@@ -89,7 +89,8 @@ class LadderSearch:
     def is_done(self) -> bool:
         """Returns whether all ladders are known for the current scene and frame rate."""
         try:
-            survey = self._measure_rungs(lambda reference, classes: (), _SURVEY_ONE_IN)
+            step = f"checking the scene of {self._camera}"
+            survey = self._measure_rungs(step, lambda reference, classes: (), _SURVEY_ONE_IN)
             surveyed = survey.ladders(self._camera, defaultdict(float))
         except UsageError:  # too few detections to decide
             return any(camera == self._camera for camera, _ in self._stored_ladders)
@@ -120,7 +121,8 @@ class LadderSearch:
         if other_ladders and not full:
             others, work_ms = known_rungs(other_ladders, self._registry)
             with suppress(UsageError):  # too few detections in this small sample
-                survey = self._measure_rungs(others, _SURVEY_ONE_IN)
+                step = f"comparing ladders from other cameras on {self._camera}"
+                survey = self._measure_rungs(step, others, _SURVEY_ONE_IN)
                 borrowed_ladders = survey.ladders(self._camera, work_ms, other_ladders)
                 if borrowed_ladders:
                     return borrowed_ladders
@@ -128,18 +130,18 @@ class LadderSearch:
         alternatives = Alternatives(self._registry, open_sessions(self._registry, self._config))
         with closing(alternatives):
             self._progress("searching for faster models", None)
-            return self._measure_rungs(alternatives).ladders(self._camera, alternatives.work_ms)
+            measurement = self._measure_rungs(f"comparing them on {self._camera}", alternatives)
+            return measurement.ladders(self._camera, alternatives.work_ms)
 
-    def _measure_rungs(self, others: Others, one_in: int = 1) -> LadderMeasurement:
+    def _measure_rungs(self, step: str, others: Others, one_in: int = 1) -> LadderMeasurement:
         with self._open_node(comparison(self._application, others, one_in)) as node:
             measurement = LadderMeasurement(node)
-            subject = "them" if one_in == 1 else "score heads from other cameras"
             node.start(self._progress)
             try:
                 while not node.wait(_POLL_S):
                     frames_done = node.snapshot().cameras[self._camera].frames
                     part = min(1.0, frames_done / self._max_frames)
-                    self._progress(f"comparing {subject} on {self._camera}", part)
+                    self._progress(step, part)
             finally:
                 node.stop()
             return measurement

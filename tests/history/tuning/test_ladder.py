@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock, Mock, patch
 
 import av
 import numpy as np
@@ -115,6 +116,39 @@ def test_a_missing_ladder_is_retried_if_too_few_frames_had_objects(
     rungs = (MeasuredRung(model="m", accuracy=1, work_ms=1),)
     write_ladders(tmp_path, "yard", {"operator": Ladder(rungs=rungs, pictures=9, things=99)})
     assert LadderSearch(look, "yard", nothing_is_seen, machine, 600).is_done()
+
+
+def test_progress_names_each_step_of_a_search(tmp_path: Path) -> None:
+    @contextmanager
+    def mock_node(compared: object) -> Iterator[Mock]:
+        node = MagicMock()
+        node.wait.side_effect = [False, UsageError("only 3 objects were detected")]
+        node.snapshot().cameras["yard"].frames = 1
+        yield node
+
+    @edge.app
+    def look(camera: edge.Camera) -> object:
+        return camera.detect("person-ssdlite")
+
+    scene = SceneSummary(labels={"cat": 1}, size=-2, sizes=0.3, slope=0.1, light=0.6)
+    rungs = (MeasuredRung(model="person-ssdlite", accuracy=1, work_ms=1),)
+    ladder = Ladder(rungs=rungs, pictures=9, things=99, scene=scene)
+    write_ladders(tmp_path, "door", {"operator": ladder})
+    machine = NodeConfig(state=str(tmp_path), cache=str(tmp_path / "cache"))
+    progress = Mock()
+    search = LadderSearch(look, "yard", mock_node, machine, 600, progress)
+
+    with patch("edgesdk.history.tuning.ladder.LadderMeasurement"):
+        search.is_done()
+        with pytest.raises(UsageError, match="only 3"):
+            search.run()
+
+    assert [call.args[0] for call in progress.call_args_list] == [
+        "checking the scene of yard",
+        "comparing ladders from other cameras on yard",
+        "searching for faster models",
+        "comparing them on yard",
+    ]
 
 
 @pytest.mark.slow
