@@ -107,6 +107,30 @@ def test_a_refused_edit_is_offered_as_text_and_survives_closing(tabs, shop):
     expect(page.get_by_label("Classes")).to_have_value("person")
 
 
+def test_a_drawing_is_saved_after_a_failed_load(tabs, shop):
+    file, url = shop
+    tabs.allow("ERR_FAILED")
+    page = tabs.open()
+    page.route("**/cameras/door/watch", lambda route: route.abort())
+    page.goto(f"{url}/#camera=door")
+    press(page, "Draw a line")
+    drag(page, (0.8, 0.2), (0.8, 0.9))
+    press(page, "Save")
+    expect(page.locator(".outcome")).to_contain_text("Not saved")
+
+    def answer_with_an_unseen_line(route):
+        settings = route.fetch().json()
+        settings["params"]["lines"] = {"gate": [[0, 0], [1, 1]]}
+        route.fulfill(json=settings)
+
+    page.route("**/cameras/door/watch", answer_with_an_unseen_line)
+    press(page, "Save")
+    expect(page.locator(".outcome")).to_contain_text('"lines" has changed meanwhile')
+
+    page.unroute("**/cameras/door/watch")
+    assert save(page, file)["lines"] == {"line": near((0.8, 0.2), (0.8, 0.9))}
+
+
 def test_counts_show_today_and_download_it(page, shop):
     page.goto(shop[1])
     expect(page.locator(".outputs div", has_text="porch total")).to_contain_text("1")

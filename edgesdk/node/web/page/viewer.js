@@ -17,6 +17,7 @@ import { changedParams, draftOf, isComplete, isCounter, isLine, nounOf, problemO
  * @property {Params} params As saved.
  * @property {string} revision
  * @property {string} refusal Why the node cannot save.
+ * @property {boolean} hasLoadFailed Whether the last attempt to read the settings has failed.
  * @property {string} outcome Of the last attempt to save.
  * @property {boolean} isSaving
  * @property {import("/watch_draft.js").Draft} draft
@@ -63,7 +64,7 @@ export function open(name, status) {
   const [app, params] = camera.watch ?? [freeName(cameraName, apps), { classes: ["person"] }];
   const refusal = node ? `this camera belongs to node ${node}; use the web UI there` : "";
   const fresh = { camera: name, app, hasWatch: Boolean(camera.watch), params, revision: "", refusal };
-  session = sessions.get(name) ?? { ...fresh, outcome: "", isSaving: false, draft: draftOf(params) };
+  session = sessions.get(name) ?? { ...fresh, hasLoadFailed: false, outcome: "", isSaving: false, draft: draftOf(params) };
 
   const aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   part(".frame").style.setProperty("--aspect", String(aspect));
@@ -84,11 +85,32 @@ async function loadSettings(target) {
   try {
     const settings = await readJson(watchPath(target));
     target.refusal = settings.refusal;
+    target.hasLoadFailed = false;
     if (settings.app) adopt(target, settings);
   } catch (error) {
     target.refusal = /** @type {Error} */ (error).message;
+    target.hasLoadFailed = true;
   }
   if (target === session) show();
+}
+
+/**
+ * Reads the revision that an earlier load could not give, and keeps the draft.
+ * Throws if the node cannot save, or if the edits would replace settings that the user has not seen.
+ * @param {Session} target
+ * @param {Params} edits
+ */
+async function loadRevision(target, edits) {
+  const settings = await readJson(watchPath(target));
+  if (settings.refusal) throw new Error(settings.refusal);
+
+  const differences = changedParams(draftOf(settings.params), target.params);
+  const conflict = Object.keys(edits).find((key) => key in differences);
+  if (conflict) throw new Error(`the node's setting "${conflict}" has changed meanwhile; choose Discard to load it`);
+
+  target.revision = settings.revision;
+  target.refusal = "";
+  target.hasLoadFailed = false;
 }
 
 /**
@@ -111,9 +133,11 @@ async function save() {
   const target = session;
   board.select(null);
   target.isSaving = true;
-  const body = JSON.stringify({ revision: target.revision, params: changes() });
+  const edits = changes();
   show();
   try {
+    if (target.hasLoadFailed) await loadRevision(target, edits);
+    const body = JSON.stringify({ revision: target.revision, params: edits });
     const headers = { "Content-Type": "application/json" };
     const signal = AbortSignal.timeout(SAVE_TIMEOUT_MS);
     const settings = await readJson(watchPath(target), { method: "PUT", headers, body, signal });
@@ -216,7 +240,7 @@ function showSaving() {
   }
   if (problem && !board.isDrawing) message = problem;
   part(".outcome").textContent = session.isSaving ? "Saving…" : message;
-  button("save").disabled = !isChanged || problem !== "" || session.revision === "";
+  button("save").disabled = !isChanged || problem !== "" || (session.revision === "" && !session.hasLoadFailed);
   button("discard").disabled = !isChanged;
 }
 
