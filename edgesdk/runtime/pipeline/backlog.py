@@ -1,14 +1,16 @@
 """Bounds the frames that wait for an application's custom operators, and finds slow operators.
 
-The calls of a live camera wait here, and go to their thread one at a time, oldest frame first. A
-waiting frame is dropped only in favour of a newer one, so even the slowest operator gives results.
+The calls of a live camera wait here, and go to their thread one at a time, oldest frame first. An
+operator that is slow now and then gets every waiting frame, however late, because any of them may
+hold an event. Under lasting overload, a queue adds no results and only makes them older, so waiting
+frames then give way to the newest.
 
 Pure: time is an argument.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -16,7 +18,7 @@ from typing import Any, NamedTuple
 from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.support.snapshot import ApplicationHealth, ApplicationState
-from edgesdk.support.time_units import MILLISECOND, SECOND
+from edgesdk.support.time_units import SECOND
 
 MAX_BACKLOG = 32
 """The limit per application and camera on frames that hold no pixels, or that peers may take."""
@@ -24,10 +26,15 @@ _EXTRA_PIXEL_FRAMES = 7
 """Frames with pixels, beyond the camera's queue: the one that runs, and a burst from the ring."""
 _BURST_PIXELS = 8 * 1280 * 720
 """More frames may wait if they have at most this many pixels in total."""
-_TIMED_CALLS = 8
-"""An operator's run time is estimated from this many calls."""
-_NEGLIGIBLE_CALL_NS = 10 * MILLISECOND
-"""Operators that are always faster get late frames too, since dropping those would gain little."""
+
+_TIMED_FRAMES = 32
+"""Overload is judged by the run times of this many frames."""
+_PASSING_SLOW_FRAMES = 8
+"""This many of them may be slow without being lasting overload."""
+_PASSING_BUSY_NS = 10 * SECOND
+"""An operator that has kept up before gets this long to catch up, however many frames are slow."""
+_WARM_UP_CALLS = 5
+"""An operator that is slow on every frame from its start gets this many calls to warm up."""
 
 _MIN_STALL_NS = 3 * SECOND
 """An operator is *stalled* if no call has returned for this long, and for twice its deadline."""
@@ -57,6 +64,55 @@ class _Failures(NamedTuple):
 
 
 @dataclass(eq=False)
+class _BusyPeriod:
+    """Measures the load of a thread since it was last idle."""
+
+    started_ns: int
+    has_kept_up: bool
+    """Whether the thread has had an earlier period, and the last one was without overload."""
+    arrivals: int = 1
+    """The frames that were offered to the thread, whether it had room for them or not."""
+    last_arrival_ns: int = 0
+    calls: int = 0
+    has_overflowed: bool = False
+    is_overloaded: bool = False
+    frame_times_ns: Counter[int] = field(default_factory=Counter)
+    """The run time of the latest frames, by key."""
+    stage_times_ns: Counter[Stage] = field(default_factory=Counter)
+
+    def add_call(self, key: int, stage: Stage, run_time_ns: int) -> None:
+        self.calls += 1
+        self.stage_times_ns[stage] += run_time_ns
+        self.frame_times_ns[key] += run_time_ns
+        if len(self.frame_times_ns) > _TIMED_FRAMES:
+            del self.frame_times_ns[min(self.frame_times_ns)]
+
+    def slowest_stage(self) -> Stage:
+        return self.stage_times_ns.most_common(1)[0][0]
+
+    def usual_frame_time_ns(self) -> int:
+        """Returns the mean of recent frames without the longest, which may have loaded a model."""
+        times_ns = sorted(self.frame_times_ns.values())[:-1]
+        return sum(times_ns) // max(1, len(times_ns))
+
+    def shows_lasting_overload(self, now_ns: int) -> bool:
+        """Returns whether frames keep arriving faster than the thread finishes them."""
+        busy_ns = now_ns - self.started_ns
+        interval_ns = busy_ns // self.arrivals
+        usual_ns = self.usual_frame_time_ns()
+        has_burst_ended = now_ns - self.last_arrival_ns > usual_ns
+        if usual_ns <= interval_ns or has_burst_ended:
+            return False
+
+        slow_frames = sum(time_ns > interval_ns for time_ns in self.frame_times_ns.values())
+        is_often_slow = slow_frames > _PASSING_SLOW_FRAMES
+        if self.has_kept_up:
+            return is_often_slow and busy_ns > _PASSING_BUSY_NS
+        is_always_slow = slow_frames == len(self.frame_times_ns) and self.calls > _WARM_UP_CALLS
+        return is_often_slow or is_always_slow
+
+
+@dataclass(eq=False)
 class _OperatorThread:
     """Holds the state of the thread that runs one application's custom operators."""
 
@@ -69,11 +125,21 @@ class _OperatorThread:
     last_drop: _Drop | None = None
     waiting: dict[FrameTask, dict[Stage, Sequence[Any]]] = field(default_factory=dict)
     """The inputs of the calls that have not started."""
-    is_busy: bool = False
+    busy: _BusyPeriod | None = None
+    """None while it is idle."""
+    has_kept_up: bool = False
     current_key: int = -1
     """The frame of its latest call."""
-    is_behind: bool = False
-    """Whether it has dropped a frame since it was last idle."""
+    newest_key: int = -1
+    """The newest frame that was offered to it."""
+    overflow_key: int = -1
+    """The newest frame that found the backlog full. It waits too, in case the overload lasts."""
+
+    def note_arrival(self, task: FrameTask, now_ns: int) -> None:
+        if self.busy is not None and task.key > self.newest_key:
+            self.busy.arrivals += 1
+            self.busy.last_arrival_ns = now_ns
+        self.newest_key = max(self.newest_key, task.key)
 
     def waiting_tasks(self) -> list[FrameTask]:
         return sorted(self.waiting, key=lambda task: task.key)
@@ -119,9 +185,6 @@ class OperatorBacklog:
         self._max_pixel_frames = queue + _EXTRA_PIXEL_FRAMES
         self._threads = _operator_threads(graph)
         self._failures: dict[Stage, _Failures] = {}
-        self._run_times_ns: dict[Stage, deque[int]] = defaultdict(
-            lambda: deque(maxlen=_TIMED_CALLS)
-        )
         self._dropped: list[tuple[FrameTask, Stage]] = []
 
     def admit(
@@ -139,14 +202,14 @@ class OperatorBacklog:
         if stage.thread in task.dropped_by:
             return False
 
+        thread.note_arrival(task, now_ns)
         holds_pixels = (thread.needs_pixels or keeps_pixels) and not routed
         burst = self._burst_frames(thread, task, now_ns) if holds_pixels else MAX_BACKLOG
-        while len(thread.tasks) >= max(burst, self._max_pixel_frames):
+        limit = max(burst, self._max_pixel_frames)
+        if len(thread.tasks.keys() - {thread.overflow_key}) >= limit:
             thread.last_drop = _Drop(now_ns, thread.blocking_stage())
-            oldest = next(filter(thread.replacement_of, thread.waiting_tasks()), None)
-            if oldest is None:
+            if not self._make_room(stage.thread, task, limit):
                 return False
-            self._drop(stage.thread, oldest)
 
         if not thread.tasks:
             thread.last_progress_ns = now_ns
@@ -160,21 +223,29 @@ class OperatorBacklog:
         if stage.thread in task.dropped_by:
             self._dropped.append((task, stage))
             return False
-        if thread.is_busy:
+        if thread.busy is not None:
             thread.waiting.setdefault(task, {})[stage] = inputs
             return False
 
-        thread.is_busy = True
+        # On an idle thread, the admission or the previous call has just set that time.
+        thread.busy = _BusyPeriod(thread.last_progress_ns, thread.has_kept_up)
         thread.current_key = task.key
         return True
 
     def next_call(self, ended_stage: Stage, run_time_ns: int, now_ns: int) -> WaitingCall | None:
         """Returns the call to start after one of *ended_stage*, and drops outdated frames."""
-        self._run_times_ns[ended_stage].append(run_time_ns)
         thread = self._threads[ended_stage.thread]
+        busy = thread.busy
+        if busy is None:  # the calls of a lossless source do not wait here
+            return None
+
+        busy.add_call(thread.current_key, ended_stage, run_time_ns)
+        if not busy.is_overloaded and self._is_behind(thread, busy, now_ns):
+            busy.is_overloaded = busy.shows_lasting_overload(now_ns)
+
         for task in thread.waiting_tasks():
-            if self._is_outdated(thread, task, now_ns):
-                thread.last_drop = _Drop(now_ns, max(thread.stages, key=self._usual_run_time_ns))
+            if busy.is_overloaded and thread.replacement_of(task):
+                thread.last_drop = _Drop(now_ns, busy.slowest_stage())
                 self._drop(ended_stage.thread, task)
                 continue
 
@@ -185,8 +256,8 @@ class OperatorBacklog:
             thread.current_key = task.key
             return WaitingCall(task, stage, inputs)
 
-        thread.is_busy = False
-        thread.is_behind = False
+        thread.busy = None
+        thread.has_kept_up = not busy.is_overloaded
         return None
 
     def take_dropped(self) -> list[tuple[FrameTask, Stage]]:
@@ -195,20 +266,42 @@ class OperatorBacklog:
         self._dropped = []
         return dropped
 
-    def _is_outdated(self, thread: _OperatorThread, task: FrameTask, now_ns: int) -> bool:
-        newer = thread.replacement_of(task)
-        if newer is None:
+    def _make_room(self, thread_name: str, task: FrameTask, limit: int) -> bool:
+        """Returns whether *task* can replace a frame in a backlog that has reached its *limit*."""
+        thread = self._threads[thread_name]
+        if thread.busy is None:
             return False
-        longest_ns = max(max(self._run_times_ns[stage], default=0) for stage in thread.stages)
-        if longest_ns < _NEGLIGIBLE_CALL_NS:
-            return False
+        thread.busy.has_overflowed = True
 
-        # Under lasting overload, a queue adds no results, and only makes them older.
-        needed_ns = sum(map(self._usual_run_time_ns, thread.remaining_stages(task)))
-        if thread.is_behind and needed_ns > newer.started_ns - task.started_ns:
+        if thread.busy.is_overloaded:
+            while len(thread.tasks) >= limit:
+                oldest = next(filter(thread.replacement_of, thread.waiting_tasks()), None)
+                if oldest is None:
+                    return False
+                self._drop(thread_name, oldest)
             return True
 
-        return now_ns + needed_ns > task.started_ns + self._longest_deadline_ns(thread)
+        if not thread.busy.calls:  # its only call may hang, so it keeps no burst
+            for newest in reversed(thread.waiting_tasks()):
+                if len(thread.tasks) > limit and newest.key != thread.current_key:
+                    self._drop(thread_name, newest)
+            return False
+
+        previous = thread.tasks.get(thread.overflow_key)
+        if previous is not None:
+            if previous not in thread.waiting or previous.key == thread.current_key:
+                return False
+            self._drop(thread_name, previous)
+        thread.overflow_key = task.key
+        return True
+
+    def _is_behind(self, thread: _OperatorThread, busy: _BusyPeriod, now_ns: int) -> bool:
+        """Returns whether the backlog has overflowed, or its oldest frame will be late."""
+        if not thread.waiting:
+            return False
+        oldest_ns = min(task.started_ns for task in thread.waiting)
+        age_ns = now_ns + busy.usual_frame_time_ns() - oldest_ns
+        return busy.has_overflowed or age_ns > self._longest_deadline_ns(thread)
 
     def _burst_frames(self, thread: _OperatorThread, task: FrameTask, now_ns: int) -> int:
         """Returns how many frames like *task* fit a burst; 0 if a call outlasts the deadline."""
@@ -219,14 +312,8 @@ class OperatorBacklog:
     def _longest_deadline_ns(self, thread: _OperatorThread) -> int:
         return max(self._graph.deadlines_ns[app] for app in thread.stages[0].planned.applications)
 
-    def _usual_run_time_ns(self, stage: Stage) -> int:
-        """Returns the mean of recent calls without the longest, which may have loaded a model."""
-        run_times_ns = sorted(self._run_times_ns[stage])[:-1]
-        return sum(run_times_ns) // max(1, len(run_times_ns))
-
     def _drop(self, thread_name: str, task: FrameTask) -> None:
         thread = self._threads[thread_name]
-        thread.is_behind = True
         thread.tasks.pop(task.key, None)
         task.dropped_by += (thread_name,)
         self._dropped += [(task, stage) for stage in thread.waiting.pop(task)]

@@ -1,4 +1,4 @@
-"""The deadline bounds the backlog of custom operators. The clock and their thread are mocks."""
+"""Custom operators skip frames only under lasting overload. Their clock and thread are mocks."""
 
 import itertools
 from types import SimpleNamespace
@@ -9,10 +9,12 @@ import pytest
 import edgesdk as edge
 from edgesdk.runtime.execution.request import Outcome, Times
 from edgesdk.runtime.pipeline import camera_pipeline
+from edgesdk.runtime.pipeline.backlog import MAX_BACKLOG
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from tests.runtime import mock_node
 
 FRAMES = 200
+PIXEL_FRAMES = 8  # the smallest backlog of the mock node, whose queue has one frame
 
 
 @edge.operator(version=1)
@@ -36,7 +38,7 @@ SHAPES = {
 
 @pytest.fixture(params=SHAPES)
 def states_of(request, monkeypatch):
-    """Plays a camera of 10 FPS. Calls take the given milliseconds, and then 20 each."""
+    """Plays a camera of *fps*. Calls take the given milliseconds, and then 20 each."""
     now_ns = SECOND
     for module in (camera_pipeline, mock_node):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic_ns=lambda: now_ns))
@@ -45,7 +47,7 @@ def states_of(request, monkeypatch):
     def app(camera):
         return SHAPES[request.param](camera)
 
-    def play(run_times_ms, *, lossless=False):
+    def play(run_times_ms, *, lossless=False, fps=10, frames=FRAMES):
         nonlocal now_ns
         run_times_ms = itertools.chain(run_times_ms, itertools.repeat(20))
         calls = []
@@ -57,8 +59,8 @@ def states_of(request, monkeypatch):
 
         node = mock_node.MockNode([app], size=(8, 8), lossless=lossless)
         node.call = call
-        while calls or node.frames < FRAMES:
-            frame_ns = SECOND + node.frames * SECOND // 10 if node.frames < FRAMES else np.inf
+        while calls or node.frames < frames:
+            frame_ns = SECOND + node.frames * SECOND // fps if node.frames < frames else np.inf
             if calls and calls[0][0] < frame_ns:
                 now_ns, done, outcome = calls.pop(0)
                 done(outcome)
@@ -69,7 +71,7 @@ def states_of(request, monkeypatch):
 
         assert not node.pipeline.open_tasks
         states = {sequence: state for sequence, state, _ in node.outputs("app")}
-        return [states.get(sequence + 1, "dropped") for sequence in range(FRAMES)]
+        return [states.get(sequence + 1, "dropped") for sequence in range(frames)]
 
     return play
 
@@ -89,6 +91,32 @@ def test_an_operator_slower_than_the_deadline_still_gives_results(states_of):
 @pytest.mark.parametrize("run_times_ms", [[1800], ([20] * 40 + [900]) * 9])
 def test_single_slow_calls_lose_nothing(states_of, run_times_ms):
     assert set(states_of(run_times_ms)) == {"ok"}
+
+
+@pytest.mark.parametrize(
+    ("fps", "fast_calls", "slow_ms"),
+    [(5, 20, [2000]), (25, 20, [10_000]), (25, 20, [2000] * 8), (5, 0, [2000] * 4)],
+    ids=["one", "long", "several", "warm-up"],
+)
+def test_a_passing_delay_keeps_the_frames_that_follow_it(states_of, fps, slow_ms, fast_calls):
+    states = states_of([1] * fast_calls + slow_ms + [1] * 200, fps=fps, frames=100)
+    waiting = states.index("dropped") if "dropped" in states else len(states)
+    assert waiting >= fast_calls // 2 + PIXEL_FRAMES  # a frame has up to two calls
+
+
+def test_a_passing_delay_loses_nothing_that_fits_the_backlog(states_of):
+    assert "dropped" not in states_of([20] * 20 + [1500] * 2 + [20] * 150 + [250] * 12, fps=5)
+
+
+def test_an_operator_that_becomes_slow_for_good_gets_recent_frames(states_of):
+    states = states_of(itertools.chain([20] * 20, itertools.repeat(500)))
+    assert "late" not in states[130:]
+    assert "ok" in states[130:]
+
+
+def test_the_backlog_of_a_call_that_hangs_is_bounded(states_of):
+    states = states_of([150, 60_000])
+    assert len(states) - states.count("dropped") <= MAX_BACKLOG + 1
 
 
 def test_an_operator_that_becomes_fast_gets_every_frame_again(states_of):
