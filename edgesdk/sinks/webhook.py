@@ -106,7 +106,7 @@ class WebhookWriter(RecordWriter):
         try:
             return self._loop.run_until_complete(task)
         except asyncio.CancelledError:
-            raise WriterUnavailable("closing") from None
+            raise OutcomeUnknown("closing") from None
         finally:
             with self._lock:
                 self._task = None

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from edgesdk.integrations.notifications.delivery import Unsent
+from edgesdk.integrations.notifications.message import Notification
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import read_dispensable_document
 
@@ -19,7 +20,9 @@ _FORMAT = 1
 
 class _File(msgspec.Struct, frozen=True):
     schema: Literal[1] = 1
-    unsent: list[Unsent] = []
+    unsent: list[tuple[Notification, frozenset[str]]] = []  # each with its receipts
+    # Attempts by id. They have a field of their own, so that release 0.7 can still read the file.
+    unanswered: dict[str, int] = {}
 
 
 class BacklogFile:
@@ -27,15 +30,22 @@ class BacklogFile:
 
     def __init__(self, state: Path) -> None:
         self._file = state / "notifications.json"
-        saved = read_dispensable_document(self._file, _File, _FORMAT)
-        self.unsent = [] if saved is None else saved.unsent
+        saved = read_dispensable_document(self._file, _File, _FORMAT) or _File()
+        self.unsent = [
+            Unsent(notification, receipts, max(0, saved.unanswered.get(notification.id, 0)))
+            for notification, receipts in saved.unsent
+        ]
 
     def save(self, unsent: list[Unsent]) -> None:
         """Writes the file if anything has changed."""
         if unsent == self.unsent:
             return
         self.unsent = unsent
-        data = msgspec.json.encode(_File(unsent=unsent))
+        document = _File(
+            unsent=[(one.notification, one.receipts) for one in unsent],
+            unanswered={one.notification.id: one.unanswered for one in unsent if one.unanswered},
+        )
+        data = msgspec.json.encode(document)
         try:
             write_atomically(self._file, data, mode=0o600, durable=True)
         except OSError as error:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -25,33 +27,42 @@ BACKLOG = OutboxLimits(records=1000, bytes=32 << 20)
 
 _MAX_BURST = 5  # more waiting notifications than this are sent as one
 _MIN_SECRET_LENGTH = 4
-# Each attempt without an answer may have delivered a copy, so the pauses grow with the outage.
-_FIRST_UNANSWERED_PAUSE_S = 10.0
-_UNANSWERED_PAUSE_S = 60.0
-_PAUSE_SHARE_OF_OUTAGE = 0.5
+# Each attempt without an answer may have delivered a copy. The pauses before the second and the
+# third attempt count from the service's latest silence, and outlast its restart.
+_UNANSWERED_PAUSES_S = (10.0, 60.0)
+_MAX_UNANSWERED = len(_UNANSWERED_PAUSES_S) + 1
 _RELAY_AFTER_S = 20.0  # a brief failure must not move a camera
 _DOWN_MEMORY_S = 300.0  # once a peer has sent the backlog, no attempt can show the outage's end
 
 
 class Unsent(NamedTuple):
-    """Holds a waiting *notification* without its image, and the *receipts* that it has."""
+    """Holds a waiting *notification* without its image, and its :class:`_Progress`."""
 
     notification: Notification
     receipts: frozenset[str]
+    unanswered: int = 0
 
 
 class _Progress(NamedTuple):
-    """Holds the *receipts* of a notification that has failed, and when to repeat it."""
+    """Holds the *receipts* of a notification that has failed, and counts its *unanswered* attempts,
+    alone or in a summary, by this node or a peer."""
 
     receipts: frozenset[str] = frozenset()
-    due_s: float = 0.0
+    unanswered: int = 0
+
+    @property
+    def has_spare_attempt(self) -> bool:
+        return self.unanswered < _MAX_UNANSWERED - 1
 
 
 class NotificationWriter(RecordWriter):
     """Sends the notifications of the rule *name* to *url*, and a backlog as one summary.
 
     The notifications that the same recipients lack join one summary, which is repeated only to
-    those. *restored* are the entries that an earlier writer has left. *relay* is ``Relay.send``.
+    those. A notification is given up after three attempts without an answer.
+
+    *restored* are the entries that an earlier writer has left. *relay* is ``Relay.send``. *save* is
+    called before each attempt to store :meth:`unsent`, so that an interrupted attempt counts too.
 
     Any part of a URL may be its secret, so only the scheme is ever shown. Raises ConfigError.
 
@@ -72,6 +83,7 @@ class NotificationWriter(RecordWriter):
         *,
         restored: Sequence[Unsent] = (),
         relay: Callable[[Notification, set[str]], bool] | None = None,
+        save: Callable[[], None] = lambda: None,
     ) -> None:
         scheme, _, rest = url.partition("://")
         self.target = f"{scheme}://{HIDDEN}"
@@ -81,10 +93,15 @@ class NotificationWriter(RecordWriter):
         self.warning = ""
         self._name = name
         self._relay = relay
-        self._progress = {one.notification.id: _Progress(one.receipts) for one in restored}
+        self._save = save
+        self._progress = {
+            one.notification.id: _Progress(one.receipts, one.unanswered) for one in restored
+        }
+        self._in_flight: frozenset[str] = frozenset()  # ids that may be reaching the service now
+        self._ended: set[str] = set()  # ids that the sink has yet to remove from its outbox
         self._texts: dict[str, Notification] = {}  # by id
         self._failure = ""
-        self._unanswered_since_s: float | None = None
+        self._last_silence_s = -math.inf  # also once the service has answered again
         self._down_since_s = 0.0
         self._down_until_s = 0.0
         try:
@@ -100,99 +117,161 @@ class NotificationWriter(RecordWriter):
         return loop_time() < self._down_until_s
 
     def unsent(self, entries: Sequence[OutboxEntry]) -> list[Unsent]:
-        """Describes the waiting *entries*, if one has failed. For one thread besides the sink's."""
-        progress = self._progress.copy()
+        """Describes the waiting *entries*, if one has failed. For one thread at a time."""
+        in_flight = self._in_flight
+        progress_by_id = self._progress.copy()
         texts = {}
-        for entry in entries if progress else ():
+        unsent = []
+        for entry in entries if progress_by_id else ():
+            if entry.id in self._ended:
+                continue
             notification = self._texts.get(entry.id) or _decode(entry)
             texts[entry.id] = msgspec.structs.replace(notification, jpeg=None)
+            receipts, unanswered = progress_by_id.get(entry.id, _Progress())
+            if entry.id in in_flight:
+                unanswered += 1
+            unsent.append(Unsent(texts[entry.id], receipts, unanswered))
         self._texts = texts
-        return [
-            Unsent(text, progress.get(text.id, _Progress()).receipts) for text in texts.values()
-        ]
+        return unsent
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+        self._ended = set()
         # A full outbox discards its oldest entries.
         for discarded in self._progress.keys() - {entry.id for entry in entries}:
             del self._progress[discarded]
-        has_new_entry = len(self._progress) < len(entries)
 
         report = DeliveryReport()
-        for group in self._groups(entries):
-            progress = self._progress.get(group[-1].id, _Progress())
-            if has_new_entry or progress.due_s <= loop_time():
-                self._attempt(group, set(progress.receipts), report)
-            if (failed := self._progress.get(group[-1].id)) and not failed.receipts:
-                break  # the later ones join it
+        for group in self._groups(self._due(entries)):
+            self._attempt(group, report)
+            if self._progress.get(group[-1].id) == _Progress():
+                break  # it has certainly reached nobody, so the later ones join it
+        self._give_up_exhausted(entries, report)
 
-        if not self._progress:
-            self._unanswered_since_s = None
-        elif report.away is None:
-            pause_s = min(progress.due_s for progress in self._progress.values()) - loop_time()
-            report.away = WriterUnavailable(self._failure, min(pause_s, self.longest_pause_s))
+        if self._progress and report.away is None:
+            pause_s = min(map(self._due_s, self._progress.values())) - loop_time()
+            report.away = WriterUnavailable(self._failure, max(0.0, pause_s))
         return report
+
+    def _progress_of(self, entry: OutboxEntry) -> _Progress:
+        return self._progress.get(entry.id, _Progress())
+
+    def _due_s(self, progress: _Progress) -> float:
+        if progress.unanswered == 0:
+            return -math.inf
+        if progress.unanswered >= _MAX_UNANSWERED:
+            return math.inf
+        return self._last_silence_s + _UNANSWERED_PAUSES_S[progress.unanswered - 1]
+
+    def _due(self, entries: Sequence[OutboxEntry]) -> list[OutboxEntry]:
+        """Returns the entries to send now. A new one takes along all that can spare an attempt."""
+        has_new_entry = len(self._progress) < len(entries)
+        due = []
+        for entry in entries:
+            progress = self._progress_of(entry)
+            joins_new_entry = has_new_entry and progress.has_spare_attempt
+            if joins_new_entry or self._due_s(progress) <= loop_time():
+                due.append(entry)
+        return due
 
     def _groups(self, entries: Sequence[OutboxEntry]) -> list[list[OutboxEntry]]:
         """Returns the entries of each message to send, with those that nobody has at the end."""
         by_receipts: dict[frozenset[str], list[OutboxEntry]] = {}
         for entry in entries:
-            receipts = self._progress.get(entry.id, _Progress()).receipts
-            by_receipts.setdefault(receipts, []).append(entry)
+            by_receipts.setdefault(self._progress_of(entry).receipts, []).append(entry)
 
         for_all = by_receipts.pop(frozenset(), [])
         if len(for_all) > _MAX_BURST or any(entry.id in self._progress for entry in for_all):
             return [*by_receipts.values(), for_all]
         return [*by_receipts.values(), *([entry] for entry in for_all)]
 
-    def _attempt(
-        self, group: list[OutboxEntry], receipts: Receipts, report: DeliveryReport
-    ) -> None:
+    def _attempt(self, group: list[OutboxEntry], report: DeliveryReport) -> None:
         """Sends *group* as one message, and adds the outcome to *report*."""
+        receipts = set(self._progress_of(group[-1]).receipts)
+        is_for_all = not receipts
         try:
-            refusal = self._send_or_relay(summary_of(list(map(_decode, group))), receipts)
+            # While the service is down, an interrupted attempt has most likely not reached it.
+            with self._saved_as_unanswered([] if self.is_down else group):
+                refusal = self.send(_summary(group), receipts)
+        except OutcomeUnknown as error:
+            self._note_failure(group, receipts, error)
+            self._last_silence_s = loop_time()
+            if is_for_all:
+                self._note_down(is_down=False)
         except WriterUnavailable as error:
-            self._failure = str(error)
-            due_s = 0.0
-            if isinstance(error, OutcomeUnknown):
-                due_s = loop_time() + self._unanswered_pause_s()
-            else:
+            self._note_failure(group, receipts, error)
+            if is_for_all:
+                self._note_down(is_down=not receipts)
+            if receipts or not self._relay_all(group, report):
                 report.away = without_traceback(error)
-            self._progress |= {entry.id: _Progress(frozenset(receipts), due_s) for entry in group}
+        else:
+            self._last_silence_s = -math.inf
+            self._note_down(is_down=False)
+            self._end(group, refusal, report)
+
+    def _relay_all(self, group: list[OutboxEntry], report: DeliveryReport) -> bool:
+        """Offers *group* to the peers if the outage has lasted. Returns whether all of it is sent.
+
+        A peer gets no last attempt, since its silence may mean that it is unreachable too.
+        """
+        offered = [entry for entry in group if self._progress_of(entry).has_spare_attempt]
+        has_lasted = loop_time() - self._down_since_s >= _RELAY_AFTER_S
+        if self._relay is None or not offered or not has_lasted:
+            return False
+
+        try:
+            is_sent = self._relay(_summary(offered), self.working_peers)
+        except OutcomeUnknown as error:
+            self._note_failure(offered, set(), error)
+            return False
+
+        if is_sent:
+            self._end(offered, "", report)
+        return is_sent and offered == group
+
+    @contextmanager
+    def _saved_as_unanswered(self, group: list[OutboxEntry]) -> Iterator[None]:
+        self._in_flight = frozenset(entry.id for entry in group)
+        try:
+            if self._progress:
+                self._save()
+            yield
+        finally:
+            self._in_flight = frozenset()
+
+    def _note_failure(
+        self, group: list[OutboxEntry], receipts: Receipts, error: WriterUnavailable
+    ) -> None:
+        self._failure = str(error)
+        for entry in group:
+            unanswered = self._progress_of(entry).unanswered
+            if isinstance(error, OutcomeUnknown):
+                unanswered += 1
+            self._progress[entry.id] = _Progress(frozenset(receipts), unanswered)
+
+    def _give_up_exhausted(self, entries: Sequence[OutboxEntry], report: DeliveryReport) -> None:
+        exhausted = [one for one in entries if self._progress_of(one).unanswered >= _MAX_UNANSWERED]
+        if not exhausted:
             return
 
+        reason = f"{_MAX_UNANSWERED} attempts had no answer, but may have arrived"
+        self._end(exhausted, reason, report)
+        log.warning(
+            "notifications.%s: giving up on %d message(s) since %s: %s; check that the service "
+            "answers its requests",
+            self._name,
+            len(exhausted),
+            f"{_decode(exhausted[0]).time:%Y-%m-%d %H:%M:%S}",
+            reason,
+        )
+
+    def _end(self, group: list[OutboxEntry], refusal: str, report: DeliveryReport) -> None:
         for entry in group:
+            self._ended.add(entry.id)
             self._progress.pop(entry.id, None)
             if refusal:
                 report.refused[entry.sequence] = refusal
             else:
                 report.done.append(entry.sequence)
-
-    def _unanswered_pause_s(self) -> float:
-        if self._unanswered_since_s is None:
-            self._unanswered_since_s = loop_time()
-            return _FIRST_UNANSWERED_PAUSE_S
-        outage_s = loop_time() - self._unanswered_since_s
-        return max(_UNANSWERED_PAUSE_S, outage_s * _PAUSE_SHARE_OF_OUTAGE)
-
-    def _send_or_relay(self, notification: Notification, receipts: Receipts) -> str:
-        """Calls :meth:`send`, and turns to the peers if that keeps reaching nobody."""
-        is_for_all = not receipts
-        try:
-            refusal = self.send(notification, receipts)
-        except WriterUnavailable as error:
-            if is_for_all:
-                self._note_down(is_down=not receipts and not isinstance(error, OutcomeUnknown))
-            has_lasted = self.is_down and loop_time() - self._down_since_s >= _RELAY_AFTER_S
-            if (
-                is_for_all
-                and has_lasted
-                and self._relay
-                and self._relay(notification, self.working_peers)
-            ):
-                return ""
-            raise
-        self._note_down(is_down=False)
-        return refusal
 
     def _note_down(self, *, is_down: bool) -> None:
         if not self.is_down:
@@ -264,6 +343,10 @@ class NotificationWriter(RecordWriter):
     def close(self) -> None:
         if isinstance(self._service, WebhookWriter):
             self._service.close()
+
+
+def _summary(group: Sequence[OutboxEntry]) -> Notification:
+    return summary_of([_decode(entry) for entry in group])
 
 
 def _decode(entry: OutboxEntry) -> Notification:

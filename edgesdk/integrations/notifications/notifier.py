@@ -122,9 +122,11 @@ class Notifier:
     def _open(self, name: str, url: str) -> _Destination:
         restored = [one for one in self._backlog.unsent if one.notification.rule == name]
         relay = None if self._ask_peer is None else Relay(self._node, self._ask_peer).send
-        writer = NotificationWriter(name, url, restored=restored, relay=relay)
+        writer = NotificationWriter(
+            name, url, restored=restored, relay=relay, save=self._save_backlog
+        )
         outbox = Outbox(BACKLOG)
-        for notification, _ in restored:
+        for notification, *_ in restored:
             outbox.put(notification.id, "", msgspec.json.encode(notification))
         return _Destination(url, writer, Sink(f"notifications.{name}", writer, outbox))
 

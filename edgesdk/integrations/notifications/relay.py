@@ -35,7 +35,10 @@ class Relay:
         self._last_ids: dict[str, str] = {}  # of what each peer may have delivered
 
     def send(self, notification: Notification, working_peers: set[str]) -> bool:
-        """Returns whether a peer has sent it to all recipients, and updates *working_peers*."""
+        """Returns whether a peer has sent it to all recipients, and updates *working_peers*.
+
+        Raises OutcomeUnknown after one peer through which a recipient may have received it.
+        """
         for peer in sorted(_nodes_of(self._node, notification.rule)):
             if self._last_ids.get(peer) == notification.id:
                 continue
@@ -43,19 +46,22 @@ class Relay:
             if outcome != "failed":
                 self._last_ids[peer] = notification.id
 
-            if outcome in ("sent", "partial"):
+            # A peer that is too old can only be tested by giving it the camera.
+            if outcome in ("sent", "partial", "too old"):
                 working_peers.add(peer)
             else:
                 working_peers.discard(peer)
             if outcome == "sent":
                 return True
+            if outcome in ("partial", "unanswered"):
+                raise OutcomeUnknown(f"node {peer} has not confirmed the delivery")
         return False
 
     def _offer(self, peer: str, notification: Notification) -> str:
         try:
             return self._ask(peer, msgspec.json.encode(notification))
-        except NodeTooOld:  # it can only be tested by giving it the camera
-            return "partial"
+        except NodeTooOld:
+            return "too old"
         except EdgeError as error:
             is_silent = isinstance(error, PeerError) and error.cause == "silent"
             return "unanswered" if is_silent else "failed"

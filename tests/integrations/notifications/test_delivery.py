@@ -8,7 +8,8 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from edgesdk.integrations.notifications import apprise_service
+from edgesdk.integrations.notifications import apprise_service, relay
+from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification, local_time
 from edgesdk.sinks import webhook
@@ -75,8 +76,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 class Rule:
     """Keeps the entries that its writer has not finished, as a sink does."""
 
-    def __init__(self, url):
-        self.writer = NotificationWriter("phone", url)
+    def __init__(self, url, **options):
+        self.writer = NotificationWriter("phone", url, **options)
         self.waiting = []
         self.refusals = []
         self.error = ""
@@ -98,6 +99,11 @@ class Rule:
                 self.refusals += report.refused.values()
                 self.error = redact(str(report.away or ""), self.writer.secrets)
 
+    def retry_for(self, seconds):
+        for _ in range(seconds // 10):
+            advance_loop_time(10)
+            self.retry()
+
 
 @pytest.fixture
 def service():
@@ -109,8 +115,8 @@ def service():
 def rule_for(service):
     with ExitStack() as stack:
 
-        def make(url):
-            rule = Rule(url.format(service.address))
+        def make(url, **options):
+            rule = Rule(url.format(service.address), **options)
             stack.callback(rule.writer.close)
             return rule
 
@@ -173,17 +179,93 @@ def test_a_long_outage_without_answers_ends_in_one_summary(service, rule_for, ur
     rule = rule_for(url)
     for number in range(8):
         rule.notify(f"m{number}")
-    for _ in range(360):
-        advance_loop_time(10)
-        rule.retry()
-    assert len(attempts) <= 8 + 11
+        rule.retry_for(50)
+    assert len(attempts) <= 2 * 8
 
     service.status = lambda topic, body: 200
-    advance_loop_time(3600)
-    rule.retry()
+    rule.retry_for(20)
     ((_, summary),) = service.taken
     assert b"7 earlier" in summary
     assert (rule.waiting, rule.refusals) == ([], [])
+
+
+@pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
+@pytest.mark.parametrize("jpeg", [None, JPEG], ids=["text", "image"])
+@pytest.mark.parametrize("pause_s", [0, 20, 100])
+def test_an_unanswered_message_is_sent_three_times(service, rule_for, url, jpeg, pause_s, caplog):
+    attempts = []
+    service.status = lambda topic, body: attempts.append(body) or 0
+    rule = rule_for(url)
+    rule.notify("first", jpeg)
+    rule.retry_for(pause_s)
+    rule.notify("second", jpeg)
+    rule.retry_for(600)
+    assert len(attempts) <= 6
+    if jpeg is None or url.startswith("http"):  # ntfy takes the text of an image in its URL
+        assert sum(b"first" in body for body in attempts) == 3
+        assert sum(b"second" in body for body in attempts) == 3
+    assert "notifications.phone: giving up" in caplog.text
+
+    service.status = lambda topic, body: 200
+    rule.notify("later")
+    assert (len(service.taken), rule.waiting) == (1, [])
+
+
+def test_a_message_that_cannot_have_arrived_keeps_its_last_attempt(service, rule_for):
+    service.status = lambda topic, body: 0
+    rule = rule_for("http://{}/owner")
+    rule.notify("alarm")
+    rule.retry_for(10)
+    service.status = lambda topic, body: 503
+    rule.retry_for(300)
+    service.status = lambda topic, body: 200
+    rule.retry()
+    assert (len(service.taken), rule.refusals) == (1, [])
+
+
+def test_silent_peers_use_up_all_attempts_but_the_last(service, rule_for, monkeypatch):
+    asked = []
+    monkeypatch.setattr(relay, "_nodes_of", lambda node, rule: {"a", "b", "c", "d"})
+    peers = relay.Relay(None, lambda peer, body: asked.append(body) or "unanswered")
+    service.status = lambda topic, body: 503
+    rule = rule_for("http://{}/owner", relay=peers.send)
+    for message in ("first", "second"):
+        rule.notify(message)
+        rule.retry_for(100)
+    assert [sum(word in body for body in asked) for word in (b"first", b"second")] == [2, 2]
+
+    service.status = lambda topic, body: 200
+    rule.retry()
+    assert (len(service.taken), rule.waiting, rule.refusals) == (1, [], [])
+
+
+def test_attempts_count_across_restarts_even_if_they_are_interrupted(service, rule_for, tmp_path):
+    def restart(waiting):
+        def save():
+            BacklogFile(tmp_path).save(rule.writer.unsent(waiting))
+
+        rule = rule_for("http://{}/owner", restored=BacklogFile(tmp_path).unsent, save=save)
+        rule.waiting = waiting
+        rule.retry()  # nothing is saved after the attempt, as when the node is killed
+        return rule.waiting
+
+    attempts = []
+    service.status = lambda topic, body: attempts.append(body) or 0
+    first = rule_for("http://{}/owner")
+    first.notify("alarm")
+    BacklogFile(tmp_path).save(first.writer.unsent(first.waiting))
+    for _ in range(4):
+        waiting = restart(first.waiting)
+    assert (len(attempts), waiting) == (3, [])
+
+
+def test_a_file_without_counts_of_attempts_loads(tmp_path):
+    notification = {"rule": "r", "node": "n", "event": "test", "title": "t", "message": "m"}
+    notification["time"] = "2025-01-01T00:00:00Z"
+    document = {"schema": 1, "unsent": [[notification, ["receipt"]]]}
+    (tmp_path / "notifications.json").write_text(json.dumps(document))
+    ((loaded, receipts, unanswered),) = BacklogFile(tmp_path).unsent
+    assert (loaded.message, receipts, unanswered) == ("m", {"receipt"}, 0)
 
 
 def test_a_recipient_catches_up_while_another_keeps_refusing(service, rule_for):
