@@ -36,6 +36,7 @@ __all__ = [
     "DecodedFrame",
     "FrameConverter",
     "Reader",
+    "SetupFailure",
     "Silent",
     "TcpRefusal",
     "i420_bytes",
@@ -203,6 +204,13 @@ class CameraRefusal(CaptureError):
 
 class TcpRefusal(CameraRefusal):
     """An RTSP camera has the stream, but refused to send it over TCP."""
+
+
+class SetupFailure(TcpRefusal):
+    """An RTSP camera has failed a request for TCP without giving the transport as the cause.
+
+    Some cameras refuse TCP in that way, and others do it while they boot.
+    """
 
 
 class Reader(Protocol):

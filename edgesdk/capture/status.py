@@ -72,6 +72,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """The number of frames that a file declares, which may be inexact, or 0 if it is unknown."""
     widened_from: tuple[int, int] | None = None
     """The encoded width and height of frames that are widened by default."""
+    udp_fallbacks: tuple[str, ...] = ()
+    """The streams, such as ``sub-stream``, that are read over UDP because TCP was refused."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -257,6 +257,7 @@ def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publi
     try:
         control.note_progress()
         reader = _connect(config, control, publisher)
+        control.report_transport(reader)
         control.report_reader(reader, damaged_before)
         publish = _publish_with_idling if _may_idle(config) else _publish_all
         publish(reader, control, publisher, damaged_before)

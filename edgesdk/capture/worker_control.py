@@ -102,6 +102,14 @@ class WorkerControl(threading.Thread):
         if widened_from not in (None, self._status.widened_from):
             self.update_status(widened_from=widened_from)
 
+    def report_transport(self, reader: Reader, stream: str = "stream") -> None:
+        """Reports whether the new *reader* of the camera's *stream* has fallen back to UDP."""
+        with self._changed:
+            streams = set(self._status.udp_fallbacks) - {stream}
+            if getattr(reader, "is_udp_fallback", False):  # only FFmpeg's readers have it
+                streams.add(stream)
+            self.update_status(udp_fallbacks=tuple(sorted(streams)))
+
     def report_stall(self) -> None:
         """Reports that the source is connected and silent."""
         with self._changed:
@@ -190,6 +198,7 @@ class WorkerControl(threading.Thread):
                 last_heartbeat_s = time.monotonic()
                 with self._changed:
                     self._send_status()
+                    self._changed.notify_all()  # to handle a SIGTERM that another thread has taken
             if last_heartbeat_s >= last_release_s + RELEASE_INTERVAL_S:
                 last_release_s = last_heartbeat_s
                 release_memory()  # of the decoders of earlier connections

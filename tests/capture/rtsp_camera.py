@@ -43,13 +43,15 @@ class MockRtspCamera:
     """Serves ``/main`` and ``/sub``.
 
     With *tcp_status*, it sends only over UDP, and answers a request for TCP with that status; with
-    0 it closes the connection. The streams in *without_keyframes* send only their other frames.
+    0 it closes the connection. The next requests for either transport get the statuses in
+    *setup_failures*. The streams in *without_keyframes* send only their other frames.
     """
 
     def __init__(self, tcp_status=None):
         self.without_keyframes = set()
         self.requested_transports = []
-        self._tcp_status = tcp_status
+        self.setup_failures = []
+        self.tcp_status = tcp_status
         self._viewers = []
 
     @contextlib.contextmanager
@@ -75,11 +77,13 @@ class MockRtspCamera:
             if text.startswith("SETUP"):
                 udp_port = re.search(r"client_port=(\d+)", text)
                 self.requested_transports.append("udp" if udp_port else "tcp")
-                if self._tcp_status is None:
+                if self.setup_failures:
+                    status = self.setup_failures.pop(0)
+                elif self.tcp_status is None and not udp_port:
                     headers += "Transport: RTP/AVP/TCP;interleaved=0-1\r\n"
                 else:
                     headers += "Transport: RTP/AVP;unicast\r\n"
-                    status = 200 if udp_port else self._tcp_status
+                    status = 200 if udp_port else self.tcp_status
             if not status:
                 return
 

@@ -180,6 +180,7 @@ class StreamPair:
                 stream.source, recorder=stream.recorder, on_keyframe_wait=on_wait
             )
             with contextlib.closing(reader):
+                self._control.report_transport(reader, stream.title)
                 for number, frame in enumerate(reader):
                     with self._lock:
                         self._control.raise_if_stopped()

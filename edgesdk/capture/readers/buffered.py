@@ -59,6 +59,7 @@ class BufferedReader:
         self._source = source
         self._recorder = recorder
         self._demuxer = Demuxer(source, sleep)
+        self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:
             if not self._demuxer.is_real_time:
                 raise CaptureError(

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_with_udp_fallback
 from edgesdk.capture.readers.receiver import Receiver
+from edgesdk.capture.readers.tcp_probe import TcpProbe
 from edgesdk.capture.source import Kind, Source
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
@@ -28,10 +30,12 @@ _MAX_PLAUSIBLE_FPS = 1000.0
 
 
 class Demuxer:
-    """Opens *source*, and raises CaptureError if that fails. *sleep* waits for HLS frames.
+    """Opens *source*, and raises CaptureError if that fails. *sleep* waits for HLS frames, and
+    between requests for TCP.
 
     Attributes:
         is_real_time: Whether the video is produced now. A file behind an HTTP URL is not.
+        is_udp_fallback: Whether the video comes over UDP because the camera has refused TCP.
         damaged: How often the container was found damaged.
     """
 
@@ -44,8 +48,17 @@ class Demuxer:
             from edgesdk.capture.readers.hls import HlsFetcher
 
             self._hls = HlsFetcher(source)
-        self.container, self._source = open_with_udp_fallback(source, self._hls)
+
+        self._tcp_probe: TcpProbe | None = None
+        self.container, self._source = open_with_udp_fallback(
+            source, self._hls, sleep=sleep, on_doubt=partial(self._start_tcp_probe, source)
+        )
+        self.is_udp_fallback = self._source.transport != source.transport
         self.is_real_time = source.live and not self._is_http_file()
+
+    def _start_tcp_probe(self, source: Source) -> None:
+        self._tcp_probe = TcpProbe(source)
+        self._tcp_probe.start()
 
     def _is_http_file(self) -> bool:
         if self._source.kind is not Kind.HTTP:
@@ -80,8 +93,8 @@ class Demuxer:
     def packets(
         self, stream: VideoStream, batch_ns: Callable[[], int] = lambda: 0
     ) -> Iterator[ReceivedPacket[Packet[Any]]]:
-        """Yields the packets of *stream*; call it once. Raises FFmpeg's errors, and Silent. For
-        *batch_ns*, see :class:`Receiver`."""
+        """Yields the packets of *stream*; call it once. Raises FFmpeg's errors and CaptureError.
+        For *batch_ns*, see :class:`Receiver`."""
         if not self.is_real_time:
             yield from self._demux(stream)
             return
@@ -107,6 +120,8 @@ class Demuxer:
 
     def close(self) -> None:
         """Closes the file, connection or device. Idempotent."""
+        if self._tcp_probe is not None:
+            self._tcp_probe.stop()
         if self._hls is not None:
             self._hls.close()
         if self._receiver is None:
@@ -128,6 +143,8 @@ class Demuxer:
                     packet = next(packets, None)
                 if packet is None:
                     return
+                if self._tcp_probe is not None and self._tcp_probe.succeeded.is_set():
+                    raise CaptureError(f"{self._source.redacted}: changing from UDP back to TCP")
                 if is_rtsp and is_first and packet.pts is None:
                     packet.pts = 0  # FFmpeg's time origin, which it leaves unset
                 is_first = False

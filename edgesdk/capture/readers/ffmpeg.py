@@ -152,6 +152,7 @@ class FFmpegReader:
         self._last_step: int | None = None
 
         self._demuxer = Demuxer(source, sleep)
+        self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:
             self._stream = self._demuxer.video_stream()
             if is_recording:

@@ -8,13 +8,13 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from edgesdk.capture.authentication import RtspLogin
-from edgesdk.capture.frames import CameraRefusal, Silent, TcpRefusal
+from edgesdk.capture.frames import CameraRefusal, SetupFailure, Silent, TcpRefusal
 from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
@@ -45,6 +45,9 @@ _SUPPORTED_CHALLENGE = re.compile(
 _UNSUPPORTED_TRANSPORT = 461
 # Cameras refuse a transport with various statuses, but these have other causes.
 _NOT_ABOUT_TRANSPORT = (401, 403, 404, 429, 453, 503)
+# The pauses before TCP is requested again after a SetupFailure. They delay the start of a camera
+# that refuses TCP in that way.
+_SETUP_PAUSES_S = (0.25, 0.75)
 
 _STATUS_BY_ERROR = {
     "HTTPBadRequestError": 400,
@@ -106,25 +109,48 @@ def ffmpeg_log(
 
 
 def open_with_udp_fallback(
-    source: Source, hls_fetcher: HlsFetcher | None = None
+    source: Source,
+    hls_fetcher: HlsFetcher | None = None,
+    *,
+    sleep: Callable[[float], None] = time.sleep,
+    on_doubt: Callable[[], None] = lambda: None,
 ) -> tuple[InputContainer, Source]:
     """Like :func:`open_container`, and tries UDP if an RTSP camera refuses TCP. Also returns
-    *source* with the transport in use."""
+    *source* with the transport in use.
+
+    *on_doubt* is called if UDP is used although the failures of TCP may be passing ones.
+    """
     try:
-        return open_container(source, hls_fetcher), source
+        return _open_with_setup_retries(source, hls_fetcher, sleep), source
     except TcpRefusal as error:
         if setting := _setting_that_requires_tcp(source):
             message = f"{error}; UDP is not tried, because {setting} requires TCP"
             raise TcpRefusal(message, error.status) from None
         tcp_refusal = CameraRefusal(str(error), error.status)
+        is_doubtful = isinstance(error, SetupFailure)
 
     udp_source = msgspec.structs.replace(source, transport="udp")
     try:
-        return open_container(udp_source), udp_source
+        container = open_container(udp_source)
     except CameraRefusal as error:
         if error.status != _UNSUPPORTED_TRANSPORT:
             raise
         raise CameraRefusal(f"{tcp_refusal}; it refuses UDP too", tcp_refusal.status) from None
+
+    if is_doubtful:
+        on_doubt()
+    return container, udp_source
+
+
+def _open_with_setup_retries(
+    source: Source, hls_fetcher: HlsFetcher | None, sleep: Callable[[float], None]
+) -> InputContainer:
+    may_fall_back = source.kind is Kind.RTSP and not _setting_that_requires_tcp(source)
+    for pause_s in _SETUP_PAUSES_S if may_fall_back else ():
+        with contextlib.suppress(SetupFailure):
+            return open_container(source)
+        sleep(pause_s)
+    return open_container(source, hls_fetcher)
 
 
 def _setting_that_requires_tcp(source: Source) -> str:
@@ -319,7 +345,8 @@ def capture_error(
     refusal = _refusal_error(source, error_name, log)
     if source.transport == "tcp" and _refuses_transport(refusal, log):
         message = str(refusal or f"{source.redacted}: the camera does not send video over TCP")
-        return TcpRefusal(message, refusal.status if refusal else _UNSUPPORTED_TRANSPORT)
+        kind = TcpRefusal if _names_transport(refusal, log) else SetupFailure
+        return kind(message, refusal.status if refusal else _UNSUPPORTED_TRANSPORT)
     if refusal is not None:
         return refusal
 
@@ -347,6 +374,13 @@ def _refuses_transport(refusal: CameraRefusal | None, log: Sequence[str]) -> boo
     if failure is not None and failure["method"] != "SETUP":
         return refusal.status == _UNSUPPORTED_TRANSPORT
     return refusal.status not in _NOT_ABOUT_TRANSPORT
+
+
+def _names_transport(refusal: CameraRefusal | None, log: Sequence[str]) -> bool:
+    """Returns whether the camera's answer shows that the transport is the cause."""
+    if refusal is not None:
+        return refusal.status == _UNSUPPORTED_TRANSPORT
+    return any(line.startswith("Nonmatching transport") for line in log)
 
 
 def _refusal_error(source: Source, error_name: str, log: Sequence[str]) -> CameraRefusal | None:
