@@ -543,6 +543,14 @@ class CaptureSupervisor:
                 camera.name,
                 *report.widened_from,
             )
+        for stream in sorted(set(report.udp_fallbacks) - set(previous.udp_fallbacks)):
+            log.warning(
+                "camera %s: the %s is read over UDP, which can lose frames, because the camera "
+                "refuses TCP; enable RTSP over TCP on the camera, or set edge.transport=udp in the "
+                "URI to accept that",
+                camera.name,
+                stream,
+            )
 
     def _handle_exit(self, camera: _Camera, worker: WorkerProcess) -> None:
         """Handles a worker's exit, and restarts it unless its source has ended."""
