@@ -32,13 +32,18 @@ from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
+from edgesdk.history.corrections.marks import event_id, mark_id, marks_of
+from edgesdk.history.corrections.report import read_report
+from edgesdk.history.corrections.updates import confirm_update, undo_update
 from edgesdk.history.counts.copies import read_copies, read_sharing
 from edgesdk.history.counts.silences import read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import read_verdicts
-from edgesdk.history.store.location import recorded_applications
+from edgesdk.history.store.location import read_note, recorded_applications
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity
+from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import read_choices
@@ -53,7 +58,7 @@ from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.agent import recall
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
-from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, merge_heads, read_heads, write_heads
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks import SinkSet
@@ -81,6 +86,7 @@ since_7956fbe8 = except_releases("9540f5f")
 since_c324fc69 = except_releases("9540f5f", "7956fbe8")
 since_0cce74c7 = except_releases("9540f5f", "7956fbe8", "c324fc69")
 since_0169e1ae = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7")
+since_a9a91872 = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae")
 
 
 @pytest.fixture(params=ARCHIVES, ids=release_of)
@@ -491,3 +497,73 @@ def test_notified_problems(written) -> None:
     assert_whole(log.entries(), written["problems"]["entries"])
     assert log.is_open("phone", "door")
     assert not log.is_open("phone", "node:cam2")
+
+
+@since_a9a91872
+def test_a_renamed_camera_keeps_its_former_names(written) -> None:
+    sharing = read_sharing(Path("renamed"))
+    assert sharing.former_names == ("door",)
+    assert_whole(sharing, written["renamed_camera"]["sharing"])
+
+
+@since_a9a91872
+def test_unsent_notifications_keep_their_receipts(written) -> None:
+    unsent = [
+        {"notification": one.notification, "receipts": one.receipts}
+        for one in BacklogFile(Path("state")).unsent
+    ]
+    assert_whole(unsent, written["notifications"]["unsent"])
+
+
+@since_a9a91872
+@pytest.mark.parametrize(
+    ("camera", "size"), [("raw", (63, 47)), ("rotated", (64, 96)), ("widened", (128, 64))]
+)
+def test_raw_and_corrected_video_keeps_its_frames_and_geometry(
+    written, in_process, camera: str, size: tuple[int, int]
+) -> None:
+    was = written["recordings"]
+    where = ("--history", Path("recordings/history").absolute(), "--camera", camera)
+    words = ("run", "applications.py:corners", *was["span"], *where, "--out", "now.jsonl")
+    code, _, err = in_process(*words)
+    assert code == 0, err
+
+    records = [one | {"utc_ns": one["captured"]["utc_ns"]} for one in records_of(Path("now.jsonl"))]
+    assert {(record["width"], record["height"]) for record in records} == {size}
+    assert_whole(records, was[camera])
+
+
+@since_a9a91872
+def test_a_history_keeps_its_time_zone(written) -> None:
+    note = read_note(Config(node=NodeConfig(state="recordings/state")))
+    assert note.time_zone == written["recordings"]["time_zone"]
+
+
+@since_a9a91872
+def test_marks_keep_the_ids_by_which_updates_name_them(written) -> None:
+    was = written["corrections"]
+    marks = marks_of(Archive(Path("yard/history")), "yard", 0, 2**62)
+    assert_whole(marks, was["marks"])
+    assert [[mark_id(mark), event_id(mark)] for mark in marks] == was["mark_ids"]
+
+
+@since_a9a91872
+def test_learned_updates_keep_their_examples_and_revisions(written) -> None:
+    sent_to_peers = merge_heads(Path("yard/state"), "yard", b"{}")
+    assert_whole(json.loads(sent_to_peers), written["corrections"]["heads"])
+
+
+@since_a9a91872
+def test_a_waiting_update_keeps_its_report_and_can_be_confirmed_and_undone(written) -> None:
+    was = written["corrections"]
+    state = Path("yard/state")
+    assert_whole(read_report(state, "yard"), was["report"])
+
+    def digests() -> list[str]:
+        (model,) = read_heads(state, "yard").values()
+        return [head.digest for head in model.accepted]
+
+    confirm_update(state, "yard")
+    assert digests() == was["digests"]
+    undo_update(state, "yard")
+    assert digests() == was["digests"][:-1]

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``0169e1ae`` or later, with its
+Run it with the Python of an installation of the release, ``a9a91872`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -15,6 +15,7 @@ import hashlib
 import io
 import json
 import os
+import secrets
 import shutil
 import signal
 import socket
@@ -40,6 +41,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.peer_state import Peer
 from edgesdk.config import load_config
+from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.deployment.records import (
     NEEDS_PARAMS,
     NEEDS_PINS,
@@ -57,12 +59,18 @@ from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
-from edgesdk.history.counts.copies import note_forgotten, read_copies, read_sharing
+from edgesdk.history.corrections.marks import event_id, mark_id, marks_of
+from edgesdk.history.corrections.report import read_report
+from edgesdk.history.counts.copies import mark_as_shared, note_forgotten, read_copies, read_sharing
 from edgesdk.history.counts.silences import SilenceStore, read_silences
 from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import HistoryNote, leave_note
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity
+from edgesdk.integrations.notifications.backlog_file import BacklogFile
+from edgesdk.integrations.notifications.delivery import Unsent
+from edgesdk.integrations.notifications.message import Notification
 from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.registry import pin_of
@@ -89,6 +97,7 @@ from edgesdk.support.listen import free_port
 # Last, so that edgesdk is the installed one.
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 from tests.conftest import CELLS_CARD, SIDE, cells_model
+from tests.history.corrections.yard import CAR, PERSON, POSTER, Yard
 from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.waiting import PATIENCE, wait_for
 
@@ -117,6 +126,16 @@ def embed(frame, tracks) -> list:
 @edge.app(deadline="30s")
 def visitors(camera: edge.Camera):
     return camera.detect("cells", score=0.5).track().identify(embed)
+
+@edge.operator(version=1)
+def bright_corners(frame) -> edge.Measurement:
+    corners = [frame[y, x].mean() > 128 for y in (4, -4) for x in (4, -4)]
+    bits = sum(int(is_bright) << place for place, is_bright in enumerate(corners))
+    return edge.Measurement("corners", {"bits": bits})
+
+@edge.app(deadline="30s")
+def corners(camera: edge.Camera):
+    return camera.apply(bright_corners)
 """
 NODE = """schema = 1
 [node]
@@ -149,6 +168,14 @@ fps = 10
 regions = "frame"
 zones = { "Süd porch" = [[0, 0], [0.5, 0], [0.5, 1], [0, 1]] }
 lines = { gate = [[0.5, 0], [0.5, 1]] }
+"""
+RECORDING_NODE = """schema = 1
+node = {{ name = "cam1", state = "recordings/state" }}
+history = {{ path = "recordings/history", free = "0%" }}
+cameras.raw = {{ uri = "ring:{ring}", keep = "7d" }}
+cameras.rotated = {{ uri = "file:door.mp4?rotate=90", keep = "7d" }}
+cameras.widened = {{ uri = "file:door.mp4?aspect=2:1&rotate=180", keep = "7d" }}
+apps.corners.app = "applications.py:corners"
 """
 WALKERS = """import numpy as np
 
@@ -637,6 +664,107 @@ def portal() -> dict[str, Any]:
         }
 
 
+def renamed_camera() -> dict[str, Any]:
+    """The mark of a shared camera's folder, with the name that it had before."""
+    folder = Path("renamed")
+    folder.mkdir()
+    mark_as_shared(folder, "door", ("editor",))
+    return {"sharing": mark_as_shared(folder, "gate", ("standby",))}
+
+
+def notifications() -> dict[str, Any]:
+    """A crossing that one of its recipients has received, and a summary that none has."""
+    crossing = Notification(
+        rule="phone",
+        node="cam1",
+        time=datetime.fromisoformat("2026-12-17T15:00:00+02:00"),
+        event="crossed",
+        camera="door",
+        title="Süd door",
+        message="Cat crossed gate",
+        label="cat",
+        line="gate",
+        direction="in",
+        track_id=7,
+    )
+    summary = msgspec.structs.replace(crossing, id="summary", earlier=6)
+    unsent = [Unsent(crossing, frozenset({"recipient"})), Unsent(summary, frozenset())]
+    BacklogFile(Path("state")).save(unsent)
+    return {"unsent": [one._asdict() for one in BacklogFile(Path("state")).unsent]}
+
+
+def record_cameras() -> None:
+    """Records a ring of an odd size over a restart of its writer, and two corrected files."""
+    ring = f"archive-{secrets.token_hex(6)}"
+    Path("recording.toml").write_text(RECORDING_NODE.format(ring=ring))
+    with start_node("recording.toml") as running:
+        feeds = running.node.pipeline_manager.feeds
+        feed = wait_for(lambda: feeds.get("raw"))
+        for numbers in (range(4), range(4, 8)):
+            writer = RingWriter(ring, slot_bytes=1 << 13, slots=3)
+            for number in numbers:
+                image = np.full((47, 63), 30, np.uint8)
+                image[: 16 + 31 * (number % 2), : 16 + 47 * (number // 4)] = 230
+                times = time.monotonic_ns(), time.time_ns()
+                writer.publish(image, FrameProperties(63, 47, PixelFormat.GRAY, 63, *times))
+                wait_for(lambda n=number: feed.frames > n and not feed.pipeline.open_tasks)
+            writer.close(unlink=bool(numbers.start))
+        wait_for(lambda: min(feeds[name].frames for name in ("rotated", "widened")) >= 10)
+
+
+def recordings() -> dict[str, Any]:
+    """Video of a raw camera and with ``rotate`` and ``aspect``, and a note of the time zone."""
+    began = time.time()
+    record_cameras()
+
+    span = ["--from", moment(began - 60), "--to", moment(time.time() + 60)]
+    found: dict[str, Any] = {"span": span, "time_zone": "Europe/Athens"}
+    for camera in ("raw", "rotated", "widened"):
+        where = ("--history", "recordings/history", "--camera", camera, "--config", "name.toml")
+        edgesdk("run", "applications.py:corners", *span, *where, "--out", f"{camera}.jsonl")
+        keys = ("incarnation", "sequence", "state", "width", "height", "outputs")
+        found[camera] = [
+            {key: record[key] for key in keys} | {"utc_ns": record["captured"]["utc_ns"]}
+            for record in lines(Path(f"{camera}.jsonl").read_text())
+        ]
+
+    shutil.rmtree("recordings/state")  # it has this machine's paths
+    note = HistoryNote("recordings/history", [], time_zone=found["time_zone"])
+    leave_note(load_config("recording.toml"), note)
+    return found
+
+
+def corrections() -> dict[str, Any]:
+    """Marks, two applied updates and an undone one, and a report that awaits confirmation."""
+    Path("yard").mkdir()
+    yard = Yard(Path("yard").resolve())
+    for minute, kind in enumerate((CAR, POSTER, POSTER, PERSON, PERSON)):
+        yard.record(minute, kind)
+
+    yard.mark(0, CAR, "missing", "car")
+    yard.adapt("--yes")
+    yard.mark(3, PERSON, "wrong", "person", correct_label="dog")
+    yard.adapt("--yes")
+    yard.mark(1, POSTER, "wrong", "person")
+    yard.adapt("--yes")
+    yard.adapt("--undo")
+    assert yard.adapt()["outcome"] == "unconfirmed"
+    assert yard.head().examples.classes
+    assert yard.head().examples.false_objects
+
+    marks = marks_of(Archive(Path("yard/history")), "yard", 0, 2**62)
+    report = read_report(yard.state, "yard")
+    assert report.report.changes
+    (model,) = score_heads.read_heads(yard.state, "yard").values()
+    return {
+        "marks": marks,
+        "mark_ids": [[mark_id(mark), event_id(mark)] for mark in marks],
+        "heads": json.loads(score_heads.merge_heads(yard.state, "yard", b"{}")),
+        "report": report,
+        "digests": [head.digest for head in (*model.accepted, report.proposal)],
+    }
+
+
 def pack(archive: Path, forbidden: list[str]) -> None:
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         # A job's process.json has the boot id of this machine.
@@ -651,6 +779,7 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         *("history", "agent/history-owner", "state", "manager", "portal", "watch", "watch.toml"),
         *("shared/authority/standby.bundle", "shared/editor/history", "shared/standby/history"),
         *("shared/standby/state/site", "shared/standby/state/totals"),
+        *("renamed", "recordings", "yard/history", "yard/state/heads"),
     )
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
@@ -665,7 +794,8 @@ def main(archive: Path) -> None:
         parts = (
             history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
             programs, roster, shared_cameras, copied_counts, takeover, problems, silences,
-            web_accounts, home_assistant, kubernetes, portal,
+            web_accounts, home_assistant, kubernetes, portal, renamed_camera, notifications,
+            recordings, corrections,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
