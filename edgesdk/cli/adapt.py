@@ -66,7 +66,17 @@ def adapt(
     thumbnails: Annotated[
         Path | None,
         typer.Option(
-            "--thumbnails", metavar="FOLDER", help="Save an image of each event that changes."
+            "--thumbnails",
+            metavar="FOLDER",
+            help="Save an image of each suspect mark, and of each event that changes.",
+        ),
+    ] = None,
+    unmark: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--unmark",
+            metavar="ID",
+            help="Take back a suspect mark of the report, and learn again. Repeatable.",
         ),
     ] = None,
 ) -> None:
@@ -87,6 +97,8 @@ def adapt(
         raise UsageError(f"--frames is {pictures}; expected 10 or more")
     if undo and confirm:
         raise UsageError("--undo and --confirm exclude each other; give one of them")
+    if unmark and (undo or confirm or "=" in camera):
+        raise UsageError("--unmark learns again; give it without --undo, --confirm or a video")
     if thumbnails is not None:
         try:
             thumbnails.mkdir(parents=True, exist_ok=True)
@@ -113,6 +125,7 @@ def adapt(
             yes=yes,
             thumbnails=thumbnails,
             progress=show_progress,
+            unmarked=unmark or (),
         )
 
     if as_json:
@@ -133,6 +146,12 @@ def adapt(
 
 
 def _print_report(camera: str, report: CorrectionReport) -> None:
+    for suspect in report.suspects:
+        text = f"suspect mark  {_time_text(suspect.utc_ns)}  {suspect.label}"
+        text += f", marked as {suspect.correct_label or 'wrong'}"
+        print(f"{text}  {suspect.thumbnail or ''}".rstrip())
+        print(f"  if that was a mistake, repeat the command with --unmark {suspect.id}")
+
     print(f"{camera}: {report.corrected_marks} of {report.marks} marks are corrected")
     if report.tested_seconds:
         print(
@@ -141,18 +160,23 @@ def _print_report(camera: str, report: CorrectionReport) -> None:
         )
 
     for event in report.changes:
-        time_text = datetime.fromtimestamp(event.utc_ns / 1e9).isoformat(" ", "seconds")
-        text = f"  {event.change:8}  {time_text}  {event.label or 'object'}"
+        text = f"  {event.change:8}  {_time_text(event.utc_ns)}  {event.label or 'object'}"
         if event.line:
             text += f" crossing {event.line} ({event.direction})"
         if event.marked:
             text += ", marked as wrong"
         print(f"{text}  {event.thumbnail or ''}".rstrip())
-    if report.changes and not any(event.thumbnail for event in report.changes):
+    thumbnails = [event.thumbnail for event in report.changes]
+    thumbnails += [suspect.thumbnail for suspect in report.suspects]
+    if thumbnails and not any(thumbnails):
         print("Their thumbnails are in the web UI, under Events.")
 
     for sentence in (*report.notes, *report.concerns):
         print(sentence)
+
+
+def _time_text(utc_ns: int) -> str:
+    return datetime.fromtimestamp(utc_ns / 1e9).isoformat(" ", "seconds")
 
 
 _UPDATE_MESSAGES = {
@@ -164,5 +188,7 @@ _OUTCOME_MESSAGES = {
     "accepted": "the new scores are now in use; revert with --undo",
     "trial": "the new scores are on trial on 10% of the frames until the result is conclusive",
     "refused": "the new scores are no better and were discarded",
-    "undone": "the latest adaptation was reverted",
+    "undone": "the latest adaptation was reverted\n"
+    "The stored results, events and counts of its period still lack what it removed. To count "
+    "those recordings again without it, use edgesdk counts --recompute.",
 }

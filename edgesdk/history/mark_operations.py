@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from edgesdk.errors import UsageError
+from edgesdk.history.corrections.marks import group_id_of_event, unmark
 from edgesdk.history.corrections.report import CorrectionReport, read_report
+from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_suspects
 from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
 from edgesdk.history.operation_body import BoundedName, converted
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
@@ -29,10 +31,14 @@ log = logging.getLogger(__name__)
 
 
 class LearningAction(msgspec.Struct, frozen=True):
-    """Learns from the marks of *camera*, confirms the result, or undoes the update in use."""
+    """Learns from the marks of *camera*, confirms the result, or undoes the update in use.
+
+    ``unmark`` takes back the suspect whose id is *mark*, and learns again.
+    """
 
     camera: BoundedName
-    action: Literal["learn", "confirm", "undo"]
+    action: Literal["learn", "confirm", "undo", "unmark"]
+    mark: BoundedName = ""
 
 
 class CameraLearning(msgspec.Struct, kw_only=True):
@@ -153,8 +159,13 @@ class MarkOperations:
                 f"the detector of {mark.camera} has no class {mark.correct_label!r}; choose one of "
                 "its classes, or mark the event as wrong"
             )
+        detector = detectors.get(mark.label, mark.app)
         with _marking_lock:
-            return mark_event(self._archive, self._index, mark, detectors.get(mark.label, mark.app))
+            marked = mark_event(self._archive, self._index, mark, detector)
+            if mark.verdict == "right" and self._node is not None:
+                state = state_directory(self._node.config.node)
+                withdraw_suspects(state, mark.camera, [group_id_of_event(marked.event)])
+        return marked
 
     def _annotate(self, verdict: Verdict) -> None:
         if not len(self._archive.frame_rows(verdict.camera, verdict.utc_ns, verdict.utc_ns + 1)):
@@ -172,10 +183,17 @@ class MarkOperations:
             self._process.start(self._node.config.node, camera)
             return
 
-        from edgesdk.history.corrections.updates import confirm_update, undo_update
-
         run = self._process.latest
         if run.step and run.camera == camera:
             raise UsageError(f"the node is learning from the marks of {camera}; await the result")
-        change_update = confirm_update if request.action == "confirm" else undo_update
-        change_update(state_directory(self._node.config.node), camera)
+
+        state = state_directory(self._node.config.node)
+        if request.action == "confirm":
+            confirm_update(state, camera)
+        elif request.action == "undo":
+            undo_update(state, camera)
+        else:
+            with _marking_lock:
+                unmark(self._archive, camera, [request.mark])
+                withdraw_suspects(state, camera, [request.mark])
+            self._process.start(self._node.config.node, camera)

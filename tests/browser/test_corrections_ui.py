@@ -17,6 +17,7 @@ FPS = 2
 PERIOD_S = 45  # longer than a hidden track is kept
 LIT_S = 5
 ALARMS = 3
+VISIT_S = 120
 CONFIG = """node = {{ name = "shop", state = "state", cache = "cache" }}
     web.listen = "127.0.0.1:0"
     history = {{ path = "history", free = "0%" }}
@@ -30,7 +31,10 @@ def people(camera):
 
 
 def write_video(file):
-    """Writes a lamp that lights up now and then, which the mock detector takes for a person."""
+    """Writes a lamp that lights up now and then, which the mock detector takes for a person.
+
+    A visitor comes last, at another place.
+    """
     with av.open(str(file), "w") as output:
         stream = output.add_stream("libx264", rate=FPS, options={"g": "10", "bf": "0"})
         stream.codec_context.width = SIDE
@@ -39,6 +43,8 @@ def write_video(file):
             image = np.zeros((SIDE, SIDE, 3), np.uint8)
             if LIT_S <= number / FPS % PERIOD_S < 2 * LIT_S:
                 image[40:80, 40:80] = 255
+            if VISIT_S <= number / FPS < VISIT_S + LIT_S:
+                image[120:160, 120:160] = 120, 255, 255
             output.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
         output.mux(stream.encode())
 
@@ -54,21 +60,22 @@ def url(tmp_path):
         yield node.url
 
 
-def test_a_false_alarm_is_marked_learnt_confirmed_and_undone(tabs, url):
+def test_marks_are_learnt_confirmed_undone_and_corrected(tabs, url):
     page = tabs.open("phone")
 
     def is_recorded():
         events = page.request.get(f"{url}/past/events").json()["events"]
-        return [event["video"] for event in events] == ["recorded"] * ALARMS
+        return [event["video"] for event in events] == ["recorded"] * (ALARMS + 1)
 
-    wait_for(is_recorded, "the false alarms", every=0.2)
+    wait_for(is_recorded, "the false alarms and the visitor", every=0.2)
     page.goto(f"{url}/events")
-    event = page.locator("#events li").last
+    visitor, other_alarm, _, event = (page.locator("#events li").nth(n) for n in range(4))
     event.get_by_label("Other class").select_option("cat")
     expect(event).to_contain_text("Marked as cat")
     event.get_by_role("button", name="Unmark").click()
-    event.get_by_role("button", name="Wrong").click()
-    expect(event).to_contain_text("Marked as wrong")
+    for marked in (event, other_alarm, visitor):
+        marked.get_by_role("button", name="Wrong").click()
+        expect(marked).to_contain_text("Marked as wrong")
 
     panel = page.locator("#learning")
     panel.get_by_role("button", name="Learn from marks").click()
@@ -77,8 +84,11 @@ def test_a_false_alarm_is_marked_learnt_confirmed_and_undone(tabs, url):
     expect(event).to_contain_text("Marked as wrong")
     expect(panel).to_contain_text(re.compile("Result of|Learning failed"))
     assert "needs your confirmation" in panel.inner_text()
+    assert "Marks corrected: 3 of 3" in panel.inner_text()
 
-    change = panel.locator("li").first
+    suspect = panel.locator("li").first
+    expect(suspect).to_contain_text("person, marked as wrong")
+    change = panel.locator("li").nth(1)
     expect(change).to_contain_text("vanishes")
     change.scroll_into_view_if_needed()
     page.wait_for_function("() => document.querySelector('#learning img').naturalWidth > 0")
@@ -89,3 +99,12 @@ def test_a_false_alarm_is_marked_learnt_confirmed_and_undone(tabs, url):
     panel.get_by_role("button", name="Undo").click()
     expect(panel).to_contain_text("Undone")
     expect(panel).not_to_contain_text("Update in use")
+    expect(panel).to_contain_text("counts --recompute")
+
+    panel.locator("summary").click()
+    suspect.get_by_role("button", name="Unmark").click()
+    expect(panel).to_contain_text("Marks corrected: 2 of 2")
+    expect(visitor.get_by_role("button", name="Wrong")).to_be_visible()
+    expect(panel).not_to_contain_text(re.compile("suspect|Apply anyway"))
+    panel.get_by_role("button", name="None is real: apply").click()
+    expect(panel).to_contain_text("Update in use")

@@ -51,11 +51,11 @@ def mark_of(event: dict[str, Any], **fields: Any) -> dict[str, Any]:
     return {name: event[name] for name in names} | {"verdict": "wrong"} | fields
 
 
-def store_report(state: Path, camera: str) -> None:
+def store_report(state: Path, camera: str, **fields: Any) -> None:
     """Stores a mock report of learning, in which the first visit vanishes."""
     change = ChangedEvent(change="vanishes", label="person", utc_ns=START, box=(0, 0.3, 0.3, 0.7))
     report = CorrectionReport(
-        created_ns=time.time_ns(), marks=8, corrected_marks=7, changes=[change]
+        created_ns=time.time_ns(), marks=8, corrected_marks=7, changes=[change], **fields
     )
     stored = StoredReport(model="mock", card_digest="", report=report, outcome="refused")
     write_report(state, camera, stored)

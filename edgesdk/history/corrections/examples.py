@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from edgesdk.graph.streams.detections import HIGH_SCORE
-from edgesdk.history.corrections.marks import box_id, event_id, mark_id
+from edgesdk.history.corrections.marks import box_id, event_id, group_id, mark_id
 from edgesdk.history.corrections.views import MIRRORINGS, views_of
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.models.card import ModelCard
@@ -67,19 +67,22 @@ class LearningResult:
     """Holds the *corrections* that the marks give, including the earlier ones that still hold.
 
     Attributes:
-        marks: The number of marks that the earlier corrections did not satisfy.
-        corrected_marks: How many of them these satisfy.
-        unused_marks: The number of marks that gave no example, by the reason.
+        outcomes: Whether these satisfy each box that the earlier corrections did not, by the
+            :func:`group_id` of its mark.
+        unused_marks: The number of events and single boxes that gave no example, by the reason.
         removes: Whether a new example removes detections.
-        unmatched_events: How many events behind such examples resemble no other marked event.
+        suspects: The boxes behind such examples that resemble no other marked event, by group.
     """
 
     corrections: Corrections
-    marks: int = 0
-    corrected_marks: int = 0
+    outcomes: dict[str, list[bool]] = field(default_factory=dict)
     unused_marks: Counter[str] = field(default_factory=Counter)
     removes: bool = False
-    unmatched_events: int = 0
+    suspects: dict[str, list[Verdict]] = field(default_factory=dict)
+
+    def count(self, mark: Verdict, *, is_corrected: bool) -> None:
+        """Records a box that the earlier corrections did not satisfy."""
+        self.outcomes.setdefault(group_id(mark), []).append(is_corrected)
 
 
 class _MarkedObject(NamedTuple):
@@ -134,7 +137,7 @@ class ExampleLearner:
         self._label_ids = {label.casefold(): number for number, label in card.labels.items()}
 
         current_ids = set(map(mark_id, marks))
-        marked_boxes = set(map(box_id, current_ids))
+        marked_boxes = {box_id(mark_id(mark)): mark for mark in marks}
         learned_ids = {example.mark for example in earlier.classes}
         learned_ids |= {example.mark for example in earlier.false_objects}
         revoked_ids = {mark for mark in learned_ids - current_ids if box_id(mark) in marked_boxes}
@@ -145,9 +148,11 @@ class ExampleLearner:
         self._earlier_false = [
             example for example in earlier.false_objects if example.mark not in revoked_ids
         ]
-        self._result = LearningResult(
-            earlier, marks=len(revoked_ids), corrected_marks=len(revoked_ids)
-        )
+        self._result = LearningResult(earlier)
+        for revoked_id in revoked_ids:
+            self._result.count(marked_boxes[box_id(revoked_id)], is_corrected=True)
+
+        self._skip_reasons: dict[str, list[str]] = {}  # by group
         self._new_classes: list[tuple[_MarkedObject, ClassExample]] = []
         self._new_false: list[tuple[_MarkedObject, FalseObject]] = []
         self._real_objects: list[_MarkedObject] = []
@@ -155,15 +160,15 @@ class ExampleLearner:
         new_marks = [mark for mark in marks if mark_id(mark) not in learned_ids]
         self.pending_marks = sorted(new_marks, key=lambda mark: mark.verdict == "right")
 
-    def skip(self, reason: str) -> None:
-        """Records that a mark gives no example."""
-        self._result.unused_marks[reason] += 1
+    def skip(self, reason: str, mark: Verdict) -> None:
+        """Records that *mark* gives no example."""
+        self._skip_reasons.setdefault(group_id(mark), []).append(reason)
 
     def add(self, mark: Verdict, image: NDArray[np.uint8]) -> None:
         """Learns from *mark* on the BGR frame *image*. Raises the errors of loading a model."""
         label_id = self._label_ids.get(mark.label.casefold())
         if label_id is None:
-            self.skip(_NO_SUCH_CLASS)
+            self.skip(_NO_SUCH_CLASS, mark)
             return
 
         box = np.sort(np.reshape(mark.box, (2, 2)), axis=0).ravel()
@@ -181,8 +186,9 @@ class ExampleLearner:
             if marked.is_false_by(self._earlier_false):
                 return  # an earlier update has removed it
             if obstacle := self._add_class_example(marked, image, label_id):
-                self.skip(obstacle)
-                self._result.marks += obstacle != _ALREADY_FOUND
+                self.skip(obstacle, mark)
+                if obstacle != _ALREADY_FOUND:
+                    self._result.count(mark, is_corrected=False)
         elif any(example.replaces == label for example in self._all_classes()):
             marked.views.extend(views_of(self._get_model(), image, _in_pixels(box, image)))
 
@@ -258,7 +264,15 @@ class ExampleLearner:
             false_objects=tuple(false_objects[:_MAX_FALSE_OBJECTS]),
         )
         learned.removes = bool(is_supported)
-        learned.unmatched_events = list(is_supported.values()).count(False)
+        for marked, _ in (*self._new_classes, *self._new_false):
+            mark = marked.mark
+            if mark.verdict == "wrong" and is_supported.get(event_id(mark)) is False:
+                learned.suspects.setdefault(group_id(mark), []).append(mark)
+
+        box_counts = Counter(map(group_id, self.pending_marks))
+        for group, reasons in self._skip_reasons.items():
+            if len(reasons) == box_counts[group]:  # otherwise its other boxes were used
+                learned.unused_marks[reasons[0]] += 1
         return learned
 
     def _finish_classes(self, is_supported: dict[str, bool]) -> list[ClassExample]:
@@ -274,15 +288,16 @@ class ExampleLearner:
             if is_unmatched and example.replaces:
                 self._add_false_object(marked)
                 continue
-            self._result.marks += 1
             if is_unmatched:
-                self.skip(_UNMATCHED_MARK)
+                self.skip(_UNMATCHED_MARK, marked.mark)
+                self._result.count(marked.mark, is_corrected=False)
                 continue
 
             examples.append(example)
             # It is judged without its own example, as a later object would be.
             views_before = marked.views_with(example.label, self._earlier_classes)
-            self._result.corrected_marks += marked.views_with(example.label, others) > views_before
+            views_after = marked.views_with(example.label, others)
+            self._result.count(marked.mark, is_corrected=views_after > views_before)
             if example.replaces and not is_supported.get(example.event):
                 of_other_events = [other for other in others if other.event != example.event]
                 is_supported[example.event] = marked.resembles(of_other_events)
@@ -312,13 +327,10 @@ class ExampleLearner:
             if real.is_false_by(examples):
                 examples = _sparing(examples, real)
             if real.is_false_by(self._earlier_false):
-                self._result.marks += 1
-                self._result.corrected_marks += not real.is_false_by(examples)
+                self._result.count(real.mark, is_corrected=not real.is_false_by(examples))
 
-        self._result.marks += len(self._new_false)
-        self._result.corrected_marks += sum(
-            marked.is_false_by(examples) for marked, _ in self._new_false
-        )
+        for marked, _ in self._new_false:
+            self._result.count(marked.mark, is_corrected=marked.is_false_by(examples))
         return examples
 
 

@@ -197,10 +197,10 @@ def _learn(
             progress("learning from the marks", number / len(learner.pending_marks))
             if number >= _MAX_MARKS or time.process_time() > end_cpu_s:
                 learner.skip(
-                    "there are too many for one run; learn again, or choose them with --to"
+                    "there are too many for one run; learn again, or choose them with --to", mark
                 )
             elif (image := marked_image(archive, mark)) is None:
-                learner.skip("the video is gone")
+                learner.skip("the video is gone", mark)
             else:
                 learner.add(mark, image)
         return learner.finish()

@@ -1,8 +1,9 @@
-"""Reads the owner's marks on a camera, and the frames that they refer to."""
+"""Reads and takes back the owner's marks on a camera, and reads the frames that they refer to."""
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -10,8 +11,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from edgesdk.errors import CaptureError
-from edgesdk.history.store.frame_annotations import Verdict, read_verdicts
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.support.time_units import MILLISECOND
 
@@ -28,6 +29,22 @@ def marks_of(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[
     # A renamed folder has marks with its former name.
     in_period = [replace(mark, camera=camera) for mark in marks if start_ns <= mark.utc_ns < end_ns]
     return sorted(in_period, key=lambda mark: -mark.utc_ns)
+
+
+def unmark(archive: Archive, camera: str, group_ids: Sequence[str]) -> None:
+    """Annotates the wrong boxes of the marks *group_ids* as right. Raises EdgeError and OSError."""
+    archive.check_version([camera])
+    marks = read_verdicts(archive.verdicts(camera))
+    if unknown_ids := set(group_ids) - set(map(group_id, marks)):
+        raise UsageError(
+            f"camera {camera!r} has no mark {min(unknown_ids)[:80]!r} on this node; learn again, "
+            "and use an id from the new report"
+        )
+
+    for mark in marks:
+        if mark.verdict == "wrong" and group_id(mark) in group_ids:
+            annotation = replace(mark, camera=camera, verdict="right", correct_label="")
+            keep_verdict(archive.root, annotation)
 
 
 def marked_image(archive: Archive, mark: Verdict) -> NDArray[np.uint8] | None:
@@ -56,6 +73,16 @@ def box_id(id_of_mark: str) -> str:
 def event_id(mark: Verdict) -> str:
     """Returns an id that the marks of one event share, or else those of one frame."""
     return _digest(mark.event or mark.utc_ns)
+
+
+def group_id(mark: Verdict) -> str:
+    """Returns the id of what the owner marked in one step: an event's boxes, or a single box."""
+    return group_id_of_event(mark.event) if mark.event else box_id(mark_id(mark))
+
+
+def group_id_of_event(event: str) -> str:
+    """Returns the :func:`group_id` of the annotations that have the id *event*."""
+    return _digest(event)
 
 
 def _digest(*values: object) -> str:

@@ -31,11 +31,31 @@ class ChangedEvent(msgspec.Struct, frozen=True, kw_only=True):
     thumbnail: str | None = None
 
 
+class SuspectMark(msgspec.Struct, frozen=True, kw_only=True):
+    """A mark that removes detections although it resembles no other, so it may be a mistake.
+
+    id: names it for ``--unmark``.
+    label, correct_label: the detected class, and the one that it was marked as, if any.
+    utc_ns, box: one of its frames, and its place there in fractions of the frame.
+    thumbnail: the image file, with ``--thumbnails``.
+    """
+
+    id: str
+    label: str
+    correct_label: str = ""
+    utc_ns: int
+    box: tuple[float, float, float, float]
+    thumbnail: str | None = None
+
+
 class CorrectionReport(msgspec.Struct, frozen=True, kw_only=True):
     """What an update from a camera's marks changes.
 
-    marks, corrected_marks: the marked boxes that the detector gets wrong without the update, and
-    those of them that it gets right with it.
+    marks, corrected_marks: the marked events and single boxes that the detector gets wrong without
+    the update, and those of them in which it gets at least half of the boxes right with it.
+    boxes, corrected_boxes: the same for each box; an event has up to eight. They are null in a
+    report of release 0.7, whose marks are boxes.
+    suspects: the marks that the owner should check first.
     tested_seconds: the video on which the application ran twice, without the marked moments.
     unchanged_events: the events of both runs.
     concerns: sentences that say why the update needs confirmation, or cannot be used.
@@ -50,6 +70,9 @@ class CorrectionReport(msgspec.Struct, frozen=True, kw_only=True):
     changes: list[ChangedEvent] = []
     concerns: list[str] = []
     notes: list[str] = []
+    boxes: int | None = None
+    corrected_boxes: int | None = None
+    suspects: list[SuspectMark] = []
 
 
 class StoredReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.examples import LearningResult
-from edgesdk.history.corrections.report import CorrectionReport
+from edgesdk.history.corrections.report import CorrectionReport, SuspectMark
 
 _MIN_TEST_SECONDS = 60
 _MAX_LISTED_CHANGES = 100
@@ -40,21 +40,50 @@ def review(learned: LearningResult, changes: EventChanges | None, now_ns: int) -
 
     return CorrectionReport(
         created_ns=now_ns,
-        marks=learned.marks,
-        corrected_marks=learned.corrected_marks,
+        marks=len(learned.outcomes),
+        corrected_marks=_corrected_marks(learned),
         tested_seconds=round(changes.seconds, 1),
         unchanged_events=changes.unchanged,
         changes=events[:_MAX_LISTED_CHANGES],
         concerns=concerns,
         notes=notes,
+        boxes=sum(map(len, learned.outcomes.values())),
+        corrected_boxes=sum(map(sum, learned.outcomes.values())),
+        suspects=_suspects(learned),
     )
+
+
+def _corrected_marks(learned: LearningResult) -> int:
+    return sum(sum(boxes) >= len(boxes) / 2 for boxes in learned.outcomes.values())
+
+
+def _suspects(learned: LearningResult) -> list[SuspectMark]:
+    suspects = []
+    for group, marks in learned.suspects.items():
+        mark = marks[len(marks) // 2]  # at either end of its track, an object is often cut off
+        suspect = SuspectMark(
+            id=group,
+            label=mark.label,
+            correct_label=mark.correct_label,
+            utc_ns=mark.utc_ns,
+            box=mark.box,
+        )
+        suspects.append(suspect)
+    return suspects
 
 
 def _concerns(learned: LearningResult, changes: EventChanges) -> list[str]:
     concerns = []
-    if not learned.corrected_marks:
+    if learned.suspects:
+        concerns.append(
+            f"Nothing else that you marked resembles {len(learned.suspects)} of the wrong "
+            "events. Check that none was marked by mistake."
+        )
+
+    corrected_marks = _corrected_marks(learned)
+    if not corrected_marks:
         concerns.append("The update corrects none of the marks.")
-    elif learned.corrected_marks < learned.marks / 2:
+    elif corrected_marks < len(learned.outcomes) / 2:
         concerns.append("The update corrects fewer than half of the marks.")
 
     lost_count = sum(event.change == "vanishes" and not event.marked for event in changes.events)
@@ -65,11 +94,6 @@ def _concerns(learned: LearningResult, changes: EventChanges) -> list[str]:
         )
     if changes.repeated:
         concerns.append(f"The update reports {_counted(changes.repeated, 'object')} twice.")
-    if learned.unmatched_events:
-        concerns.append(
-            f"Nothing else that you marked resembles {learned.unmatched_events} of the wrong "
-            "events. Check that none was marked by mistake."
-        )
     if changes.failure:
         concerns.append(f"The application failed during the test: {changes.failure}.")
     return concerns

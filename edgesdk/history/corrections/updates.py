@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -30,6 +31,24 @@ def confirm_update(state: Path, camera: str) -> StoredReport:
     stored = replace(stored, outcome="accepted", proposal=None)
     write_report(state, camera, stored)
     return stored
+
+
+def withdraw_suspects(state: Path, camera: str, group_ids: Sequence[str]) -> None:
+    """Removes suspects that were unmarked from the report of *camera*. Raises OSError.
+
+    An update that awaits confirmation has learned from them, so it is discarded.
+    """
+    stored = read_report(state, camera)
+    if stored is None:
+        return
+    suspects = [suspect for suspect in stored.report.suspects if suspect.id not in group_ids]
+    if suspects == stored.report.suspects:
+        return
+
+    concerns = ["A mark has been taken back since this result. Learn from the marks again."]
+    report = replace(stored.report, suspects=suspects, concerns=concerns)
+    outcome = stored.outcome if stored.proposal is None else "refused"
+    write_report(state, camera, replace(stored, report=report, outcome=outcome, proposal=None))
 
 
 def undo_update(state: Path, camera: str, card_digest: str | None = None) -> str:

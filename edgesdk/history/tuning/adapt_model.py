@@ -13,9 +13,14 @@ from msgspec.structs import replace
 from edgesdk.config import Config
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.history.corrections.learning import CameraDetector, detectors_on, learn_from_marks
-from edgesdk.history.corrections.marks import marks_of
-from edgesdk.history.corrections.report import CorrectionReport, StoredReport
-from edgesdk.history.corrections.updates import confirm_update, undo_update
+from edgesdk.history.corrections.marks import marks_of, unmark
+from edgesdk.history.corrections.report import (
+    ChangedEvent,
+    CorrectionReport,
+    StoredReport,
+    SuspectMark,
+)
+from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_suspects
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict
@@ -80,6 +85,7 @@ def adapt_model(
     yes: bool = False,
     thumbnails: Path | None = None,
     progress: Progress = no_progress,
+    unmarked: Sequence[str] = (),
 ) -> AdaptDocument:
     """Adapts the model *name* to *camera* (``NAME`` or ``NAME=VIDEO``), and stores the result.
 
@@ -102,6 +108,10 @@ def adapt_model(
         )
 
     span = Span(Archive(history_root(settings, history)), *parse_span(since, until))
+    if unmarked:
+        unmark(span.archive, camera, unmarked)
+        withdraw_suspects(state, camera, unmarked)
+
     marks = marks_of(span.archive, camera, span.start_ns, span.end_ns)
     uses_marks = teacher in (None, "none") and (
         card is None or _teach_more_than_scores(marks, card)
@@ -160,18 +170,29 @@ def _marked_detector(
 def _with_thumbnails(
     report: CorrectionReport, archive: Archive, camera: str, folder: Path
 ) -> CorrectionReport:
-    """Writes an image of each change into *folder*, which exists, and names it in the result."""
+    """Writes an image of each suspect and change into *folder*, and names it in the result."""
     details = FrameDetails(archive, plan=lambda: None)
-    changes = []
-    for number, event in enumerate(report.changes, 1):
-        file = folder / f"{camera}-{number:03}-{event.change}.jpg"
+
+    def write_thumbnail(subject: ChangedEvent | SuspectMark, name: str) -> str | None:
         jpeg = None
         with suppress(CaptureError):  # retention has just deleted it
-            jpeg = details.thumbnail(camera, event.utc_ns, event.box)
-        if jpeg is not None:
-            file.write_bytes(jpeg)
-        changes.append(replace(event, thumbnail=str(file) if jpeg else None))
-    return replace(report, changes=changes)
+            jpeg = details.thumbnail(camera, subject.utc_ns, subject.box)
+        if jpeg is None:
+            return None
+        file = folder / f"{camera}-{name}.jpg"
+        file.write_bytes(jpeg)
+        return str(file)
+
+    suspects = []
+    for suspect in report.suspects:
+        file = write_thumbnail(suspect, f"000-suspect-{suspect.id}")
+        suspects.append(replace(suspect, thumbnail=file))
+
+    changes = []
+    for number, event in enumerate(report.changes, 1):
+        file = write_thumbnail(event, f"{number:03}-{event.change}")
+        changes.append(replace(event, thumbnail=file))
+    return replace(report, suspects=suspects, changes=changes)
 
 
 def _document_of(state: Path, camera: str, stored: StoredReport) -> AdaptDocument:

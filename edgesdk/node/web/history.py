@@ -166,9 +166,10 @@ def _mark_routes(history: HistoryView) -> list[Route]:
     @reporting
     async def learn(request: Request) -> Response:
         """Starts learning from a camera's marks, applies an unconfirmed result, or undoes the
-        update in use. The JSON body has ``camera`` and ``action`` (``learn``, ``confirm`` or
-        ``undo``). ``node=`` names the peer that has the marks. The status is 403 without the right
-        to edit, or from another origin.
+        update in use. The JSON body has ``camera`` and ``action`` (``learn``, ``confirm``,
+        ``undo`` or ``unmark``). ``unmark`` takes back the report's suspect whose id is ``mark``,
+        and learns again. ``node=`` names the peer that has the marks. The status is 403 without the
+        right to edit, or from another origin.
         """
         return await change(request, "learn")
 

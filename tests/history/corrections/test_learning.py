@@ -1,6 +1,8 @@
 """Marks on recordings become an update, which is tested before a camera uses it."""
 
+import json
 import os
+import re
 import shutil
 
 import cv2
@@ -9,6 +11,7 @@ import pytest
 from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import UsageError
 from edgesdk.history.corrections import learning, review
+from edgesdk.history.corrections.report import read_report
 from edgesdk.models.corrections.classes import RAW_SCORES
 from edgesdk.programs import watch
 from edgesdk.runtime import Node
@@ -103,6 +106,62 @@ def test_one_mistaken_event_changes_nothing_and_can_be_taken_back(yard, monkeypa
     assert not yard.head().examples.false_objects
 
 
+def test_the_suspect_mark_comes_first_and_unmarking_it_gives_a_good_update(
+    yard, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(review, "_MIN_TEST_SECONDS", 0)
+    yard.mark(0, CAR, "right", "car")
+    for minute, kind in enumerate((POSTER, PERSON, POSTER), 1):
+        yard.record(minute, kind)
+        yard.mark(minute, kind, "wrong", "person")
+
+    first, second, figures, *_ = yard.run("--thumbnails", str(tmp_path / "images")).splitlines()
+
+    assert re.match("suspect mark .* person, marked as wrong ", first)
+    assert cv2.imread(first.split()[-1])[..., PERSON].max() > 200
+    assert figures == "yard: 3 of 3 marks are corrected"
+    with pytest.raises(UsageError, match="has no mark 'typo'"):
+        yard.run("--unmark", "typo")
+
+    document = yard.adapt(*second.split()[-2:])
+
+    report = document["report"]
+    assert (document["outcome"], report["suspects"], report["concerns"]) == ("accepted", [], [])
+    assert (report["marks"], report["corrected_marks"], report["boxes"]) == (2, 2, 6)
+
+
+def test_an_update_from_an_unmarked_suspect_cannot_be_confirmed(yard, monkeypatch):
+    yard.record(1, PERSON)
+    yard.mark(1, PERSON, "wrong", "person")
+    (suspect,) = yard.adapt()["report"]["suspects"]
+
+    monkeypatch.setattr(learning, "available_bytes", lambda: 0)
+    with pytest.raises(UsageError, match="memory"):
+        yard.run("--unmark", suspect["id"])
+
+    with pytest.raises(UsageError, match="awaits confirmation"):
+        yard.run("--confirm")
+
+
+def test_an_unusable_event_counts_as_one_mark(yard):
+    yard.mark(0, CAR, "wrong", "tractor")
+
+    (note,) = yard.adapt()["report"]["notes"]
+
+    assert note.startswith("1 mark could not be used")
+
+
+def test_a_report_without_boxes_and_suspects_loads(tmp_path):
+    report = {"created_ns": 1, "marks": 24, "corrected_marks": 24}
+    stored = {"model": "mock", "card_digest": "", "report": report, "outcome": "accepted"}
+    (tmp_path / "heads/reports").mkdir(parents=True)
+    (tmp_path / "heads/reports/yard.json").write_text(json.dumps(stored))
+
+    loaded = read_report(tmp_path, "yard").report
+
+    assert (loaded.marks, loaded.boxes, loaded.suspects) == (24, None, [])
+
+
 @pytest.mark.parametrize(
     ("shown", "label", "numbers", "reason"),
     [
@@ -137,7 +196,7 @@ def test_examples_outlive_their_video_and_an_undo_reverts_one_update(yard):
     )
     assert yard.head().examples.classes == first_head.examples.classes != ()
 
-    yard.run("--undo")
+    assert "counts --recompute" in yard.run("--undo")
     assert yard.head() == first_head
 
 

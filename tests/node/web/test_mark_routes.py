@@ -7,6 +7,8 @@ import pytest
 import edgesdk
 from edgesdk.errors import UsageError
 from edgesdk.history import learning_process
+from edgesdk.history.corrections.marks import group_id_of_event
+from edgesdk.history.corrections.report import SuspectMark
 from edgesdk.history.operations import HistoryOperations
 from edgesdk.support.child import Child
 from tests.history.web_nodes import START, WebNodes, mark_of, store_report, store_visit
@@ -114,6 +116,30 @@ def test_a_node_learns_once_at_a_time_and_reports_a_killed_process(nodes, mock_c
     store_report(nodes.folder / "north-state", "door")  # as the command does
     status = door_status(south)
     assert (status["step"], status["error"], status["outcome"]) == ("", "", "refused")
+
+
+@pytest.mark.parametrize("route", ["learning", "marks"])
+def test_a_peer_takes_back_a_suspect_mark(nodes, monkeypatch, route):
+    started = []
+    monkeypatch.setattr(
+        learning_process.LearningProcess, "start", lambda self, node, camera: started.append(camera)
+    )
+    south = nodes.client("south")
+    mark = mark_of(event_of(south))
+    event = south.post("/past/marks?node=north", json=mark).json()["event"]
+    suspect = SuspectMark(id=group_id_of_event(event), label="person", utc_ns=START, box=(0,) * 4)
+    store_report(nodes.folder / "north-state", "door", suspects=[suspect])
+    assert door_status(south)["report"]["suspects"][0]["id"] == suspect.id
+
+    unmark = LEARN | {"action": "unmark", "mark": suspect.id}
+    unknown = nodes.client("north").post("/past/learning", json=unmark | {"mark": ""})
+    assert (unknown.status_code, "has no mark" in unknown.text) == (400, True)
+    body = unmark if route == "learning" else mark | {"verdict": "right"}
+    south.post(f"/past/{route}?node=north", json=body).raise_for_status()
+
+    assert not event_of(south)["is_wrong"]
+    assert door_status(south)["report"]["suspects"] == []
+    assert started == (["door"] if route == "learning" else [])
 
 
 def test_invalid_requests_are_refused(nodes):

@@ -214,6 +214,7 @@ byId("more").addEventListener("click", async () => {
   await loadPage();
   document.querySelectorAll(".event")[shown]?.focus({ preventScroll: true });
 });
+document.addEventListener("unmarked", search);
 checkBeforeDownload(byId("csv"), (message) => showNotes([message]));
 byId("close").addEventListener("click", () => byId("event").close());
 byId("event").addEventListener("close", () => {

@@ -7,8 +7,9 @@ import { loadThumbnail } from "/thumbnails.js";
 /**
  * @typedef {{change: string, label: string, line: string, direction: string, utc_ns: number,
  *   box: number[] | null, marked: boolean}} Change
- * @typedef {{created_ns: number, marks: number, corrected_marks: number, tested_seconds: number,
- *   unchanged_events: number, changes: Change[], concerns: string[], notes: string[]}} Report
+ * @typedef {{id: string, label: string, correct_label: string, utc_ns: number, box: number[]}} Suspect
+ * @typedef {{created_ns: number, marks: number, corrected_marks: number, boxes: number | null, tested_seconds: number,
+ *   unchanged_events: number, suspects: Suspect[], changes: Change[], concerns: string[], notes: string[]}} Report
  * @typedef {{node: string, camera: string, title: string, classes: string[], marks: number, step: string,
  *   share: number | null, error: string, outcome: string, report: Report | null, updates: string[]}} Camera
  */
@@ -16,6 +17,10 @@ import { loadThumbnail } from "/thumbnails.js";
 const IDLE_POLL_MS = 30 * SECOND;
 const RECENT_MS = 3600 * SECOND; // an older report is folded, unless it awaits confirmation
 const WARNING = "People who differ from the usual ones may be missed, so review what vanishes.";
+const SUSPECT_HINT = "If a mark was a mistake, choose Unmark. The camera then learns again without it.";
+const UNDO_HINT =
+  "Undo does not change stored events and counts: they still lack what the update removed. " +
+  "The command edgesdk counts --recompute counts those recordings again without it.";
 /** @type {Record<string, string>} */
 const OUTCOMES = { accepted: "Applied", unconfirmed: "Not applied: it needs your confirmation", refused: "Not applied", undone: "Undone" };
 
@@ -34,8 +39,8 @@ let timer = 0;
 /** @param {number} count @param {string} noun */
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
-/** @param {Camera} camera @param {string} action @param {string} text */
-function actionButton(camera, action, text) {
+/** @param {Camera} camera @param {string} action @param {string} text @param {string} [mark] a suspect's id */
+function actionButton(camera, action, text, mark) {
   const button = Object.assign(element("button", action === "learn" ? "primary" : "", text), { type: "button" });
   const message = Object.assign(element("p", "advice"), { role: "alert" });
   button.disabled = Boolean(refusal || camera.step);
@@ -43,11 +48,12 @@ function actionButton(camera, action, text) {
     button.disabled = true;
     message.remove();
     try {
-      await postJson("/past/learning", { camera: camera.camera, action }, camera.node);
+      await postJson("/past/learning", { camera: camera.camera, action, mark }, camera.node);
     } catch (error) {
       message.textContent = /** @type {Error} */ (error).message;
       button.parentElement.after(message);
     }
+    if (mark) document.dispatchEvent(new Event("unmarked"));
     await refreshLearning();
     button.disabled = false;
   });
@@ -61,20 +67,47 @@ function row(...parts) {
   return tools;
 }
 
-/** @param {Camera} camera @param {Change} change */
-function changeCard(camera, change) {
-  const at = Math.round(change.utc_ns / 1e6);
+/** @param {Camera} camera @param {Change | Suspect} subject @param {string} badge @param {string} title */
+function card(camera, subject, badge, title) {
+  const at = Math.round(subject.utc_ns / 1e6);
   const link = element("a", "thumbnail");
   link.href = address("/past", { node: camera.node, camera: camera.camera, at });
   const image = Object.assign(element("img"), { alt: "" });
   image.addEventListener("error", () => image.replaceWith("No preview"));
-  loadThumbnail(image, cameraAddress(camera, `thumbnails/${at}.jpg`, { box: change.box?.join(",") }));
-  link.append(image, element("span", "badge", change.marked ? `${change.change}, as marked` : change.change));
+  loadThumbnail(image, cameraAddress(camera, `thumbnails/${at}.jpg`, { box: subject.box?.join(",") }));
+  link.append(image, element("span", "badge", badge));
 
-  const crossing = change.line && ` crossed ${change.line}${change.direction && ` (${change.direction})`}`;
   const item = element("li");
-  item.append(link, element("b", "", `${change.label || "object"}${crossing}`), element("div", "quiet", localTime(at)));
+  item.append(link, element("b", "", title), element("div", "quiet", localTime(at)));
   return item;
+}
+
+/** @param {Camera} camera @param {Change} change */
+function changeCard(camera, change) {
+  const crossing = change.line && ` crossed ${change.line}${change.direction && ` (${change.direction})`}`;
+  const badge = change.marked ? `${change.change}, as marked` : change.change;
+  return card(camera, change, badge, `${change.label || "object"}${crossing}`);
+}
+
+/** @param {Camera} camera @param {Suspect[]} suspects */
+function suspectsView(camera, suspects) {
+  const list = element("ul");
+  for (const suspect of suspects) {
+    const item = card(camera, suspect, "suspect mark", `${suspect.label}, marked as ${suspect.correct_label || "wrong"}`);
+    item.append(row(actionButton(camera, "unmark", "Unmark", suspect.id)));
+    list.append(item);
+  }
+
+  const view = element("div", "suspects");
+  view.append(element("p", "", `Check ${suspects.length === 1 ? "this mark" : "these marks"} first. ${SUSPECT_HINT}`), list);
+  return view;
+}
+
+// A good update also loses the unmarked events of a recurring false object, which only the owner can tell.
+/** @param {Report} report */
+function confirmationText(report) {
+  const losesEvents = report.changes.some(({ change, marked }) => change === "vanishes" && !marked);
+  return losesEvents && report.concerns.length === 1 ? "None is real: apply" : "Apply anyway";
 }
 
 /** @param {Camera} camera @param {Report} report */
@@ -84,7 +117,8 @@ function reportView(camera, report) {
   const details = element("details");
   details.open = isUnconfirmed || (camera.outcome !== "undone" && Date.now() - createdMs < RECENT_MS);
 
-  let figures = `Marked boxes corrected: ${report.corrected_marks} of ${report.marks}.`;
+  // Release 0.7 counted boxes in place of marks.
+  let figures = `${report.boxes === null ? "Marked boxes" : "Marks"} corrected: ${report.corrected_marks} of ${report.marks}.`;
   if (report.tested_seconds) {
     const changed = counted(report.changes.length, "event");
     figures += ` In ${duration(report.tested_seconds * SECOND)} of other video, ${changed} changed and ${report.unchanged_events} did not.`;
@@ -93,12 +127,13 @@ function reportView(camera, report) {
   list.append(...report.changes.map((change) => changeCard(camera, change)));
   details.append(
     element("summary", "", `Result of ${localTime(createdMs)}. ${OUTCOMES[camera.outcome] ?? camera.outcome}.`),
+    report.suspects.length ? suspectsView(camera, report.suspects) : "",
     element("p", "", figures),
     ...report.concerns.map((text) => element("p", "advice", text)),
     ...report.notes.map((text) => element("p", "", text)),
     list,
   );
-  if (isUnconfirmed) details.append(row(actionButton(camera, "confirm", "Apply anyway")));
+  if (isUnconfirmed) details.append(row(actionButton(camera, "confirm", confirmationText(report))));
   return details;
 }
 
@@ -113,6 +148,7 @@ function panel(camera) {
   if (camera.updates.length) {
     section.append(row(element("p", "", `Update in use: ${camera.updates.join(", ")}`), actionButton(camera, "undo", "Undo")));
   }
+  if (camera.updates.length || camera.outcome === "undone") section.append(element("p", "hint", UNDO_HINT));
   if (camera.error) section.append(element("p", "advice", `Learning failed: ${camera.error}`));
 
   if (camera.step) {
