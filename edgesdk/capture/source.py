@@ -20,6 +20,9 @@ from edgesdk.support.redaction import HIDDEN, credentials, redact, split_url
 
 __all__ = ["Kind", "Source", "parse_source"]
 
+LOOP_RING_PREFIX = "live-loop-"
+"""Begins the name of a ring that ``edge.run(live=True)`` writes."""
+
 RAW_FORMATS = {".264": "h264", ".h264": "h264", ".265": "hevc", ".h265": "hevc"}
 """FFmpeg's format for the extension of each kind of video file without a container."""
 

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.demand import ring_slots
+from edgesdk.capture.source import LOOP_RING_PREFIX
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import CaptureError, RingBusy, RingError
 from edgesdk.node.loop.images import STOP_S, as_bgr
@@ -28,7 +29,7 @@ from edgesdk.support.time_units import SECOND
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
-_RING_NAME = re.compile(r"live-loop-[0-9a-f]{16}")
+_RING_NAME = re.compile(LOOP_RING_PREFIX + "[0-9a-f]{16}")
 _SHM = Path("/dev/shm")  # noqa: S108
 _SLOTS = 6  # of which the analysis may hold four
 _AMPLE_RINGS = 4  # a ring gets all its slots if this many like it would fit
@@ -52,7 +53,7 @@ class LiveFeeder:
     """
 
     def __init__(self, images: Iterable[Any]) -> None:
-        self._ring = f"live-loop-{secrets.token_hex(8)}"
+        self._ring = f"{LOOP_RING_PREFIX}{secrets.token_hex(8)}"
         self.uri = f"ring:{self._ring}"
         self.error: BaseException | None = None
         self._images = images
@@ -194,7 +195,7 @@ def _free_bytes() -> int:
 
 def _remove_abandoned_rings() -> None:
     """Frees the shared memory of loops whose process was killed."""
-    for file in _SHM.glob("*live-loop-*"):
+    for file in _SHM.glob(f"*{LOOP_RING_PREFIX}*"):
         if match := _RING_NAME.search(file.name):
             with suppress(RingError):  # its writer is alive, or is another user
                 RingWriter(match[0], slot_bytes=1).close()

@@ -27,7 +27,7 @@ import numpy as np
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
-from edgesdk.capture.source import Kind
+from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
 from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -471,7 +471,8 @@ class CameraFeed:
     def _on_attached(self, reader: RingReader) -> None:
         self._ring_missing_since_ns = 0
         self._retry_at_ns = 0
-        self._held_frames.fit(reader.max_holds, private=self._is_tagged)
+        is_short_loop = reader.max_holds == 1 and self._source.location.startswith(LOOP_RING_PREFIX)
+        self._held_frames.fit(reader.max_holds, private=self._is_tagged or is_short_loop)
 
     def _on_ring_missing(self, now_ns: int) -> None:
         self._ring_missing_since_ns = self._ring_missing_since_ns or now_ns

@@ -83,8 +83,8 @@ class HeldFrames:
     def fit(self, max_holds: int, *, private: bool = True) -> None:
         """Adapts to a ring in which a reader may hold *max_holds* frames.
 
-        Only a *private* ring, that of this node's capture worker, is small on purpose. Frames of
-        other rings are copied only because of custom operators.
+        Only a *private* ring, that of this node's capture worker or loop, is small on purpose.
+        Frames of other rings are copied only because of custom operators.
         """
         self._max_holds = max_holds
         self._is_ring_small = private and max_holds < self._limit
