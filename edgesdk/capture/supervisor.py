@@ -750,7 +750,7 @@ def _prepare_raw_recording(camera: _Camera, folder: Path, incarnation: int, *, c
     """Gives *camera* a raw recorder and, with *copy*, a sampler that feeds it as *incarnation*."""
     from edgesdk.capture.recording.raw_recorder import RawRecorder
 
-    camera.raw_recorder = RawRecorder(folder)
+    camera.raw_recorder = RawRecorder(folder, camera.source.geometry.rotate)
     if not copy:
         return
 

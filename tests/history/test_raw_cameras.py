@@ -18,6 +18,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.capture import parse_source
 from edgesdk.capture.frames import SPARE_BYTES, row_bytes
+from edgesdk.capture.readers.geometry import recorded_geometry, recorded_rotation
 from edgesdk.capture.readers.recordings import RecordingReader
 from edgesdk.capture.readers.ring_images import image_of
 from edgesdk.capture.recording import encoders, raw_recorder
@@ -329,8 +330,10 @@ def mock_v4l2(monkeypatch, tmp_path):
 @pytest.mark.slow
 @pytest.mark.usefixtures("mock_v4l2", "own_fork_server")
 def test_a_raw_device_is_recorded_with_and_without_an_application(tmp_path):
-    images = record_across_reloads(tmp_path, "v4l2:/dev/null")
+    images = record_across_reloads(tmp_path, "v4l2:/dev/null?rotate=180")
     assert np.allclose(images, ORANGE, atol=12)  # after two conversions to YUV and back
+    with av.open(str(min(tmp_path.rglob("*.mp4")))) as video:
+        assert (recorded_rotation(video), recorded_geometry(video).rotate) == (180, 0)
 
 
 def test_a_camera_that_cannot_be_recorded_gets_no_advice_to_set_keep(tmp_path):

@@ -13,6 +13,9 @@ from typing import Any, NamedTuple
 TAG_KEY = "description"
 TAG_PREFIX = "edgesdk geometry "
 _TAG = re.compile(TAG_PREFIX + r"rotate=(0|90|180|270) aspect=(\S+)")
+# The camera's option, also if the frames were rotated before encoding. Releases up to 0.7 lack it.
+ROTATION_KEY = "synopsis"
+ROTATION_TAGS = {degrees: f"edgesdk rotate={degrees}" for degrees in (0, 90, 180, 270)}
 
 # The true width for each half-width mode of NVRs for analogue cameras.
 _FULL_WIDTHS = {
@@ -93,6 +96,15 @@ def recorded_geometry(container: Any) -> CameraGeometry:
         with suppress(ValueError):
             return CameraGeometry(int(match[1]), parse_aspect(match[2]))
     return AS_STATED
+
+
+def recorded_rotation(container: Any) -> int | None:
+    """Returns the camera's ``rotate`` when the file in *container* was recorded; None if the file
+    does not say."""
+    for degrees, tag in ROTATION_TAGS.items():
+        if container.metadata.get(ROTATION_KEY) == tag:
+            return degrees
+    return recorded_geometry(container).rotate or None
 
 
 def stated_pixel_aspect(stream: Any) -> float:

@@ -59,11 +59,13 @@ class _FrameEntry(NamedTuple):
 class RawRecorder:
     """Encodes frames into a camera's *folder*, on a thread that starts with the first frame.
 
-    One thread adds frames, and any may read the status or stop it.
+    One thread adds frames, and any may read the status or stop it. They have been rotated
+    clockwise by *rotated_by* degrees.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, rotated_by: int = 0) -> None:
         self._folder = folder
+        self._rotated_by = rotated_by
         self._queue: deque[tuple[RingImage, _FrameEntry]] = deque()
         self._loop: BackgroundLoop | None = None
         self._is_stopped = False
@@ -143,7 +145,7 @@ class RawRecorder:
 
     def _step(self) -> None:
         if self._recorder is None:
-            self._recorder = Recorder(self._folder)
+            self._recorder = Recorder(self._folder, rotated_by=self._rotated_by)
 
         while self._queue:
             try:

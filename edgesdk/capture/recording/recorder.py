@@ -15,7 +15,14 @@ from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from edgesdk.capture.readers.geometry import AS_STATED, TAG_KEY, CameraGeometry, stated_pixel_aspect
+from edgesdk.capture.readers.geometry import (
+    AS_STATED,
+    ROTATION_KEY,
+    ROTATION_TAGS,
+    TAG_KEY,
+    CameraGeometry,
+    stated_pixel_aspect,
+)
 from edgesdk.capture.recording.files import (
     FRAME_ROW,
     FRAMES_FILE,
@@ -102,6 +109,7 @@ class Recorder:
     full, the current file ends: :attr:`error` gives the reason, and :attr:`lost` counts the frames
     until a keyframe starts a new file. For sources that can wait, *wait* is called with a number of
     seconds while the queue is full. Files are tagged with *geometry* if it changes their frames.
+    *rotated_by* is the clockwise degrees by which the frames were rotated before encoding.
     """
 
     def __init__(
@@ -112,10 +120,12 @@ class Recorder:
         max_pixels: int = _MAX_PIXELS,
         wait: Callable[[float], None] | None = None,
         geometry: CameraGeometry = AS_STATED,
+        rotated_by: int = 0,
     ) -> None:
         self.size = 0, 0
         """The width and height of the current file, with the geometry of its tag."""
         self._geometry = geometry
+        self._rotation_tag = ROTATION_TAGS[geometry.rotate or rotated_by]
         self._folder = folder
         self._incarnations_before = incarnations_before
         self._max_pixels = max_pixels
@@ -397,6 +407,7 @@ class Recorder:
             file_object = cast("Any", self._muxer_output)
             self._container = av.open(file_object, "w", format="mp4", options=_MP4_OPTIONS)
             self._container.metadata["comment"] = video_tag(file_ms)
+            self._container.metadata[ROTATION_KEY] = self._rotation_tag
             if isinstance(stream, tuple):
                 codec, width, height = stream
                 self._output_stream = self._container.add_mux_stream(
