@@ -7,14 +7,14 @@ import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import typer
 
 from edgesdk.capture.recording.files import FRAMES_FILE
 from edgesdk.cli.display import console, peer_lines, progress_display
 from edgesdk.cli.interrupts import interrupts
-from edgesdk.cli.replay import peer_shares, run_over
+from edgesdk.cli.replay import peer_shares, replay_notes, run_over
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
@@ -25,8 +25,19 @@ from edgesdk.history.counts.node_counts import SECOND_US, planned_counters
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.result_columns import ResultLine, decode_lines
-from edgesdk.history.replay.configured import applications_on, camera_folders, recording_plan
-from edgesdk.history.replay.recount import StoredCounting, hours_in, logs_of, recorded_in
+from edgesdk.history.replay.configured import (
+    applications_on,
+    camera_folders,
+    present_settings,
+    recording_plan,
+)
+from edgesdk.history.replay.recount import (
+    StoredCounting,
+    hours_in,
+    logs_of,
+    recorded_in,
+    warm_up_start,
+)
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.store.spans import Span
@@ -34,10 +45,10 @@ from edgesdk.history.store.values import STORED_WITHIN_NS
 from edgesdk.node.recount.peer_recordings import own_names, recorded_elsewhere
 from edgesdk.node.recount.report import CameraRecount, report_of
 from edgesdk.runtime.node_spec import node_name
+from edgesdk.support.durations import format_time
 from edgesdk.support.time_units import HOUR, MICROSECOND
 
-# Tracking starts this early, so that an object that stands in a zone does not enter it at midnight.
-_WARM_UP_US = 60 * SECOND_US
+_Item = TypeVar("_Item")
 
 
 def recomputed_report(
@@ -76,7 +87,7 @@ def recomputed_report(
             "the node's file with --config"
         )
     report = report_of(recounts, recounter.periods, stored, recounter.now_s)
-    report.notes += recounter.notes
+    report.notes += dict.fromkeys(recounter.notes)
     for recount in recounts:
         entry = settings.cameras.get(recount.camera)
         if entry is not None and entry.nodes and not recount.elsewhere:
@@ -113,12 +124,13 @@ def _cameras(
 
 class _Recounter:
     """Counts cameras of *archive* in the periods of the report *stored*; only the counter *name*,
-    unless that is empty. ``notes`` names the applications that were left out."""
+    unless that is empty. ``notes`` says why counts are missing or may be wrong."""
 
     def __init__(self, settings: Config, archive: Archive, stored: CountReport, name: str) -> None:
         self._settings = settings
         self._archive = archive
         self._name = name
+        self._present = present_settings(settings, archive)
         self.notes: list[str] = []
         self.now_s = time.time()
         query = CountQuery(first=stored.first, last=stored.last, step=stored.step)
@@ -144,10 +156,13 @@ class _Recounter:
             if not outputs:
                 continue
 
-            counting = StoredCounting(plan, app.name, outputs, self._archive, folder)
+            counting = StoredCounting(plan, app.name, outputs, self._archive, folder, self._present)
             if not counting.needs_pipeline:
                 self._fill_gaps(recount, plan, folder, counting)
+                self._fill_crash_gaps(recount, plan, folder, counting)
+                self._apply_update(recount, plan, folder, counting)
                 self._count_stored(recount, app, folder, counting)
+                self.notes += counting.stored.notes(recount.camera)
             elif self._may_run(plan):
                 self._count_video(recount, app, folder)
 
@@ -161,25 +176,59 @@ class _Recounter:
         if not gaps or not self._may_run(plan):
             return
 
-        minutes = math.ceil(sum(end - start for start, end in gaps) / (60 * SECOND_US))
         console.print(
-            f"{recount.camera}: {minutes} min of video have no detections for the present "
+            f"{recount.camera}: {_minutes(gaps)} min of video have no detections for the present "
             "settings, and are analysed now"
         )
-        for hour in hours:
-            if parts := spans_without([hour], spans_without([hour], gaps)):
-                self._run(list(plan.applications.values()), folder, (parts[0][0], parts[-1][1]))
+        for span in _extents(hours, gaps):
+            self._run(list(plan.applications.values()), folder, span)
         recount.reanalysed += gaps
+
+    def _fill_crash_gaps(
+        self, recount: CameraRecount, plan: ExecutionPlan, folder: str, counting: StoredCounting
+    ) -> None:
+        """Analyses the last seconds before each crash again, and notes where that fails."""
+        for hour in self._hours(folder, self._spans):
+            for gap in counting.crash_gaps(hour, self._settled_us):
+                if reason := self._try_to_run(plan, folder, [gap], complete=True):
+                    self.notes.append(
+                        f"{recount.camera} is not counted {_period_text([gap])}, because the node "
+                        f"ended before it had stored these detections: {reason}"
+                    )
+
+    def _apply_update(
+        self, recount: CameraRecount, plan: ExecutionPlan, folder: str, counting: StoredCounting
+    ) -> None:
+        """Replaces the detections from the time of another update, and notes where that fails."""
+        if not counting.stored.values.has_updates:
+            return
+        spans = [span for _, span in self._hours_with_warm_up(folder, self._spans)]
+        outdated = []
+        for span in _with_progress(f"applying the update of {recount.camera}", spans):
+            counting.apply_update(span)
+            outdated += counting.outdated(span)
+        if not outdated:
+            return
+
+        console.print(
+            f"{recount.camera}: {_minutes(outdated)} min of video have detections from before the "
+            "last update or its undoing, and are analysed now"
+        )
+        reason = self._try_to_run(plan, folder, _extents(spans, outdated), complete=False)
+        if remaining := [part for span in spans for part in counting.outdated(span)]:
+            reason = reason or "the video is damaged, or the history cannot be written"
+            self.notes.append(
+                f"{recount.camera} is counted without its present update "
+                f"{_period_text(remaining)}: {reason}"
+            )
 
     def _count_stored(
         self, recount: CameraRecount, app: Application[Any], folder: str, counting: StoredCounting
     ) -> None:
-        counted_until_us = 0
-        for hour in _with_progress(f"counting {recount.camera}", self._hours(folder, self._spans)):
-            start_us = max(counted_until_us, hour[0] - _WARM_UP_US)
-            counted_until_us = hour[1]
+        hours = self._hours_with_warm_up(folder, self._spans)
+        for hour, span in _with_progress(f"counting {recount.camera}", hours):
             try:
-                results = list(counting.results((start_us, counted_until_us)))
+                results = list(counting.results(span))
             except EdgeError:
                 raise
             except Exception as error:  # of a custom operator
@@ -187,11 +236,14 @@ class _Recounter:
             self._add(recount, app, folder, hour, results)
 
     def _count_video(self, recount: CameraRecount, app: Application[Any], folder: str) -> None:
+        notes: list[str] = []
         for hour in self._hours(folder, [self._period]):
+            span = warm_up_start(self._archive, folder, hour[0]), hour[1]
             with tempfile.NamedTemporaryFile(prefix="edgesdk-", suffix=".jsonl") as out:
-                self._run([app], folder, (hour[0] - _WARM_UP_US, hour[1]), Path(out.name))
+                notes = self._run([app], folder, span, Path(out.name)) or notes
                 self._add(recount, app, folder, hour, decode_lines(out))
         recount.reanalysed.append(self._period)
+        self.notes += notes  # the latest ones cover the earlier hours too
 
     def _add(
         self,
@@ -213,16 +265,39 @@ class _Recounter:
                 indexed |= {hour.begins_ns // HOUR, hour.begins_ns // HOUR + 1}
         return [span for span in hours_in(spans) if span[0] * MICROSECOND // HOUR in indexed]
 
+    def _hours_with_warm_up(
+        self, folder: str, spans: Sequence[TimeSpan]
+    ) -> list[tuple[TimeSpan, TimeSpan]]:
+        """Returns each of :meth:`_hours`, with the span that continues the tracks up to its end."""
+        hours = []
+        tracked_until_us = 0
+        for hour in self._hours(folder, spans):
+            start_us = hour[0]
+            if tracked_until_us < start_us:
+                start_us = max(tracked_until_us, warm_up_start(self._archive, folder, start_us))
+            hours.append((hour, (start_us, hour[1])))
+            tracked_until_us = hour[1]
+        return hours
+
     def _may_run(self, plan: ExecutionPlan) -> bool:
         """Returns whether *plan* may run beside its live instance, and notes why if not."""
-        for planned in plan.operators:
-            if planned.custom is not None and planned.custom.declares_close:
-                self.notes.append(
-                    f"the video of {planned.camera} was not analysed, because {planned.name} has "
-                    "close() and could overwrite its live files; use edgesdk run --from"
-                )
-                return False
-        return True
+        if reason := _obstacle(plan):
+            camera = next(iter(plan.cameras))
+            self.notes.append(f"the video of {camera} was not analysed, because {reason}")
+        return not reason
+
+    def _try_to_run(
+        self, plan: ExecutionPlan, folder: str, spans: Sequence[TimeSpan], *, complete: bool
+    ) -> str:
+        """Runs *plan* over *spans*. Returns why that is impossible, as without a runtime."""
+        if reason := _obstacle(plan):
+            return reason
+        try:
+            for span in spans:
+                self._run(list(plan.applications.values()), folder, span, complete=complete)
+        except EdgeError as error:
+            return str(error)
+        return ""
 
     def _run(
         self,
@@ -230,19 +305,53 @@ class _Recounter:
         folder: str,
         span_us: TimeSpan,
         out: Path | None = None,
-    ) -> None:
+        *,
+        complete: bool = True,
+    ) -> list[str]:
+        """Runs *apps* over the video of *span_us*, and returns the notes of that run."""
         if not recorded_in(self._archive, folder, span_us):
-            return
+            return []
         span = Span(self._archive, span_us[0] * MICROSECOND, span_us[1] * MICROSECOND)
         with interrupts:
-            node = run_over(span, apps, [folder], out=out, complete=True, config=self._settings)
+            node = run_over(span, apps, [folder], out=out, complete=complete, config=self._settings)
         if node is None or interrupts.requested.is_set():
             raise typer.Exit(130)
         for line in peer_lines(peer_shares(node)):
             console.print(line, markup=False)
+        return replay_notes(node)
 
 
-def _with_progress(step: str, hours: Sequence[TimeSpan]) -> Iterator[TimeSpan]:
+def _obstacle(plan: ExecutionPlan) -> str:
+    """Returns why *plan* must not run beside its live instance; empty if it may."""
+    for planned in plan.operators:
+        if planned.custom is not None and planned.custom.declares_close:
+            return (
+                f"{planned.name} has close() and could overwrite its live files; "
+                "use edgesdk run --from"
+            )
+    return ""
+
+
+def _extents(hours: Iterable[TimeSpan], gaps: Sequence[TimeSpan]) -> list[TimeSpan]:
+    """Returns, for each of *hours* with any *gaps*, the span from its first to its last."""
+    extents = []
+    for hour in hours:
+        if parts := spans_without([hour], spans_without([hour], gaps)):
+            extents.append((parts[0][0], parts[-1][1]))
+    return extents
+
+
+def _minutes(spans: Iterable[TimeSpan]) -> int:
+    return math.ceil(sum(end_us - start_us for start_us, end_us in spans) / (60 * SECOND_US))
+
+
+def _period_text(spans: Sequence[TimeSpan]) -> str:
+    first = format_time(spans[0][0] * MICROSECOND)
+    last = format_time(spans[-1][1] * MICROSECOND)
+    return f"between {first} and {last}"
+
+
+def _with_progress(step: str, hours: Sequence[_Item]) -> Iterator[_Item]:
     with progress_display(quiet=False) as show_progress:
         for number, hour in enumerate(hours):
             show_progress(step, number / len(hours))

@@ -77,16 +77,16 @@ def run_over(
     signal arrived before it started.
 
     config: the local node's configuration. Its cache has the models, its state folder has the score
-    heads, and its cluster shares the work *with_peers*.
+    heads, its cameras have the present rotation, and its cluster shares the work *with_peers*.
 
     If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
     command resumes from there.
     """
-    from edgesdk.config import Config, NodeConfig, state_directory
+    from edgesdk.config import Config, NodeConfig
+    from edgesdk.history.replay.configured import present_settings
     from edgesdk.history.replay.runner import replay_node, share_done
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.node.reprocessing import SharedRun
-    from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 
     initial_size = out.stat().st_size if out is not None and out.is_file() else 0
     started: list[Node] = []
@@ -98,14 +98,12 @@ def run_over(
             quick=quick,
             complete=complete,
             progress=show_progress,
+            present=None if config is None else present_settings(config, span.archive),
         )
         if not in_background(lambda: started.append(node_context.__enter__())):
             return None
 
     (node,) = started
-    if config is not None:  # all else in that folder belongs to the running node
-        node.inference.heads = ScoreHeads(state_directory(config.node))
-
     fraction_done = 0.0
     history = node.inference.history
     assert isinstance(history, ReplayHistory)
@@ -151,6 +149,20 @@ def run_over(
 def peer_shares(node: Node) -> tuple[PeerShare, ...]:
     """Returns what each peer has done for a *node* that :func:`run_over` has returned."""
     return getattr(node.inference.history, "peers", ())
+
+
+def replay_notes(node: Node) -> list[str]:
+    """Says why the results of a *node* from :func:`run_over` may differ from the live ones."""
+    from edgesdk.history.replay.stored_history import ReplayHistory
+
+    history = node.inference.history
+    return history.notes() if isinstance(history, ReplayHistory) else []
+
+
+def print_notes(node: Node | None) -> None:
+    """Prints :func:`replay_notes` to stderr."""
+    for note in () if node is None else replay_notes(node):
+        console.print(note, markup=False)
 
 
 def print_estimate(
@@ -201,6 +213,7 @@ def compare_over(
         node = run_over(span, loaded, cameras, out=out, quiet=as_json, config=config)
         if node is None or interrupts.requested.is_set():
             return
+        print_notes(node)
         comparisons = compare_results(out, (names[0], names[1]))
 
     if as_json:

@@ -137,7 +137,7 @@ def run(
         check_seen(summary)
         return
 
-    from edgesdk.cli.replay import find_span, peer_shares, print_estimate, run_over
+    from edgesdk.cli.replay import find_span, peer_shares, print_estimate, print_notes, run_over
     from edgesdk.history.replay.configured import configured_applications
 
     if video is not None:
@@ -153,6 +153,7 @@ def run(
     node = run_over(
         span, applications, cameras, out=out, complete=complete, quiet=as_json, config=settings
     )
+    print_notes(node)
     _report(node, as_json, () if node is None else peer_shares(node))
 
 

@@ -133,6 +133,17 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Returns eight digits that name it."""
         return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:8]
 
+    def only_removes_more_than(self, earlier: ScoreHead | None) -> bool:
+        """Returns whether it differs from an *earlier* head, or none, only by more false objects.
+
+        It can then be applied to the detections that have resulted from that one.
+        """
+        earlier = earlier or ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
+        has_same_scores = (self.weights, self.bright) == (earlier.weights, earlier.bright)
+        has_same_classes = self.examples.classes == earlier.examples.classes
+        has_all_objects = set(self.examples.false_objects) >= set(earlier.examples.false_objects)
+        return has_same_scores and has_same_classes and has_all_objects
+
     def scored(
         self, detections: Detections, thumbnail: NDArray[np.uint8], width: int, min_score: float
     ) -> Detections:

@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk.config import Config, state_directory
+from edgesdk.config import Config
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.history.replay.configured import present_settings
 from edgesdk.history.replay.runner import needs_all_keyframes
 from edgesdk.history.replay.segment_applications import describe
 from edgesdk.history.replay.segment_offload import Helpers
 from edgesdk.history.replay.stored_history import ReplayHistory
+from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import HistoryNote, read_note
-from edgesdk.runtime.pipeline.score_heads import read_heads
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.records import PeerShare
@@ -122,6 +123,7 @@ class SharedRun:
             ask=ask,
             local_progress=partial(_frames_done, self._node, camera),
             sends_paths=True,
+            open_values=self._history.stored(camera).values.copy,
         )
         self.helpers.append(helpers)
 
@@ -146,9 +148,12 @@ class SharedRun:
             apps.append(describe(self._plan.applications[name], camera, self._node.registry))
 
         heads = {}
-        for digest, model in read_heads(state_directory(config.node), camera).items():
-            if any(stage.planned.card_digest == digest for stage in graph.inferences):
-                heads[digest] = msgspec.structs.replace(model, accepted=model.accepted[-1:])
+        node_heads = present_settings(config, Archive(self._history.folder(camera).parent)).heads
+        for stage in graph.inferences:
+            model = node_heads.adapted(camera, stage.planned)
+            if model is not None:
+                newest = msgspec.structs.replace(model, accepted=model.accepted[-1:])
+                heads[stage.planned.card_digest] = newest
         return {"apps": apps, "heads": msgspec.json.encode(heads)}
 
 

@@ -76,6 +76,8 @@ def record(
     stamped_fps: int = 10,
     arrival: Callable[[np.ndarray], np.ndarray] = lambda utc_ns: utc_ns,
     draw: Callable[[int], np.ndarray] | None = None,
+    tags: Mapping[str, str] = {},
+    incarnation: int = 1,
 ) -> Path:
     """Adds a segment with ten frames per second that show :func:`box_at`, or what *draw* returns
     for their numbers.
@@ -87,6 +89,7 @@ def record(
     file, times = folder / video_name(file_ms), start_ns + np.arange(10 * seconds) * 10**8
     options = {"movflags": "frag_every_frame+empty_moov+delay_moov", "use_editlist": "0"}
     with av.open(str(file), "w", options=options) as output:
+        output.metadata.update(tags)
         stream = output.add_stream(codec, rate=stamped_fps, options=_OPTIONS[codec])
         stream.codec_context.width = SIZE[0] * scale
         stream.codec_context.height = SIZE[1] * scale
@@ -106,7 +109,7 @@ def record(
         packets = (packet for packet in video.demux() if packet.size)
         found = sorted((round(p.pts * p.time_base * 10**6), p.is_keyframe) for p in packets)
     rows["file_us"], rows["key"] = zip(*found, strict=True)
-    rows["file_ms"], rows["rate"], rows["incarnation"] = file_ms, 10, 1
+    rows["file_ms"], rows["rate"], rows["incarnation"] = file_ms, 10, incarnation
     rows["width"], rows["height"] = SIZE[0] * scale, SIZE[1] * scale
     rows["utc_ns"], rows["mono_ns"], rows["sequence"] = *[arrival(times)] * 2, times // 10**8
     with (folder / FRAMES_FILE).open("ab") as index:

@@ -1,11 +1,12 @@
-"""Finds the applications that a node's configuration runs on its recorded cameras."""
+"""Finds the applications and settings that a node has for its recorded cameras."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
+from edgesdk.capture import Source, parse_source
 from edgesdk.config import Config, state_directory
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.graph import Application, ExecutionPlan
@@ -17,6 +18,24 @@ from edgesdk.models import ModelRegistry
 from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.node_spec import cache_directory, resolve
+from edgesdk.runtime.pipeline.score_heads import ScoreHeads
+
+
+class PresentSettings(NamedTuple):
+    """Holds a node's score *heads* and its cameras' *sources*, by the names of their folders."""
+
+    heads: ScoreHeads
+    sources: Mapping[str, Source]
+
+
+def present_settings(config: Config, archive: Archive) -> PresentSettings:
+    """Returns the settings that the node of *config* now has for the cameras of *archive*."""
+    names = {folder: camera for camera, folder in camera_folders(config, archive).items()}
+    sources = {}
+    for folder, camera in names.items():
+        with suppress(KeyError, UsageError):  # its recordings can be read without it
+            sources[folder] = parse_source(config.cameras[camera].uri)
+    return PresentSettings(ScoreHeads(state_directory(config.node), names), sources)
 
 
 def camera_folders(config: Config, archive: Archive) -> dict[str, str]:

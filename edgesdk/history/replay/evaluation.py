@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
 from contextlib import closing
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -16,14 +17,13 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
-from edgesdk.history.store.values import ValueReader
-from edgesdk.runtime.pipeline.counting import VIEW_MOVES_KEY
+from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
+from edgesdk.runtime.pipeline.tracking import Tracking
 from edgesdk.values import Detections
 
 
@@ -64,7 +64,7 @@ def evaluate(
     values are not stored, that need pixels, or whose class has ``close()``, have no value.
     """
     graph = StageGraph(plan, camera)
-    stored = ValueReader(folder)
+    stored = StoredCamera(folder)
 
     def suitability(frame: EvaluatedFrame) -> tuple[bool, int]:
         was_processed = bool(frame.values or frame.holding_gate)
@@ -73,7 +73,7 @@ def evaluate(
     nearest: EvaluatedFrame | None = None
     best_scores: dict[str, list[float]] = {}
     try:
-        for frame in evaluate_rows(graph, rows, stored):
+        for frame in Evaluation(graph, stored).frames(rows):
             if nearest is None or suitability(frame) > suitability(nearest):
                 nearest = frame
             for detections in frame.detections.values():
@@ -85,7 +85,7 @@ def evaluate(
 
     assert nearest is not None
     typical_scores = {label: float(np.median(scores)) for label, scores in best_scores.items()}
-    return nearest._replace(typical_scores=typical_scores, damage=stored.damage)
+    return nearest._replace(typical_scores=typical_scores, damage=stored.values.damage)
 
 
 def _best_score_by_label(detections: Detections) -> dict[str, float]:
@@ -101,8 +101,8 @@ def evaluate_all(
     """Evaluates each of *rows*, as :func:`evaluate` does."""
     graph = StageGraph(plan, camera)
     try:
-        with closing(ValueReader(folder)) as stored:
-            return list(evaluate_rows(graph, rows, stored))
+        with closing(StoredCamera(folder)) as stored:
+            return list(Evaluation(graph, stored).frames(rows))
     finally:
         _discard_states(graph)
 
@@ -112,94 +112,92 @@ def _discard_states(graph: StageGraph) -> None:
         stage.discard()
 
 
-def evaluate_rows(
-    graph: StageGraph,
-    rows: NDArray[np.void],
-    stored: ValueReader,
-    only: Container[int] | None = None,
-) -> Iterator[EvaluatedFrame]:
-    """Advances the operators of *graph* over *rows*: all, or *only* those with these indices."""
-    blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
-    keyframes = KeyframeClock()
-    for row in rows:
-        info = FrameInfo(**frame_of(row, keyframes))
-        gates = _Gates(stored)
-        active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
+@dataclass
+class _Frame:
+    """Collects the values of a frame; see :class:`EvaluatedFrame`."""
 
-        values: dict[int, Any] = {}
-        regions: dict[int, Detections] = {}
-        updates: dict[int, str] = {}
-        view_moves = False
-        for stage in active.stages:
-            if only is not None and stage.index not in only:
-                continue
-            if stage.planned.role == "inference":
-                _read_model_output(stage, info, stored, values, regions, updates)
-            elif _can_run(stage, values):
-                inputs = [values[index] for index in stage.inputs]
-                tracker = graph.stages[stage.tracker].step if stage.tracker in values else None
-                contexts = (
-                    [_context(tracker, info, stored, _is_search(graph, regions))]
-                    if isinstance(tracker, ByteTrack)
-                    else []
-                )
-                view_moves |= any(context.view_moves for context in contexts)
-                values[stage.index] = stage.run(inputs, info, *contexts)
-
-        holding_gate = None
-        if gates.holding_gate is not None and not active.stages:
-            operators_by_id = {stage.planned.id: stage.planned for stage in graph.stages.values()}
-            holding_gate = operators_by_id[gates.holding_gate]
-        yield EvaluatedFrame(
-            info, holding_gate, values, {}, regions, updates=updates, view_moves=view_moves
-        )
+    info: FrameInfo
+    values: dict[int, Any] = field(default_factory=dict)
+    regions: dict[int, Detections] = field(default_factory=dict)
+    updates: dict[int, str] = field(default_factory=dict)
+    contexts: dict[int, TrackContext] = field(default_factory=dict)
+    has_tiles_left: bool = False  # that is stored
 
 
-def _is_search(graph: StageGraph, regions: Mapping[int, Detections]) -> bool:
-    """Returns whether a frame's *regions*, by detector, are part of a search of the whole view."""
-    for index, boxes in regions.items():
-        if graph.stages[index].planned.params["regions"] != "tiles" and "tile" in boxes.labels:
-            return True
-    return False
+class Evaluation:
+    """Advances the operators of *graph* over *stored* frames: all, or *only* those with these
+    indices."""
 
+    def __init__(
+        self, graph: StageGraph, stored: StoredCamera, only: Container[int] | None = None
+    ) -> None:
+        self._graph = graph
+        self._stored = stored
+        self._only = graph.stages if only is None else only
+        self._tracking = Tracking(graph, stored)
 
-def _context(
-    tracker: ByteTrack, info: FrameInfo, stored: ValueReader, is_searching: bool
-) -> TrackContext:
-    """Returns the context of *tracker*, with the motion of the view that was found live."""
-    context = tracker.context._replace(is_searching=is_searching)
-    is_pan = stored.gate(VIEW_MOVES_KEY, (info.incarnation, info.sequence), info.capture_utc_ns)
-    if is_pan is None or tracker.moving_camera:
-        return context
-    return context._replace(view_moves=True, is_pan=is_pan)
+    def frames(self, rows: NDArray[np.void]) -> Iterator[EvaluatedFrame]:
+        """Evaluates *rows*, which follow those of the previous call."""
+        blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
+        keyframes = KeyframeClock()
+        for row in rows:
+            frame = _Frame(FrameInfo(**frame_of(row, keyframes)))
+            gates = _Gates(self._stored)
+            active, _ = self._graph.select(frame.info, blank_view, gates)  # type: ignore[arg-type]
+            for stage in active.stages:
+                if stage.index in self._only:
+                    self._evaluate(stage, frame)
 
+            holding_gate = None
+            if gates.holding_gate is not None and not active.stages:
+                operators = {
+                    stage.planned.id: stage.planned for stage in self._graph.stages.values()
+                }
+                holding_gate = operators[gates.holding_gate]
+            view_moves = any(context.view_moves for context in frame.contexts.values())
+            yield EvaluatedFrame(
+                frame.info,
+                holding_gate,
+                frame.values,
+                {},
+                frame.regions,
+                updates=frame.updates,
+                view_moves=view_moves,
+            )
 
-def _read_model_output(
-    stage: Stage,
-    info: FrameInfo,
-    stored: ValueReader,
-    values: dict[int, Any],
-    regions: dict[int, Detections],
-    updates: dict[int, str],
-) -> None:
-    """Adds the stored output of an inference *stage* to *values*, *regions* and *updates*."""
-    if stage.crops and stage.boxes not in values:
-        return
-    image_count = len(values[stage.boxes]) if stage.crops else 1
-    if not image_count:
-        values[stage.index] = []
-        return
+    def _evaluate(self, stage: Stage, frame: _Frame) -> None:
+        if stage.planned.role == "inference":
+            self._read_model_output(stage, frame)
+        elif _can_run(stage, frame.values):
+            inputs = [frame.values[index] for index in stage.inputs]
+            frame.values[stage.index] = self._tracking.run(stage, inputs, frame)
 
-    frame = info.incarnation, info.sequence
-    for key in keys_of(stage.planned):
-        entry = stored.value(key, frame, info.capture_utc_ns, stage.stored_count(image_count))
-        if entry is not None:
-            values[stage.index] = stage.gathered(entry.values)
-            if stage.regions is not None:
-                regions[stage.index] = entry.values[1]
-            if is_rescored(entry.provenance):
-                updates[stage.index] = str(entry.provenance[0].card)
+    def _read_model_output(self, stage: Stage, frame: _Frame) -> None:
+        """Adds the stored output of an inference *stage* to *frame*, if there is one."""
+        if stage.crops and stage.boxes not in frame.values:
             return
+        image_count = len(frame.values[stage.boxes]) if stage.crops else 1
+        if not image_count:
+            frame.values[stage.index] = []
+            return
+
+        info = frame.info
+        keys = keys_of(stage.planned)
+        present_key = self._stored.value_key(self._graph.camera, stage.planned.id, info)
+        if present_key != stage.planned.id and not stage.planned.exact:
+            keys = present_key, *keys
+
+        frame_key = info.incarnation, info.sequence
+        count = stage.stored_count(image_count)
+        for key in keys:
+            entry = self._stored.values.value(key, frame_key, info.capture_utc_ns, count)
+            if entry is not None:
+                frame.values[stage.index] = stage.gathered(entry.values)
+                if stage.regions is not None:
+                    frame.regions[stage.index] = entry.values[1]
+                if is_rescored(entry.provenance):
+                    frame.updates[stage.index] = str(entry.provenance[0].card)
+                return
 
 
 def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:
@@ -212,13 +210,12 @@ def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:
 class _Gates:
     """Supplies gate decisions, and records which gate held the frame."""
 
-    def __init__(self, stored: ValueReader) -> None:
+    def __init__(self, stored: StoredCamera) -> None:
         self._stored = stored
         self.holding_gate: str | None = None
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
-        frame = info.incarnation, info.sequence
-        passed = self._stored.gate(operator, frame, info.capture_utc_ns) is not False
+        passed = self._stored.gate(camera, operator, info) is not False
         if not passed:
             self.holding_gate = operator
         return passed

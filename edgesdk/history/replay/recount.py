@@ -1,6 +1,7 @@
 """Runs a camera's present lines and zones over its stored model outputs, an hour at a time.
 
-It needs neither video nor a loaded model, and stores nothing. Spans are in UTC microseconds.
+It needs no model, and stores only detections that a new update corrects. Spans are in UTC
+microseconds.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.operators.count import ZoneCount
+from edgesdk.capture.recording.files import hour_folder
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.counts.logs import (
     HOUR_US,
@@ -25,18 +26,22 @@ from edgesdk.history.counts.logs import (
     united_spans,
     within,
 )
+from edgesdk.history.events.cache import read_cache, result_files, updated
 from edgesdk.history.events.result_columns import ResultLine, StoredTime, columns_of
 from edgesdk.history.events.summary import summarise
-from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate_rows
+from edgesdk.history.replay.configured import PresentSettings
+from edgesdk.history.replay.evaluation import EvaluatedFrame, Evaluation
+from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.store.values import ValueReader
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
 from edgesdk.support.records import encode
 from edgesdk.support.time_units import MICROSECOND
 
-# A shorter lack of values is a start, a crash or an overload, which the stored counts have too.
+# A shorter lack of values is a start or an overload, which the stored counts have too, or a crash.
 _MIN_GAP_US = 30_000_000
+_WARM_UP_US = 60_000_000
+_UNRECORDED_US = 2_000_000  # a crash also loses the last frames of the video
 
 _Flags = NDArray[np.bool_]
 
@@ -52,6 +57,20 @@ def recorded_in(archive: Archive, folder: str, hour: TimeSpan) -> list[TimeSpan]
     """Returns the parts of an *hour* of which a camera's *folder* has video."""
     periods = archive.recorded(folder, hour[0] * MICROSECOND, hour[1] * MICROSECOND)
     return [(first_ns // MICROSECOND, last_ns // MICROSECOND) for first_ns, last_ns in periods]
+
+
+def warm_up_start(archive: Archive, folder: str, start_us: int) -> int:
+    """Returns where to begin tracking, so that an object that stands in a zone at *start_us* does
+    not enter it then. After an outage, that is before the outage, as for the node itself."""
+    for hour in reversed(list(archive.hours(folder))):
+        begins_us = hour.begins_ns // MICROSECOND
+        if begins_us >= start_us:
+            continue
+        if recorded := recorded_in(
+            archive, folder, (begins_us, min(start_us, begins_us + HOUR_US))
+        ):
+            return recorded[-1][1] - _WARM_UP_US
+    return start_us - _WARM_UP_US
 
 
 def logs_of(
@@ -72,19 +91,32 @@ class StoredCounting:
     """Computes the *outputs* of *app*, which are lines and zones, for the *folder* of a camera.
 
     Methods raise HistoryError, and the errors of custom operators.
+
+    Attributes:
+        stored: The camera's history, with its *present* settings.
     """
 
     def __init__(
-        self, plan: ExecutionPlan, app: str, outputs: Iterable[str], archive: Archive, folder: str
+        self,
+        plan: ExecutionPlan,
+        app: str,
+        outputs: Iterable[str],
+        archive: Archive,
+        folder: str,
+        present: PresentSettings | None = None,
     ) -> None:
+        self._app = app
         self._archive = archive
         self._folder = folder
         self._graph = StageGraph(plan, folder)
         self._counters = {output: plan.outputs[app, folder][output] for output in outputs}
         self._needed = self._graph.needed_by(self._counters.values())
         self._stages = [self._graph.stages[index] for index in sorted(self._needed)]
-        self._last_sequence = 0
-        self._occupants: dict[int, int] = {}  # of each zone in the last frame, by stage
+
+        self.stored = StoredCamera(archive.root / folder)
+        if present is not None:
+            self.stored.follow(self._graph, present.sources.get(folder), present.heads)
+        self._evaluation = Evaluation(self._graph, self.stored, self._needed)
 
     @property
     def needs_pipeline(self) -> bool:
@@ -120,38 +152,73 @@ class StoredCounting:
                     gaps.append((start_us, end_us + 1))
         return united_spans(gaps)
 
+    def crash_gaps(self, hour: TimeSpan, settled_us: int) -> list[TimeSpan]:
+        """Returns the parts of *hour* that were counted live, but whose values a crash has lost.
+
+        Results are written at once, and values later. A running node has written those up to
+        *settled_us*.
+        """
+        rows = self._rows(hour)
+        times_us = rows["utc_ns"] // MICROSECOND
+        is_stored = self._was_sampled(rows)
+        settled_us = max(settled_us, int(times_us[is_stored].max(initial=0)))
+        last_us = min(settled_us, hour[1] - 1)
+        live_ends_us = {end_us for _, end_us in self._analysed_live(hour) if end_us <= last_us}
+
+        gaps = []
+        for incarnation in np.unique(rows["incarnation"]):
+            is_own = rows["incarnation"] == incarnation
+            stored_until_us = times_us[is_own & is_stored].max(initial=0)
+            unstored_us = times_us[is_own & (times_us > stored_until_us)]
+            if not len(unstored_us):
+                continue
+
+            start_us = int(unstored_us.min())
+            limit_us = min(int(unstored_us.max()) + _UNRECORDED_US, start_us + _MIN_GAP_US)
+            ends_us = [end_us for end_us in live_ends_us if start_us <= end_us <= limit_us]
+            if ends_us:
+                gaps.append((start_us, min(ends_us) + 1))
+        return gaps
+
+    def _analysed_live(self, hour: TimeSpan) -> Iterator[TimeSpan]:
+        folder = hour_folder(self._archive.root / self._folder, hour[0] * MICROSECOND)
+        for files in result_files(str(folder)):
+            if files.app == self._app:
+                for log in updated(files, read_cache(files)).logs.values():
+                    yield from log.analysed
+
+    def apply_update(self, span: TimeSpan) -> None:
+        """Corrects the detections in *span* that only lack the removal of false objects."""
+        with closing(self.stored.values) as values:
+            values.remove_false_objects(self._rows(span))
+
+    def outdated(self, span: TimeSpan) -> list[TimeSpan]:
+        """Returns the parts of *span* whose detections are only those of another update."""
+        with closing(self.stored.values) as values:
+            rows = self._rows(span)
+            times_us = rows["utc_ns"][values.outdated(rows)] // MICROSECOND
+        return [(start_us, end_us + 1) for start_us, end_us in spans_of(times_us)]
+
     def results(self, span: TimeSpan) -> Iterator[ResultLine]:
         """Yields the counters' results in *span*. Tracks continue from the previous call."""
         rows = self._rows(span)
         # The samplers must choose among the frames that reached them live.
+        rows = rows[self._was_sampled(rows)]
+        self.stored.add_rows(rows)
+        with closing(self.stored):
+            yield from map(self._result, self._evaluation.frames(rows))
+
+    def _was_sampled(self, rows: NDArray[np.void]) -> _Flags:
         was_sampled = np.zeros(len(rows), np.bool_)
         for is_reached, is_stored in self._coverage(rows).values():
             was_sampled |= is_reached & is_stored
-        rows = rows[was_sampled]
-
-        # Sequence numbers continue when a camera reconnects, and begin again with the node.
-        restarts = np.flatnonzero(rows["sequence"][1:] <= rows["sequence"][:-1]) + 1
-        with closing(ValueReader(self._archive.root / self._folder)) as stored:
-            for run in filter(len, np.split(rows, restarts)):
-                if run["sequence"][0] <= self._last_sequence:
-                    self._restart()
-                self._last_sequence = int(run["sequence"][-1])
-                yield from map(self._result, evaluate_rows(self._graph, run, stored, self._needed))
-
-    def _restart(self) -> None:
-        """Begins with new tracks as the node did, without counting a zone's occupants again."""
-        self._graph = self._graph.fresh_copy()
-        for index, occupants in self._occupants.items():
-            counter = self._graph.stages[index].step
-            if isinstance(counter, ZoneCount):
-                counter.counted_before.expect(occupants)
+        return was_sampled
 
     def _result(self, frame: EvaluatedFrame) -> ResultLine:
         outputs = {}
         for output, index in self._counters.items():
             if measurement := frame.values.get(index):
                 outputs[output] = msgspec.Raw(encode(measurement.to_json()))
-                self._occupants[index] = measurement.fields.get("now", 0)
 
         info = frame.info
         facts = info.incarnation, info.sequence, info.width, info.height
@@ -170,7 +237,7 @@ class StoredCounting:
         it, and for which its result is stored."""
         coverage = {}
         has_passed: dict[int, _Flags] = {}
-        with closing(ValueReader(self._archive.root / self._folder)) as stored:
+        with closing(self.stored.values) as stored:
             for stage in self._stages:
                 planned = stage.planned
                 is_reached = np.ones(len(rows), np.bool_)

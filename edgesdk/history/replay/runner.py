@@ -22,7 +22,9 @@ from edgesdk.errors import UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.history.replay.configured import PresentSettings
 from edgesdk.history.replay.stored_history import ReplayHistory
+from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.values import STORED_WITHIN_NS, ValueReader
 from edgesdk.runtime import Node
@@ -52,13 +54,15 @@ def replay_node(
     quick: bool = False,
     complete: bool = True,
     progress: Progress = no_progress,
+    present: PresentSettings | None = None,
 ) -> Iterator[Node]:
     """Yields a node that runs *apps* over the recordings of *cameras* from *start_ns* up to
     *end_ns*.
 
     Times are nanoseconds since 1970. Without *cameras*, all cameras of *archive* are used. *quick*
     processes only key frames. *complete* also processes the frames that live runs missed between
-    processed ones.
+    processed ones. With the *present* settings of the recording node, its updates and rotations
+    apply to the whole period, except that a quick run reuses all stored values.
 
     Start, await and stop it like any other node; :func:`share_done` reports its progress. Raises
     UsageError if the period has no recording, and the errors of :class:`Node`.
@@ -78,11 +82,19 @@ def replay_node(
         node = Node(apps, uris, config=config, out=out, history=history)
         plan = compile_with_choices(node.spec, {}, node.registry, progress, archive=archive.root)
         history.plan = plan
+        if present is not None:  # all else in that state folder belongs to the running node
+            node.inference.heads = present.heads
 
         for number, (camera, file) in enumerate(files.items()):
             if camera not in plan.cameras:
                 continue
-            selection = _Selection(plan, camera, archive, quick=quick, complete=complete)
+            stored = history.stored(camera)
+            if present is not None:
+                heads = None if quick else present.heads
+                stored.follow(StageGraph(plan, camera), present.sources.get(camera), heads)
+            selection = _Selection(
+                plan, camera, archive, stored.values, quick=quick, complete=complete
+            )
 
             def report_progress(share: float, cameras_done: int = number) -> None:
                 progress("checking stored values", (cameras_done + share) / len(files))
@@ -92,6 +104,7 @@ def replay_node(
 
             rows = read_selection(parse_source(uris[camera]))
             history.rows[camera] = np.asarray(rows)  # a memmap is slow to index
+            stored.add_rows(history.rows[camera])
             history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
         yield node
 
@@ -213,11 +226,19 @@ class _Selection:
     """Selects the frames of one camera for a run over recordings."""
 
     def __init__(
-        self, plan: ExecutionPlan, camera: str, archive: Archive, *, quick: bool, complete: bool
+        self,
+        plan: ExecutionPlan,
+        camera: str,
+        archive: Archive,
+        values: UpdatedValues,
+        *,
+        quick: bool,
+        complete: bool,
     ) -> None:
         self._plan = plan
         self._camera = camera
         self._archive = archive
+        self._values = values
         self._quick = quick
         self._complete = complete
         self.left_out = 0
@@ -258,7 +279,7 @@ class _Selection:
         is_exact = use_stored_gates and not self._quick
         last_id = 0, 0
 
-        values = ValueReader(self._archive.root / self._camera)
+        values = self._values
         with closing(values), file.open("wb") as out:
             gates = _Gates(
                 values if use_stored_gates else None, all_stored=is_exact and self._complete
@@ -271,6 +292,7 @@ class _Selection:
                     rows = _rows_for_quick_run(rows, values)
                 report_progress((day_ns - start_ns) / (end_ns - start_ns))
 
+                values.remove_false_objects(rows)
                 flags = _examine_rows(graph, rows, values, gates, keyframes)
                 is_for_timing = rows["key"] & ~flags.is_needed & needs_all_keyframes(graph)
                 if is_exact and not self._complete:
@@ -285,7 +307,7 @@ class _Selection:
 def _examine_rows(
     graph: StageGraph,
     rows: NDArray[np.void],
-    values: ValueReader,
+    values: UpdatedValues,
     gates: _Gates,
     keyframes: KeyframeClock,
 ) -> _RowFlags:
@@ -313,7 +335,12 @@ def _examine_rows(
                     unstored_stages.append(stage)
 
         reads_pixels = any(stage.index in pixel_readers for stage in active.stages)
-        row["decode"] = gates.was_undecided or reads_pixels or bool(unstored_stages)
+        is_outdated = any(
+            values.is_outdated(stage.planned.id, frame, info.capture_utc_ns)
+            for stage in stored_stages
+            if not stage.planned.exact
+        )
+        row["decode"] = gates.was_undecided or reads_pixels or is_outdated or bool(unstored_stages)
 
         flags.is_needed[number] = gates.was_undecided or bool(active.stages)
         flags.is_undecided[number] = gates.was_undecided

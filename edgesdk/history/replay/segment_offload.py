@@ -12,6 +12,7 @@ import threading
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,10 +22,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.readers.recordings import SELECTED_ROW
-from edgesdk.capture.recording.recorder import hour_folder, video_name
+from edgesdk.capture.recording.recorder import video_name
 from edgesdk.errors import EdgeError
 from edgesdk.history.replay.segment_messages import FillAnswer, FilledValue, FillRequest
-from edgesdk.history.store.values import KeptValue, ValueReader, write_values
+from edgesdk.history.replay.updates import UpdatedValues
+from edgesdk.history.store.values import KeptValue
 from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
@@ -60,6 +62,7 @@ class Helpers:
     ``ask(node, request)`` makes the call and raises EdgeError. *local_progress* returns how many
     rows this node has processed from the start. *operators* are the ids of all gates and inferences
     of *app*. With *sends_paths*, a request has the paths of its files instead of their content.
+    *open_values* returns a new reader of the camera's values, which knows its present update.
 
     Attributes:
         frames_by_node: The frames that each peer has spared this node.
@@ -77,12 +80,14 @@ class Helpers:
         ask: Callable[[Any, Any], Any],
         local_progress: Callable[[], int],
         sends_paths: bool = False,
+        open_values: Callable[[], UpdatedValues] | None = None,
     ) -> None:
         self.frames_by_node = dict.fromkeys(nodes, 0)
         self.problems: dict[Any, str] = {}
         self._max_files = dict.fromkeys(nodes, 1)  # of each peer's next segment
         self._sends_paths = sends_paths
         self._folder = folder
+        self._open_values = open_values or partial(UpdatedValues, folder)
         self._app = app
         self._operators = list(operators)
         self._ask = ask
@@ -154,16 +159,16 @@ class Helpers:
         return done_row
 
     def _store(self, answer: FillAnswer) -> None:
-        by_hour: dict[Path, list[KeptValue]] = {}
-        for filled in answer.values:
-            provenance = [answer.executions[number] for number in filled.provenance]
-            content = filled.value if isinstance(filled.value, bool) else (filled.value, provenance)
-            frame = filled.utc_ns, filled.incarnation, filled.sequence
-            entry = KeptValue(self._folder.name, *frame, filled.operator, content)
-            by_hour.setdefault(hour_folder(self._folder, filled.utc_ns), []).append(entry)
-
-        for folder, entries in by_hour.items():
-            write_values(folder, entries, live=False)
+        entries = []
+        with closing(self._open_values()) as values:
+            for filled in answer.values:
+                provenance = [answer.executions[number] for number in filled.provenance]
+                is_decision = isinstance(filled.value, bool)
+                content: Any = filled.value if is_decision else (filled.value, provenance)
+                frame = filled.incarnation, filled.sequence
+                key = values.key_of(filled.operator, frame, filled.utc_ns)
+                entries.append(KeptValue(self._folder.name, filled.utc_ns, *frame, key, content))
+            values.write(entries)
 
     def _next_piece(self, node: Any) -> Piece | None:
         """Claims the last files that this node has not reached.
@@ -225,13 +230,14 @@ class Helpers:
 
     def _stored_values(self, rows: NDArray[np.void]) -> list[FilledValue]:
         stored = []
-        with closing(ValueReader(self._folder)) as reader:
+        with closing(self._open_values()) as reader:
             for incarnation, sequence, utc_ns in rows[
                 ["incarnation", "sequence", "utc_ns"]
             ].tolist():
                 for operator in self._operators:
-                    key = operator, (incarnation, sequence), utc_ns
-                    value = reader.packed_value(*key) or reader.gate(*key)
+                    place = (incarnation, sequence), utc_ns
+                    key = reader.key_of(operator, *place)
+                    value = reader.packed_value(key, *place) or reader.gate(key, *place)
                     if value is not None:
                         stored.append(FilledValue(operator, incarnation, sequence, utc_ns, value))
         return stored

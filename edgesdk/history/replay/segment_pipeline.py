@@ -36,6 +36,7 @@ from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistor
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads, merge_heads
+from edgesdk.runtime.pipeline.services import Replay
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.runtime.user_operators import UserOperatorRunner
@@ -232,7 +233,7 @@ class _Services:
         pass
 
 
-class _Collected(BlankHistory):
+class _Collected(BlankHistory, Replay):
     """Supplies the stored values of *request*, and collects new ones instead of writing them."""
 
     def __init__(self, request: FillRequest) -> None:

@@ -11,15 +11,18 @@ from numpy.typing import NDArray
 from edgesdk.errors import HistoryError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.blank_history import BlankHistory
-from edgesdk.history.store.values import StoredValue, ValueReader, ValueWriter
+from edgesdk.history.store.values import StoredValue, ValueWriter
+from edgesdk.runtime.pipeline.services import Replay, Start
+from edgesdk.runtime.pipeline.tracking import SEARCHING_KEY
 from edgesdk.support.records import PeerShare
 
 # Such a run has no deadline, and what it computed should not be lost.
 _CLOSE_SECONDS = 15.0
 
 
-class ReplayHistory(BlankHistory):
+class ReplayHistory(BlankHistory, Replay):
     """Supplies stored values to a run over recordings, and stores the values that it computes.
 
     Attributes:
@@ -45,12 +48,12 @@ class ReplayHistory(BlankHistory):
         # An interrupted run resumes where it stopped.
         self.keep = self._writer.keep
         self.keep_gate = self._writer.keep_gate
-        self._readers: dict[str, ValueReader] = {}
+        self._cameras: dict[str, StoredCamera] = {}
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
         """Returns the stored values of *operator* for the *count* images of a frame, or None."""
         frame = info.incarnation, info.sequence
-        stored = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
+        stored = self.stored(camera).values.value(operator, frame, info.capture_utc_ns, count)
         self.reused += stored is not None
         if stored is None and self.is_blank(camera, info):
             self._writer.delete(camera, operator, info)
@@ -59,23 +62,35 @@ class ReplayHistory(BlankHistory):
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
         """Returns whether a gate passed a frame; None if that is not stored."""
-        if operator not in self.gates.get(camera, ()) and not self.is_blank(camera, info):
+        is_reused = operator == SEARCHING_KEY or operator in self.gates.get(camera, ())
+        if not is_reused and not self.is_blank(camera, info):
             return None
-        frame = info.incarnation, info.sequence
-        return self._reader(camera).gate(operator, frame, info.capture_utc_ns)
+        return self.stored(camera).gate(camera, operator, info)
+
+    def value_key(self, camera: str, operator: str, info: FrameInfo) -> str:
+        return self.stored(camera).value_key(camera, operator, info)
+
+    def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
+        return self.stored(camera).start_between(camera, earlier, later)
+
+    def rotation(self, camera: str, info: FrameInfo) -> int:
+        return self.stored(camera).rotation(camera, info)
+
+    def notes(self) -> list[str]:
+        """Says why the results so far may differ from the live ones."""
+        return [note for camera, stored in self._cameras.items() for note in stored.notes(camera)]
 
     def close(self) -> None:
         """Flushes pending values, and closes the readers. Idempotent."""
         self._writer.close(_CLOSE_SECONDS)
-        for reader in self._readers.values():
-            reader.close()
+        for stored in self._cameras.values():
+            stored.close()
 
     def folder(self, camera: str) -> Path:
         """Returns the history folder of *camera*."""
         return self._root / camera
 
     def is_blank(self, camera: str, info: FrameInfo) -> bool:
-        """Returns whether the frame was not decoded, because all of its values are stored."""
         rows = self.rows.get(camera)
         if rows is None:
             return False
@@ -83,10 +98,11 @@ class ReplayHistory(BlankHistory):
         index = bisect_left(rows, frame, key=_frame_id)
         return index < len(rows) and _frame_id(rows[index]) == frame and not rows[index]["decode"]
 
-    def _reader(self, camera: str) -> ValueReader:
-        if camera not in self._readers:
-            self._readers[camera] = ValueReader(self._root / camera)
-        return self._readers[camera]
+    def stored(self, camera: str) -> StoredCamera:
+        """Returns the reader of *camera*, which is for one thread at a time."""
+        if camera not in self._cameras:
+            self._cameras[camera] = StoredCamera(self.folder(camera))
+        return self._cameras[camera]
 
 
 def _frame_id(row: np.void) -> tuple[int, int]:

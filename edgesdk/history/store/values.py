@@ -403,12 +403,23 @@ class ValueReader:
 
         execution_ids, data = row
         try:
-            numbers = filter(None, execution_ids.split(","))
-            provenance = [self._read_provenance(folder, number) for number in numbers]
+            provenance = self._provenance_of(folder, execution_ids)
             return StoredValue(unpack_values(data, expected=expected), provenance)
         except (WireError, LookupError, msgspec.MsgspecError) as error:
             log.warning("history: a value of %s is damaged: %s", folder, error)
             return None
+
+    def provenance(
+        self, operator: str, frame: tuple[int, int], utc_ns: int
+    ) -> list[Provenance] | None:
+        """Returns the provenance of the values of *operator* for *frame*; None without values."""
+        folder = hour_folder(self._camera, utc_ns)
+        sql = "SELECT executions FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
+        row = self._fetch_one(folder, sql, (operator, *frame))
+        with contextlib.suppress(LookupError, msgspec.MsgspecError):
+            if row is not None:
+                return self._provenance_of(folder, row[0])
+        return None
 
     def packed_value(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bytes | None:
         """Returns the values of *operator* for *frame* as they are stored, or None."""
@@ -467,6 +478,14 @@ class ValueReader:
         row = self._fetch_one(hour_folder(self._camera, utc_ns), sql, (operator, *frame))
         return None if row is None else bool(row[0])
 
+    def decision_in(self, operator: str, incarnations: range, utc_ns: int) -> bool | None:
+        """Returns whether gate *operator* passed any frame of these *incarnations* in the hour of
+        *utc_ns*; None if it saw none."""
+        sql = "SELECT max(passed) FROM gates WHERE operator=? AND incarnation>=? AND incarnation<?"
+        key = operator, incarnations.start, incarnations.stop
+        row = self._fetch_one(hour_folder(self._camera, utc_ns), sql, key)
+        return None if row is None or row[0] is None else bool(row[0])
+
     def close(self) -> None:
         """Closes the files. Idempotent."""
         for database in self._hours.values():
@@ -507,6 +526,10 @@ class ValueReader:
     def _report(self, file: Path, error: sqlite3.Error) -> None:
         self.damage = f"{file} cannot be read: {error}"
         log.warning("history: %s", self.damage)
+
+    def _provenance_of(self, folder: Path, execution_ids: str) -> list[Provenance]:
+        numbers = filter(None, execution_ids.split(","))
+        return [self._read_provenance(folder, number) for number in numbers]
 
     def _read_provenance(self, folder: Path, number: str) -> Provenance:
         key = folder, number

@@ -1,8 +1,9 @@
-"""Decodes a single recorded frame."""
+"""Decodes single recorded frames."""
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,8 +22,36 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
     """Returns the BGR pixels of the frame in *row* (SELECTED_ROW), from the folder *camera*. Raises
     CaptureError if it can no longer be read.
     """
-    path = camera / row["hour"].decode() / video_name(int(row["file_ms"]))
-    pixels = pixels_in(path, int(row["file_us"]))
+    return _unpadded(pixels_in(file_of(camera, row), int(row["file_us"])), row)
+
+
+def file_of(camera: Path, row: np.void) -> Path:
+    """Returns the video file of the frame in *row* (SELECTED_ROW), in the folder *camera*."""
+    return camera / str(row["hour"].decode()) / video_name(int(row["file_ms"]))
+
+
+def decoded_rows(
+    camera: Path, rows: NDArray[np.void]
+) -> Iterator[tuple[np.void, NDArray[np.uint8]]]:
+    """Yields those of *rows*, which are of one file, that can be decoded, with their BGR pixels."""
+    remaining = {int(row["file_us"]): row for row in rows}
+    if not remaining:
+        return
+    with (
+        suppress(CaptureError),
+        open_video(file_of(camera, rows[0])) as (container, stream),
+        closing(FrameConverter(recorded_geometry(container))) as converter,
+    ):
+        for frame in container.decode(stream):
+            time_us = -1 if frame.pts is None else presentation_us(frame, stream)
+            if (row := remaining.pop(time_us, None)) is not None:
+                pixels = converter.pixels(frame, aspect=stated_pixel_aspect(stream))
+                yield row, _unpadded(pixels, row)
+            if not remaining:
+                return
+
+
+def _unpadded(pixels: NDArray[np.uint8], row: np.void) -> NDArray[np.uint8]:
     width, height = unpadded_size(row, pixels.shape[1], pixels.shape[0])
     return pixels[:height, :width]
 

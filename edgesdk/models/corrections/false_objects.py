@@ -106,6 +106,11 @@ class FalseObjectMatcher:
         is_kept = self.relative_distances(detections.labels, boxes, thumbnail) >= 1
         return detections if is_kept.all() else detections.select(is_kept)
 
+    def may_remove(self, detections: Detections, frame_size: tuple[int, int]) -> bool:
+        """Returns whether :meth:`corrected` could remove any of *detections*."""
+        boxes = detections.boxes / np.array(frame_size * 2, np.float32)
+        return bool(self._are_comparable(detections.labels, boxes, frame_size).any())
+
     def relative_distances(
         self, labels: Sequence[str], boxes: NDArray[Any], thumbnail: NDArray[np.uint8]
     ) -> NDArray[np.float64]:
@@ -115,8 +120,8 @@ class FalseObjectMatcher:
         distance is infinite if no example with its label is nearby.
         """
         result = np.full(len(boxes), np.inf)
-        are_comparable = np.array(labels, str)[:, None] == self._labels
-        are_comparable &= self._are_nearby(boxes, thumbnail)
+        height, width = thumbnail.shape[:2]
+        are_comparable = self._are_comparable(labels, boxes, (width, height))
         rows = np.flatnonzero(are_comparable.any(axis=1))
         if not len(rows):
             return result
@@ -134,14 +139,18 @@ class FalseObjectMatcher:
         result[rows] = (distances / self._tolerances).min(axis=1)
         return result
 
-    def _are_nearby(self, boxes: NDArray[Any], thumbnail: NDArray[np.uint8]) -> NDArray[np.bool_]:
-        height, width = thumbnail.shape[:2]
+    def _are_comparable(
+        self, labels: Sequence[str], boxes: NDArray[Any], size: tuple[int, int]
+    ) -> NDArray[np.bool_]:
+        """Returns, by box and example, whether the two have one label and are near each other."""
+        width, height = size
         starts = self._boxes[:, :2]
         ends = self._boxes[:, 2:]
         long_sides = ((ends - starts) * (width, height)).max(axis=1)
         offsets = ((boxes[:, :2] + boxes[:, 2:])[:, None] - (starts + ends)) / 2
         distances = np.hypot(offsets[..., 0] * width, offsets[..., 1] * height)
-        return np.asarray(distances < _NEARBY_SIDES * long_sides)
+        have_same_label = np.array(labels, str)[:, None] == self._labels
+        return np.asarray(have_same_label & (distances < _NEARBY_SIDES * long_sides))
 
     def _distances(self, grids: Sequence[bytes]) -> tuple[NDArray[Any], NDArray[Any]]:
         """Returns the distances of *grids* from each example: whole, and of the better half."""

@@ -102,15 +102,17 @@ class Rescoring(NamedTuple):
 
     def mark_provenance(self, provenance: Provenance) -> Provenance:
         """Returns *provenance* with the head's name and a different execution id."""
-        execution_id = operator_id(
-            name="score head",
-            version=self.head.digest,
-            parameters={},
-            inputs=[provenance.execution_id],
-        )
-        return msgspec.structs.replace(
-            provenance, card=f"{provenance.card}+{self.head.digest}", execution_id=execution_id
-        )
+        return marked_provenance(provenance, self.head)
+
+
+def marked_provenance(provenance: Provenance, head: ScoreHead) -> Provenance:
+    """Returns the *provenance* of a value after *head* has been applied to it."""
+    execution_id = operator_id(
+        name="score head", version=head.digest, parameters={}, inputs=[provenance.execution_id]
+    )
+    return msgspec.structs.replace(
+        provenance, card=f"{provenance.card}+{head.digest}", execution_id=execution_id
+    )
 
 
 @cache

@@ -1,7 +1,6 @@
-"""Runs a camera's trackers and counters, with what they need besides their inputs.
+"""Lets a live camera's counters continue across restarts.
 
-A counter needs its tracker's *context*, which includes whether the camera's whole view is moving,
-and its *totals*: the counts so far, which are stored by output name so that they survive restarts.
+Their *totals*, the counts so far, are stored by output name, with the number of objects in view.
 """
 
 from __future__ import annotations
@@ -11,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.bytetrack import ByteTrack
-from edgesdk.graph.operators.count import TrackCount, ZoneCount
+from edgesdk.graph.operators.count import TrackCount
 from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.presence import PresentBefore
-from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
-from edgesdk.graph.operators.view_motion import ViewMotion
+from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore
+from edgesdk.runtime.pipeline.tracking import VIEW_MOVES_KEY as VIEW_MOVES_KEY
+from edgesdk.runtime.pipeline.tracking import CounterWithTotals, Tracking, trackers_in
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
@@ -26,18 +25,12 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.services import PipelineServices
     from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 
-# For runs over recordings that decode no frames, each frame whose view moves is stored like a
-# gate's decision. The value is whether that is a pan.
-VIEW_MOVES_KEY = "view moves"
-
 # A camera whose first frame comes later may be one that wakes for a visitor, who must be reported.
 _PRESENCE_S = 300.0
 
-_Counter = TrackCount | ZoneCount | LineCount
-
 
 class Counting:
-    """Connects the counters of *graph* to its trackers and to *totals*. Owned by the dispatcher.
+    """Runs the built-in stages of *graph*, and keeps their *totals*. Owned by the dispatcher.
 
     Without *totals*, each counter starts at 0. The constructor may wait for the disk.
     """
@@ -46,7 +39,7 @@ class Counting:
         self, graph: StageGraph, services: PipelineServices, totals: TotalsStore | None
     ) -> None:
         self._graph = graph
-        self._services = services
+        self._tracking = Tracking(graph, services.history, has_totals=totals is not None)
         self._totals = totals
         self._total_names = {} if totals is None else total_names(graph)  # by counter
         self._presence_names = {} if totals is None else _presence_names(graph, self._total_names)
@@ -55,77 +48,27 @@ class Counting:
         self._present_before: dict[int, PresentBefore] = {}  # by tracker, from its first frame on
         self._created_s = time.monotonic()
 
-        self._view_motions: dict[int, ViewMotion] = {}
-        """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
-        for stage in graph.stages.values():
-            tracker = graph.stages[stage.tracker].step if stage.tracker in graph.stages else None
-            if isinstance(tracker, ByteTrack) and not tracker.moving_camera:
-                self._view_motions[stage.tracker] = ViewMotion()
-
     def take_over(self, previous: Counting) -> None:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
+        self._tracking.take_over(previous._tracking)
         for stage, previous_stage in self._graph.common_stages(previous._graph):
-            if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
-                self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
             if previous_stage.index in previous._present_before:
                 self._present_before[stage.index] = previous._present_before[previous_stage.index]
             stage.has_imported_state = previous_stage.has_imported_state
 
-        # Events would join two objects that have the same id before and after a reload.
-        for stage, tracker in _trackers(self._graph):
-            for previous_stage, previous_tracker in _trackers(previous._graph):
-                if stage.planned.applications & previous_stage.planned.applications:
-                    tracker.continue_ids(previous_tracker)
-
     def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
-        """Examines the pixels of a frame for view motion, before it enters *stages*."""
-        if not self._view_motions:
-            return
-        # A recorded frame that was not decoded has the pixels of some earlier frame.
-        is_blank = getattr(self._services.history, "is_blank", None)
-        if is_blank is not None and is_blank(self._graph.camera, info):
-            return
-        for stage in stages:
-            if stage.index in self._view_motions:
-                self._view_motions[stage.index].observe(view, info)
+        """Examines a frame before it enters *stages*."""
+        self._tracking.observe(stages, view, info)
 
     def run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs any built-in *stage*, and returns its value."""
-        if not stage.is_counter:
-            value = stage.run(inputs, task.info)
-            if isinstance(stage.step, ByteTrack):
-                context = self._context(stage.step, stage, value, task.info)
-                if any(frame.is_searching for frame in task.region_frames.values()):
-                    context = context._replace(is_searching=True)
-                task.contexts[stage.index] = self._with_presence(context, stage, value, task.info)
-            return value
+        if stage.index in self._total_names and isinstance(stage.step, CounterWithTotals):
+            return self._count_with_totals(task, stage, stage.step, inputs)
 
-        context = task.contexts.get(stage.tracker, NO_CONTEXT)
-        if stage.index in self._total_names and isinstance(stage.step, _Counter):
-            return self._count_with_totals(task, stage, stage.step, inputs[0], context)
-        return stage.run(inputs, task.info, context)
-
-    def _context(
-        self, tracker: ByteTrack, stage: Stage, tracks: Detections, info: FrameInfo
-    ) -> TrackContext:
-        """Returns the context of *tracker* for a frame, with the motion of the view added."""
-        if stage.index not in self._view_motions:
-            return tracker.context
-
-        history = self._services.history
-        camera = self._graph.camera
-        view_motion = self._view_motions[stage.index]
-        is_pan: bool | None = None  # None while the view is still
-        if view_motion.moves(tracks.boxes, info):
-            is_pan = view_motion.is_pan
-            if history is not None:
-                history.keep_gate(camera, VIEW_MOVES_KEY, info, view_motion.is_pan)
-        elif history is not None:
-            is_pan = history.gate(camera, VIEW_MOVES_KEY, info)
-
-        if is_pan is None:
-            return tracker.context
-        return tracker.context._replace(view_moves=True, is_pan=is_pan)
+        value = self._tracking.run(stage, inputs, task)
+        if (context := task.contexts.get(stage.index)) is not None:
+            task.contexts[stage.index] = self._with_presence(context, stage, value, task.info)
+        return value
 
     def _with_presence(
         self, context: TrackContext, tracker: Stage, tracks: Detections, info: FrameInfo
@@ -147,12 +90,7 @@ class Counting:
         return context._replace(resting_ids=resting_ids) if resting_ids else context
 
     def _count_with_totals(
-        self,
-        task: FrameTask,
-        stage: Stage,
-        counter: _Counter,
-        tracks: Detections,
-        context: TrackContext,
+        self, task: FrameTask, stage: Stage, counter: CounterWithTotals, inputs: Sequence[Any]
     ) -> Measurement:
         """Runs a *counter* from its stored totals, and adds its new counts to them.
 
@@ -168,7 +106,7 @@ class Counting:
             self._load_totals(counter, first_name)
 
         old_totals = dict(counter.totals)
-        measurement = counter.step(tracks, task.info, context)
+        measurement: Measurement = self._tracking.run(stage, inputs, task)
         increments = {field: total - old_totals[field] for field, total in counter.totals.items()}
 
         objects_present = measurement.fields.get("now", 0)
@@ -181,7 +119,7 @@ class Counting:
                 task.output_totals[name.app, name.output, stage.index] = value
         return measurement
 
-    def _load_totals(self, counter: _Counter, name: TotalName) -> None:
+    def _load_totals(self, counter: CounterWithTotals, name: TotalName) -> None:
         """Gives *counter* the stored totals. Done for each frame, because they may be reset."""
         total = None if self._totals is None else self._totals.get(name)
         counts = {} if total is None else total.counts
@@ -206,7 +144,7 @@ def total_names(graph: StageGraph) -> dict[int, list[TotalName]]:
     counter_by_name: dict[TotalName, int] = {}
     for app, output, index in graph.named_stages():
         stage = graph.stages[index]
-        if not isinstance(stage.step, _Counter):
+        if not isinstance(stage.step, CounterWithTotals):
             continue
 
         # Unnamed sinks of different counters have the same output name, so make it unique.
@@ -228,7 +166,7 @@ def _presence_names(
     """
     names: dict[int, TotalName] = {}
     apps: list[str] = []
-    for stage, _ in _trackers(graph):
+    for stage, _ in trackers_in(graph):
         app = min(stage.planned.applications)
         apps.append(app)
         names[stage.index] = TotalName(graph.camera, app, str(apps.count(app)), stage.planned.kind)
@@ -238,8 +176,3 @@ def _presence_names(
         if isinstance(counter.step, TrackCount) and counter.inputs[0] in names:
             names[counter.inputs[0]] = name
     return names
-
-
-def _trackers(graph: StageGraph) -> list[tuple[Stage, ByteTrack]]:
-    stages = graph.stages.values()
-    return [(stage, stage.step) for stage in stages if isinstance(stage.step, ByteTrack)]

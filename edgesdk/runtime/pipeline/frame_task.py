@@ -103,6 +103,11 @@ class FrameTask:
     output_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
     dropped_by: tuple[str, ...] = ()
 
+    @property
+    def has_tiles_left(self) -> bool:
+        """Returns whether a detector's search goes on after this frame."""
+        return any(frame.is_searching for frame in self.region_frames.values())
+
     def view_moves(self, app: str) -> bool:
         """Returns whether the counting of *app* is suspended, because the whole view moves."""
         if not self.contexts:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -251,6 +251,14 @@ def is_rescored(provenance: Sequence[Provenance]) -> bool:
     return any("+" in (entry.card or "") for entry in provenance)
 
 
+def head_digest(provenance: Sequence[Provenance]) -> str:
+    """Returns the digest of the score head that last changed a value; empty if none has."""
+    for entry in provenance:
+        if is_rescored([entry]):
+            return str(entry.card).rpartition("+")[2]
+    return ""
+
+
 class _CachedHeads(NamedTuple):
     """Holds the content of one camera's file: its adapted *models*, by card digest."""
 
@@ -262,16 +270,18 @@ class _CachedHeads(NamedTuple):
 class ScoreHeads:
     """Holds the score heads of all cameras. Owned by the dispatcher.
 
-    A changed file takes effect within two seconds.
+    A changed file takes effect within two seconds. *names* has the own name of each camera that
+    runs under another, as recordings do under that of their folder.
     """
 
-    def __init__(self, state: Path) -> None:
+    def __init__(self, state: Path, names: Mapping[str, str] | None = None) -> None:
         self._state = state
+        self._names = names or {}
         self._cache: dict[str, _CachedHeads] = {}  # by camera
 
     def adapted(self, camera: str, planned: PlannedOperator) -> AdaptedModel | None:
         """Returns the heads of *planned*'s model on *camera*; None if it was never adapted."""
-        models = self._models_of(camera)
+        models = self._models_of(self._names.get(camera, camera))
         return models.get(str(planned.card_digest)) if models else None
 
     def _models_of(self, camera: str) -> dict[str, AdaptedModel]:

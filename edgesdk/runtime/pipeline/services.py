@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Protocol
 
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -92,6 +93,41 @@ class FrameHistory(Protocol):
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None: ...
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None: ...
     def close(self) -> None: ...
+
+
+class Start(Enum):
+    """Says how an incarnation began for a camera's trackers and counters."""
+
+    RECONNECTION = auto()
+    """They went on."""
+    RESTART = auto()
+    """They began anew, and knew from the stored totals how many objects had been in view."""
+    RESTART_WITHOUT_TOTALS = auto()
+
+
+class Replay:
+    """Describes recorded frames. A :class:`FrameHistory` inherits it if its frames are not live."""
+
+    def is_blank(self, camera: str, info: FrameInfo) -> bool:
+        """Returns whether the frame was not decoded, because all of its values are stored."""
+        return False
+
+    def value_key(self, camera: str, operator: str, info: FrameInfo) -> str:
+        """Returns the key of the frame's value of *operator* with the camera's present update."""
+        return operator
+
+    def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
+        """Returns what happened live between two frames of different incarnations."""
+        return Start.RECONNECTION
+
+    def rotation(self, camera: str, info: FrameInfo) -> int:
+        """Returns the clockwise degrees that turn the frame into the camera's present view."""
+        return 0
+
+
+def replay_of(history: object) -> Replay | None:
+    """Returns *history* if its frames are recorded ones."""
+    return history if isinstance(history, Replay) else None
 
 
 @dataclass(frozen=True, slots=True)

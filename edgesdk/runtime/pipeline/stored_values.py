@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.pipeline.score_heads import is_rescored
+from edgesdk.runtime.pipeline.services import replay_of
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class StoredValues:
         if history is None:
             return None
         camera = self._graph.camera
-        key = self._key(stage, executing_stage)
+        key = self._key(stage, executing_stage, info)
 
         stored = history.value(camera, key, info, count)
         if stage.planned.exact and (stored is None or is_rescored(stored.provenance)):
@@ -69,7 +70,7 @@ class StoredValues:
         # A backbone's tensors are not stored, so it must run unless all of its heads are stored.
         if stored:
             for head in self._graph.heads.get(stage.index, ()):
-                if history.value(camera, head.planned.id, info, count) is None:
+                if history.value(camera, self._present_key(head, head, info), info, count) is None:
                     return None
         return stored
 
@@ -86,7 +87,7 @@ class StoredValues:
         if history is None:
             return
 
-        key = self._key(stage, executing_stage)
+        key = self._key(stage, executing_stage, info)
         if stage.index in self._graph.heads:
             values = [None] * len(values)
         elif stage.planned.exact and self.is_adapted(stage):
@@ -97,6 +98,13 @@ class StoredValues:
         """Returns the node's history, or None for a custom operator or private values."""
         return None if stage.own or stage.planned.is_private else self._services.history
 
-    def _key(self, stage: Stage, executing_stage: Stage) -> str:
+    def _key(self, stage: Stage, executing_stage: Stage, info: FrameInfo) -> str:
         suffix = _BACKBONE_SUFFIX if stage.index in self._graph.heads else ""
-        return executing_stage.planned.id + suffix
+        return self._present_key(stage, executing_stage, info) + suffix
+
+    def _present_key(self, stage: Stage, executing_stage: Stage, info: FrameInfo) -> str:
+        """Returns the operator's id, unless a recorded frame had another update when live."""
+        replay = replay_of(self._services.history)
+        if replay is not None and not stage.planned.exact:
+            return replay.value_key(self._graph.camera, executing_stage.planned.id, info)
+        return executing_stage.planned.id

@@ -2,25 +2,33 @@
 
 import json
 import shutil
+import sqlite3
+from contextlib import closing
 from datetime import datetime
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import typer
 from typer.testing import CliRunner
 
+from edgesdk.capture.readers.geometry import TAG_KEY, CameraGeometry
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE
 from edgesdk.cli import recount
 from edgesdk.cli.counts import counts
 from edgesdk.cli.replay import Span, run_over
 from edgesdk.config import load_config
-from edgesdk.errors import UsageError
+from edgesdk.errors import ModelNotFound, UsageError
 from edgesdk.history.replay.configured import configured_applications
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.store.values import KeptValue, write_values
-from edgesdk.runtime.pipeline.counting import VIEW_MOVES_KEY
-from tests.history.corrections.yard import PERSON, POSTER, START, Yard, image_of
-from tests.history.scenes import record
+from edgesdk.history.store.values import VALUES_FILE, KeptValue, write_values
+from edgesdk.models import ModelRegistry
+from edgesdk.models.corrections.false_objects import FalseObject, colour_grid, tolerance_of
+from edgesdk.models.score_head import Corrections, ScoreHead
+from edgesdk.runtime.pipeline.score_heads import AdaptedModel, heads_file, write_heads
+from edgesdk.runtime.pipeline.tracking import VIEW_MOVES_KEY
+from tests.history.corrections.yard import PERSON, POSTER, POSTER_BOX, START, Yard, image_of
+from tests.history.scenes import SIZE, record
 from tests.history.stored import HOUR, SECOND
 
 pytestmark = pytest.mark.slow
@@ -58,10 +66,17 @@ def analysed(tmp_path_factory):
         ).parent
     record(hour.parents[1], START + HOUR - 2 * SECOND, 4, draw=lambda _: image_of([POSTER], 0))
 
-    config = load_config(yard.folder / "node.toml")
-    span = Span(Archive(yard.folder / "history"), START, START + 2 * HOUR)
-    run_over(span, configured_applications(config, span, []), [], out=hour / "yard.jsonl")
+    run_from(yard.folder, hour / "yard.jsonl")
     return yard.folder
+
+
+def run_from(folder, out):
+    """Returns the inferences of a run over the recordings, and its last outputs."""
+    config = load_config(folder / "node.toml")
+    span = Span(Archive(folder / "history"), START, START + 2 * HOUR)
+    node = run_over(span, configured_applications(config, span, []), [], out=out, config=config)
+    outputs = json.loads(out.read_text().splitlines()[-1])["outputs"]
+    return sum(node.summary().inferences.values()), outputs
 
 
 @pytest.fixture
@@ -178,3 +193,150 @@ def test_time_without_video_is_marked_and_names_its_node(folder, monkeypatch):
 def test_an_unknown_name_is_an_error(folder, option):
     with pytest.raises(UsageError, match=r"there is no line or zone.*'typo'"):
         printed(folder, "--recompute", option, "typo")
+
+
+def notes(folder):
+    return json.loads(printed(folder, "--json", "--recompute"))["notes"]
+
+
+def edit_values(folder, sql):
+    for file in folder.rglob(VALUES_FILE):
+        with closing(sqlite3.connect(file)) as database, database:
+            database.execute(sql)
+
+
+def test_an_occupant_from_before_an_outage_of_days_does_not_enter(folder):
+    later = START + 72 * HOUR
+    moved_poster = np.roll(image_of([POSTER], 0), (28, -28), (0, 1))
+    hour = record(folder / "history/yard", later, 2, draw=lambda _: moved_poster).parent
+    rows = np.fromfile(hour / FRAMES_FILE, FRAME_ROW)
+    rows["incarnation"] = 2
+    rows["sequence"] = 1 + np.arange(len(rows))
+    rows.tofile(hour / FRAMES_FILE)
+    day = datetime.fromtimestamp(later // SECOND).date()
+    assert totals(folder, "--recompute", "--from", day, "--to", day) == {"gate": 0, "wall": 0}
+
+
+def test_the_seconds_before_a_crash_are_analysed_again(folder, monkeypatch):
+    first_lost = (START + 301 * SECOND) // 10**8
+    for table in ("vals", "gates"):
+        edit_values(folder, f"DELETE FROM {table} WHERE sequence >= {first_lost}")
+    for index in folder.rglob(FRAMES_FILE):  # the video of the poster is from after the crash
+        rows = np.fromfile(index, FRAME_ROW)
+        rows[rows["utc_ns"] < START + 400 * SECOND].tofile(index)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(recount, "run_over", fail_to_load)
+        (note,) = notes(folder)
+    assert note.startswith("yard is not counted between")
+    assert totals(folder, "--recompute")["gate"] == 2
+
+
+def fail_to_load(*arguments, **options):
+    raise ModelNotFound("no runtime")
+
+
+def set_rotate(folder, degrees):
+    edit(folder, '"synthetic:"', f'"rtsp://127.0.0.1:1/?edge.rotate={degrees}&edge.aspect=16:9"')
+
+
+def crossings(folder, *options):
+    total = counters(folder, *options)["gate"]["total"]
+    return total["in"], total["out"]
+
+
+@pytest.mark.parametrize(
+    ("degrees", "line"),
+    [
+        (0, [[0.5, 0.1], [0.5, 0.8]]),
+        (90, [[0.9, 0.5], [0.2, 0.5]]),
+        (180, [[0.5, 0.9], [0.5, 0.2]]),
+        (270, [[0.1, 0.5], [0.8, 0.5]]),
+    ],
+)
+def test_a_line_that_is_redrawn_after_rotating_counts_the_same(folder, degrees, line):
+    set_rotate(folder, degrees)
+    edit(folder, "[[0.7, 0], [0.7, 1]]", str(line))
+    assert crossings(folder, "--recompute") == crossings(folder)
+    assert ["another rotation" in note for note in notes(folder)] == [True] * bool(degrees)
+
+
+def test_a_run_rotates_ignored_areas_too_and_keeps_the_recorded_boxes(folder):
+    _, before = run_from(folder, folder / "before.jsonl")
+    set_rotate(folder, 90)
+    edit(folder, ZONE, "ignore = { sky = [[0.9, 0], [1, 0], [1, 1], [0.9, 1]] }")
+    _, outputs = run_from(folder, folder / "sky.jsonl")
+    assert outputs["tracks"] == before["tracks"]
+
+    edit(folder, "[[0.9, 0], [1, 0], [1, 1], [0.9, 1]]", "[[0, 0.5], [1, 0.5], [1, 0.7], [0, 0.7]]")
+    _, outputs = run_from(folder, folder / "wall.jsonl")
+    assert outputs["tracks"]["items"] == []
+
+
+@pytest.mark.parametrize("is_remounted", [False, True])
+def test_a_rotation_that_keeps_the_view_moves_no_line(folder, is_remounted):
+    landscape = np.zeros((SIZE[1], SIZE[0], 3), np.uint8)
+    landscape[:50] = 150
+    camera = folder / "history/yard"
+    record(camera, START + 30 * HOUR, 1, draw=lambda _: landscape)
+    sent = landscape[::-1, ::-1].copy() if is_remounted else landscape
+    tags = {TAG_KEY: CameraGeometry(180).tag}
+    record(camera, START + 31 * HOUR, 1, draw=lambda _: sent, tags=tags, incarnation=2)
+    set_rotate(folder, 180)
+
+    stored = crossings(folder)
+    assert crossings(folder, "--recompute") == (stored if is_remounted else stored[::-1])
+
+
+def test_raw_frames_that_were_rotated_before_recording_move_no_line(folder):
+    edit(folder, '"synthetic:"', '"v4l2:/dev/video0?rotate=180"')
+    assert crossings(folder, "--recompute") == crossings(folder)
+
+
+def set_update(folder, *boxes):
+    """Makes the camera's update remove what *boxes* show in a frame with the poster."""
+    examples = []
+    for box in boxes:
+        fractions = np.array(box) / (SIZE * 2)
+        grid = colour_grid(image_of([POSTER], 0), fractions)
+        fields = {"box": tuple(fractions.tolist()), "grids": (grid,), "label": "person"}
+        examples.append(FalseObject(mark="1", event="1", tolerance=tolerance_of(grid), **fields))
+
+    corrections = Corrections(false_objects=tuple(examples))
+    head = ScoreHead(seen_ns=1, mean=(), spread=(), weights={}, corrections=corrections)
+    card = ModelRegistry(folder / "cache").resolve(str(folder / "mock.toml"))
+    model = AdaptedModel(name=card.name)
+    write_heads(folder / "state", "yard", card.digest, model.accept(head) if boxes else model)
+
+
+def test_an_update_removes_false_objects_from_the_past_without_inference(folder):
+    why_before = Yard.why(SimpleNamespace(folder=folder), 60)
+    set_update(folder, POSTER_BOX)
+    inferences, outputs = run_from(folder, folder / "again.jsonl")
+    assert (inferences, outputs["wall"]["total"]) == (0, 2)
+    assert totals(folder, "--recompute") == {"gate": 2, "wall": 2}
+    assert notes(folder) == []
+
+    assert totals(folder) == {"gate": 2, "wall": 3}
+    assert Yard.why(SimpleNamespace(folder=folder), 60) == why_before
+    set_update(folder)
+    assert totals(folder, "--recompute") == {"gate": 2, "wall": 3}
+
+
+def test_undoing_an_update_recovers_its_objects_from_the_video(folder, monkeypatch):
+    set_update(folder, POSTER_BOX)
+    edit_values(folder, "DELETE FROM vals")
+    assert totals(folder, "--recompute")["wall"] == 2
+
+    # Without the node's state, nothing says that the update was undone.
+    heads_file(folder / "state", "yard").unlink()
+    assert totals(folder, "--recompute")["wall"] == 2
+
+    set_update(folder)
+    with monkeypatch.context() as patch:
+        patch.setattr(recount, "run_over", fail_to_load)
+        (note,) = notes(folder)
+    assert note.startswith("yard is counted without its present update between")
+    assert totals(folder, "--recompute")["wall"] == 3
+    monkeypatch.delattr(recount, "run_over")
+    assert totals(folder, "--recompute")["wall"] == 3

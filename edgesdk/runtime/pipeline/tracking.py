@@ -1,0 +1,219 @@
+"""Runs a camera's built-in operators, and gives each counter the context of its tracker.
+
+Live frames and recorded ones take this same path. What a live run knows beyond the detections is
+stored like a gate's decisions, under the keys below, so that a recount sees the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.bytetrack import ByteTrack
+from edgesdk.graph.operators.count import TrackCount, ZoneCount
+from edgesdk.graph.operators.line_count import LineCount
+from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
+from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
+from edgesdk.graph.operators.view_motion import ViewMotion
+from edgesdk.runtime.pipeline.services import FrameHistory, Start, replay_of
+from edgesdk.values import Detections, Measurement
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.pipeline.stages import Stage, StageGraph
+
+VIEW_MOVES_KEY = "view moves"
+"""Stored for each frame whose view moves. The value is whether that is a pan."""
+SEARCHING_KEY = "searching"
+"""Stored for each frame after which a detector's search has tiles left."""
+RESTART_KEY = "tracks begin anew"
+"""Stored for each incarnation. It is false if only the source has reconnected."""
+NO_TOTALS_KEY = "no totals"
+"""Stored with a restart after which the counters know nothing of the objects before it."""
+
+CounterWithTotals = TrackCount | ZoneCount | LineCount
+
+# The operators, besides counters, whose parameters are positions or sizes in the frame.
+_POSITIONAL_KINDS = ("filter", "speed")
+_FULL_TURN = 360
+
+
+class TrackedFrame(Protocol):
+    """Describes a frame. *regions* is by detector, and *contexts* is filled in by tracker."""
+
+    @property
+    def info(self) -> FrameInfo: ...
+    @property
+    def regions(self) -> Mapping[int, Detections]: ...
+    @property
+    def contexts(self) -> dict[int, TrackContext]: ...
+    @property
+    def has_tiles_left(self) -> bool: ...
+
+
+class Tracking:
+    """Runs the built-in stages of *graph*, each on its frames in capture order. For one thread.
+
+    If *history* is a replay, trackers and counters begin anew wherever they did live.
+    *has_totals* is whether live counters continue from stored totals.
+    """
+
+    def __init__(
+        self, graph: StageGraph, history: FrameHistory | None, *, has_totals: bool = False
+    ) -> None:
+        self._graph = graph
+        self._history = history
+        self._replay = replay_of(history)
+        self._has_totals = has_totals
+        self._has_trackers = bool(trackers_in(graph))
+        self._incarnation: int | None = None
+
+        # By stage index, in a replay.
+        self._last_frames: dict[int, FrameInfo] = {}
+        self._occupants: dict[int, int] = {}
+
+        self._view_motions: dict[int, ViewMotion] = {}
+        """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
+        for stage in graph.stages.values():
+            tracker = graph.stages[stage.tracker].step if stage.tracker in graph.stages else None
+            if isinstance(tracker, ByteTrack) and not tracker.moving_camera:
+                self._view_motions[stage.tracker] = ViewMotion()
+
+    def take_over(self, previous: Tracking) -> None:
+        """Inherits from the pipeline that this one replaces. Call it after the stages have."""
+        self._incarnation = previous._incarnation
+        for stage, previous_stage in self._graph.common_stages(previous._graph):
+            if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
+                self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
+
+        # Events would join two objects that have the same id before and after a reload.
+        for stage, tracker in trackers_in(self._graph):
+            for previous_stage, previous_tracker in trackers_in(previous._graph):
+                if stage.planned.applications & previous_stage.planned.applications:
+                    tracker.continue_ids(previous_tracker)
+
+    def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
+        """Notes a new incarnation and the view's motion, before a frame enters *stages*."""
+        if self._has_trackers and self._replay is None and info.incarnation != self._incarnation:
+            is_restart = self._incarnation is None
+            self._keep(RESTART_KEY, info, is_restart)
+            if is_restart and not self._has_totals:
+                self._keep(NO_TOTALS_KEY, info, True)
+            self._incarnation = info.incarnation
+
+        if not self._view_motions:
+            return
+        # A recorded frame that was not decoded has the pixels of some earlier frame.
+        if self._replay is not None and self._replay.is_blank(self._graph.camera, info):
+            return
+        for stage in stages:
+            if stage.index in self._view_motions:
+                self._view_motions[stage.index].observe(view, info)
+
+    def run(self, stage: Stage, inputs: Sequence[Any], frame: TrackedFrame) -> Any:
+        """Runs a built-in *stage* on *frame*, and returns its value."""
+        if isinstance(stage.step, ByteTrack):
+            self._repeat_restart(stage, frame.info)
+            tracks = stage.run(inputs, frame.info)
+            frame.contexts[stage.index] = self._context(stage, tracks, frame)
+            return tracks
+        if stage.is_counter:
+            return self._count(stage, inputs[0], frame)
+
+        is_positional = not stage.own and stage.planned.kind in _POSITIONAL_KINDS
+        degrees = self._rotation(frame.info) if is_positional else 0
+        if not degrees:
+            return stage.run(inputs, frame.info)
+        return _run_rotated(stage, inputs[0], frame.info, degrees)
+
+    def _count(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> Measurement:
+        info = frame.info
+        context = frame.contexts.get(stage.tracker, NO_CONTEXT)
+        self._repeat_restart(stage, info)
+        if degrees := self._rotation(info):
+            tracks = rotated_detections(tracks, info, degrees)
+            context = rotated_context(context, info, degrees)
+            info = rotated_frame(info, degrees)
+
+        measurement: Measurement = stage.run([tracks], info, context)
+        self._occupants[stage.index] = measurement.fields.get("now", 0)
+        return measurement
+
+    def _rotation(self, info: FrameInfo) -> int:
+        return 0 if self._replay is None else self._replay.rotation(self._graph.camera, info)
+
+    def _repeat_restart(self, stage: Stage, info: FrameInfo) -> None:
+        """Starts a tracker or counter anew if the node did so before the recorded frame *info*.
+
+        Track ids and totals go on, because they belong to the whole replay.
+        """
+        if self._replay is None:
+            return
+        last_frame = self._last_frames.get(stage.index, info)
+        self._last_frames[stage.index] = info
+        if last_frame.incarnation == info.incarnation:
+            return
+        start = self._replay.start_between(self._graph.camera, last_frame, info)
+        if start is Start.RECONNECTION:
+            return
+
+        previous: Any = stage.step
+        stage.step = stage.planned.start()
+        if isinstance(stage.step, ByteTrack):
+            stage.step.continue_ids(previous)
+        if isinstance(stage.step, CounterWithTotals):
+            stage.step.totals = previous.totals
+        if isinstance(stage.step, TrackCount | ZoneCount) and start is Start.RESTART:
+            stage.step.counted_before.expect(self._occupants.get(stage.index, 0))
+
+    def _context(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> TrackContext:
+        """Returns the context of the tracker in *stage*, which has just returned *tracks*."""
+        assert isinstance(stage.step, ByteTrack)
+        context = stage.step.context
+        if self._is_searching(frame):
+            context = context._replace(is_searching=True)
+
+        view_motion = self._view_motions.get(stage.index)
+        if view_motion is None:
+            return context
+        if view_motion.moves(tracks.boxes, frame.info):
+            is_pan: bool | None = view_motion.is_pan
+            self._keep(VIEW_MOVES_KEY, frame.info, view_motion.is_pan)
+        else:
+            is_pan = self._stored(VIEW_MOVES_KEY, frame.info)
+        return context if is_pan is None else context._replace(view_moves=True, is_pan=is_pan)
+
+    def _is_searching(self, frame: TrackedFrame) -> bool:
+        """Returns whether *frame* is part of a search of the whole view."""
+        if frame.has_tiles_left:
+            self._keep(SEARCHING_KEY, frame.info, True)
+            return True
+        for index, regions in frame.regions.items():
+            always_has_tiles = self._graph.stages[index].planned.params["regions"] == "tiles"
+            if "tile" in regions.labels and not always_has_tiles:
+                return True
+        return bool(self._stored(SEARCHING_KEY, frame.info))
+
+    def _keep(self, key: str, info: FrameInfo, value: bool) -> None:
+        if self._history is not None:
+            self._history.keep_gate(self._graph.camera, key, info, value)
+
+    def _stored(self, key: str, info: FrameInfo) -> bool | None:
+        return None if self._history is None else self._history.gate(self._graph.camera, key, info)
+
+
+def _run_rotated(stage: Stage, detections: Detections, info: FrameInfo, degrees: int) -> Detections:
+    """Runs *stage* on rotated *detections*, and returns its own for the unrotated frame *info*."""
+    rotated_info = rotated_frame(info, degrees)
+    output = stage.run([rotated_detections(detections, info, degrees)], rotated_info)
+    output = rotated_detections(output, rotated_info, _FULL_TURN - degrees)
+    return replace(output, boxes=output.boxes.astype(np.float32))
+
+
+def trackers_in(graph: StageGraph) -> list[tuple[Stage, ByteTrack]]:
+    """Returns the built-in trackers of *graph*, each with its stage."""
+    stages = graph.stages.values()
+    return [(stage, stage.step) for stage in stages if isinstance(stage.step, ByteTrack)]
