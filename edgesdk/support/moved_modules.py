@@ -34,6 +34,7 @@ PATHS_IN_IDS = {
     "records": "support.records",
     "redaction": "support.redaction",
     "runtime.model_manager": "runtime.models.manager",
+    "runtime.pipeline.capture_times": "capture.policies.capture_times",
     "schemas": "cli.schemas",
     "snapshot": "support.snapshot",
     "toml": "support.toml",

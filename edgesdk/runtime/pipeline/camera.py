@@ -27,13 +27,13 @@ import numpy as np
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
+from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
 from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
-from edgesdk.runtime.pipeline.capture_times import CaptureTimeEstimator
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.runtime.pipeline.stages import StageGraph

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
+from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
 from edgesdk.core.ring import FrameProperties, PixelFormat
-from edgesdk.runtime.pipeline.capture_times import CaptureTimeEstimator
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 START, TO_UTC, PERIOD = 1000 * SECOND, 1_800_000_000 * SECOND, 40 * MILLISECOND
