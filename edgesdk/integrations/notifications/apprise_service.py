@@ -6,6 +6,8 @@ import hashlib
 import logging
 import os
 import re
+import sys
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -17,7 +19,7 @@ from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
 from edgesdk.support.files import memory_file
 
 if TYPE_CHECKING:
-    from apprise import AppriseResult
+    from apprise import AppriseResult, NotifyLogEntry
     from apprise.attachment.base import AttachBase
 
 Receipts = set[str]
@@ -29,6 +31,19 @@ _RECIPIENT_S = 2 * _ANSWER_S
 _UNANSWERED = re.compile(
     r"Read timed out|Connection (aborted|broken|unexpectedly closed)|error=504"
 )
+# The functions of urllib3 and smtplib that fail with the same texts before a message is sent.
+_SETUP_FUNCTIONS = frozenset({"connect", "ehlo", "starttls", "login"})
+
+
+class PartlyUnanswered(OutcomeUnknown):
+    """Some of a URL's services have not answered, and another certainly lacks the notification.
+
+    *silent* are the receipts with which a later attempt skips the former.
+    """
+
+    def __init__(self, message: str, silent: frozenset[str]) -> None:
+        super().__init__(message)
+        self.silent = silent
 
 
 class AppriseService:
@@ -72,6 +87,12 @@ class AppriseService:
         """
         from apprise import NotifyFormat
 
+        silent: set[str] = set()
+
+        def note_silence(entry: NotifyLogEntry, plugin: object) -> None:
+            if _UNANSWERED.search(entry.message) and not _is_handling_setup_error():
+                silent.update(one.service_receipt for one in checklists if one.plugin is plugin)
+
         checklists = [
             _Checklist(plugin, place, receipts) for place, plugin in enumerate(self._plugins)
         ]
@@ -83,23 +104,27 @@ class AppriseService:
             attach=image,
             timeout=_RECIPIENT_S * sum(map(len, self._plugins)),
             log_level=logging.DEBUG,
+            log_callback=note_silence,
         )
         if close_image and not result.timeout_count:  # or else a thread of Apprise may yet open it
             close_image()
 
         with result:
             if not result:
-                raise self._failure(result, checklists)
+                raise self._failure(result, checklists, frozenset(silent))
 
-    def _failure(self, result: AppriseResult, checklists: list[_Checklist]) -> WriterUnavailable:
+    def _failure(
+        self, result: AppriseResult, checklists: list[_Checklist], silent: frozenset[str]
+    ) -> WriterUnavailable:
         entries = list(result.logs())
         warnings = [entry.message for entry in entries if entry.level in ("WARNING", "ERROR")]
         reason = warnings[0] if warnings else "the service has not accepted the notification"
         if names := self._failing_recipients(checklists):
             reason = f"{names}: {reason}"
 
-        is_unanswered = any(_UNANSWERED.search(entry.message) for entry in entries)
-        if is_unanswered or result.timeout_count:
+        if 0 < len(silent) < result.failed_count and not result.timeout_count:
+            return PartlyUnanswered(reason, silent)
+        if silent or result.timeout_count:
             return OutcomeUnknown(reason)
         return WriterUnavailable(reason)
 
@@ -123,14 +148,16 @@ class _Checklist:
     """Replaces the record of delivered parts that *plugin* keeps for the retries within one call.
 
     A plugin asks for each recipient before it sends, and marks it afterwards. With *receipts* as
-    the record, a later call skips that recipient too.
+    the record, a later call skips that recipient too. *service_receipt* stands for all recipients.
     """
 
     def __init__(self, plugin: Any, place: int, receipts: Receipts) -> None:
+        self.plugin = plugin
         self._plugin_id = place, plugin.url_id()
         self._receipts = receipts
         self._piece = 0  # of a long message that is split
         self._keys: dict[str, object] = {}  # by receipt
+        self.service_receipt = self._receipt(object(), per_message=True)
         plugin.is_delivered = self._is_delivered
         plugin.mark_delivered = self._mark_delivered
 
@@ -143,7 +170,7 @@ class _Checklist:
             self._piece += 1
         receipt = self._receipt(key, per_message)
         self._keys[receipt] = key
-        return receipt in self._receipts
+        return receipt in self._receipts or self.service_receipt in self._receipts
 
     def _mark_delivered(self, key: object, per_message: bool = False) -> None:
         self._receipts.add(self._receipt(key, per_message))
@@ -153,6 +180,17 @@ class _Checklist:
         name = "" if type(key) is object else repr(key)
         part = self._plugin_id, None if per_message else self._piece, name
         return hashlib.blake2b(repr(part).encode(), digest_size=8).hexdigest()
+
+
+def _is_handling_setup_error() -> bool:
+    """Returns whether the exception that a plugin is logging arose while it was connecting."""
+    error = sys.exc_info()[1]
+    while error is not None:
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            if frame.f_code.co_name in _SETUP_FUNCTIONS:
+                return True
+        error = error.__context__
+    return False
 
 
 def _offset_in(url: str, key: object) -> int | None:

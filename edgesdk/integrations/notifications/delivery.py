@@ -13,7 +13,11 @@ from urllib.parse import unquote
 import msgspec
 
 from edgesdk.errors import ConfigError, UsageError, without_traceback
-from edgesdk.integrations.notifications.apprise_service import AppriseService, Receipts
+from edgesdk.integrations.notifications.apprise_service import (
+    AppriseService,
+    PartlyUnanswered,
+    Receipts,
+)
 from edgesdk.integrations.notifications.message import Notification, summary_of
 from edgesdk.sinks.base import DeliveryReport, OutcomeUnknown, RecordWriter, WriterUnavailable
 from edgesdk.sinks.outbox import OutboxEntry, OutboxLimits
@@ -28,9 +32,11 @@ BACKLOG = OutboxLimits(records=1000, bytes=32 << 20)
 _MAX_BURST = 5  # more waiting notifications than this are sent as one
 _MIN_SECRET_LENGTH = 4
 # Each attempt without an answer may have delivered a copy. The pauses before the second and the
-# third attempt count from the service's latest silence, and outlast its restart.
-_UNANSWERED_PAUSES_S = (10.0, 60.0)
+# third attempt count from the service's latest silence. The last one outlasts an outage
+# behind a proxy, and ends early when the service accepts another message.
+_UNANSWERED_PAUSES_S = (10.0, 900.0)
 _MAX_UNANSWERED = len(_UNANSWERED_PAUSES_S) + 1
+_GIVEN_UP = f"{_MAX_UNANSWERED} attempts had no answer, but may have arrived"
 _RELAY_AFTER_S = 20.0  # a brief failure must not move a camera
 _DOWN_MEMORY_S = 300.0  # once a peer has sent the backlog, no attempt can show the outage's end
 
@@ -45,10 +51,12 @@ class Unsent(NamedTuple):
 
 class _Progress(NamedTuple):
     """Holds the *receipts* of a notification that has failed, and counts its *unanswered* attempts,
-    alone or in a summary, by this node or a peer."""
+    alone or in a summary, by this node or a peer. *silent* is that of PartlyUnanswered, for as long
+    as another service lacks the notification."""
 
     receipts: frozenset[str] = frozenset()
     unanswered: int = 0
+    silent: frozenset[str] = frozenset()
 
     @property
     def has_spare_attempt(self) -> bool:
@@ -127,7 +135,7 @@ class NotificationWriter(RecordWriter):
                 continue
             notification = self._texts.get(entry.id) or _decode(entry)
             texts[entry.id] = msgspec.structs.replace(notification, jpeg=None)
-            receipts, unanswered = progress_by_id.get(entry.id, _Progress())
+            receipts, unanswered, _ = progress_by_id.get(entry.id, _Progress())
             if entry.id in in_flight:
                 unanswered += 1
             unsent.append(Unsent(texts[entry.id], receipts, unanswered))
@@ -141,7 +149,10 @@ class NotificationWriter(RecordWriter):
             del self._progress[discarded]
 
         report = DeliveryReport()
-        for group in self._groups(self._due(entries)):
+        due = self._due(entries)
+        for group in self._held_groups(entries, due):
+            self._attempt_without_silent(group, report)
+        for group in self._groups(due):
             self._attempt(group, report)
             if self._progress.get(group[-1].id) == _Progress():
                 break  # it has certainly reached nobody, so the later ones join it
@@ -149,6 +160,7 @@ class NotificationWriter(RecordWriter):
 
         if self._progress and report.away is None:
             pause_s = min(map(self._due_s, self._progress.values())) - loop_time()
+            pause_s = min(pause_s, _UNANSWERED_PAUSES_S[0])  # other services may return sooner
             report.away = WriterUnavailable(self._failure, max(0.0, pause_s))
         return report
 
@@ -183,6 +195,34 @@ class NotificationWriter(RecordWriter):
         if len(for_all) > _MAX_BURST or any(entry.id in self._progress for entry in for_all):
             return [*by_receipts.values(), for_all]
         return [*by_receipts.values(), *([entry] for entry in for_all)]
+
+    def _held_groups(
+        self, entries: Sequence[OutboxEntry], due: list[OutboxEntry]
+    ) -> list[list[OutboxEntry]]:
+        """Groups the entries that wait for a silent service, and that another service lacks."""
+        due_ids = {entry.id for entry in due}
+        by_progress: dict[_Progress, list[OutboxEntry]] = {}
+        for entry in entries:
+            progress = self._progress_of(entry)
+            if progress.silent and entry.id not in due_ids:
+                by_progress.setdefault(progress, []).append(entry)
+        return list(by_progress.values())
+
+    def _attempt_without_silent(self, group: list[OutboxEntry], report: DeliveryReport) -> None:
+        """Sends *group* to the other services, which need not wait for the silent ones."""
+        progress = self._progress_of(group[-1])
+        skipped = progress.silent - progress.receipts
+        receipts = set(progress.receipts | skipped)
+        try:
+            self.send(_summary(group), receipts)
+        except WriterUnavailable as error:
+            self._note_failure(group, receipts - skipped, error)
+            return
+
+        for entry in group:
+            self._progress[entry.id] = _Progress(frozenset(receipts - skipped), progress.unanswered)
+        if not skipped:
+            self._end(group, "", report)
 
     def _attempt(self, group: list[OutboxEntry], report: DeliveryReport) -> None:
         """Sends *group* as one message, and adds the outcome to *report*."""
@@ -242,19 +282,34 @@ class NotificationWriter(RecordWriter):
         self, group: list[OutboxEntry], receipts: Receipts, error: WriterUnavailable
     ) -> None:
         self._failure = str(error)
+        abandoned = []
         for entry in group:
-            unanswered = self._progress_of(entry).unanswered
-            if isinstance(error, OutcomeUnknown):
-                unanswered += 1
-            self._progress[entry.id] = _Progress(frozenset(receipts), unanswered)
+            progress = self._progress_of(entry)._replace(receipts=frozenset(receipts))
+            if isinstance(error, PartlyUnanswered) and not progress.has_spare_attempt:
+                # The silent services have had the last attempt, which the others keep.
+                progress = _Progress(error.silent | receipts, progress.unanswered, error.silent)
+                abandoned.append(entry)
+            elif isinstance(error, PartlyUnanswered):
+                silent = progress.silent | error.silent
+                progress = _Progress(progress.receipts, progress.unanswered + 1, silent)
+            elif isinstance(error, OutcomeUnknown):
+                progress = _Progress(progress.receipts, progress.unanswered + 1)
+            self._progress[entry.id] = progress
+
+        if abandoned:
+            self._warn_of_giving_up(
+                abandoned, f"{_GIVEN_UP}; the URL's other services still get them"
+            )
 
     def _give_up_exhausted(self, entries: Sequence[OutboxEntry], report: DeliveryReport) -> None:
         exhausted = [one for one in entries if self._progress_of(one).unanswered >= _MAX_UNANSWERED]
         if not exhausted:
             return
 
-        reason = f"{_MAX_UNANSWERED} attempts had no answer, but may have arrived"
-        self._end(exhausted, reason, report)
+        self._end(exhausted, _GIVEN_UP, report)
+        self._warn_of_giving_up(exhausted, _GIVEN_UP)
+
+    def _warn_of_giving_up(self, exhausted: list[OutboxEntry], reason: str) -> None:
         log.warning(
             "notifications.%s: giving up on %d message(s) since %s: %s; check that the service "
             "answers its requests",

@@ -2,6 +2,7 @@
 
 import http.server
 import json
+import socket
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
@@ -183,7 +184,7 @@ def test_a_long_outage_without_answers_ends_in_one_summary(service, rule_for, ur
     assert len(attempts) <= 2 * 8
 
     service.status = lambda topic, body: 200
-    rule.retry_for(20)
+    rule.retry_for(900)
     ((_, summary),) = service.taken
     assert b"7 earlier" in summary
     assert (rule.waiting, rule.refusals) == ([], [])
@@ -199,7 +200,7 @@ def test_an_unanswered_message_is_sent_three_times(service, rule_for, url, jpeg,
     rule.notify("first", jpeg)
     rule.retry_for(pause_s)
     rule.notify("second", jpeg)
-    rule.retry_for(600)
+    rule.retry_for(1000)
     assert len(attempts) <= 6
     if jpeg is None or url.startswith("http"):  # ntfy takes the text of an image in its URL
         assert sum(b"first" in body for body in attempts) == 3
@@ -217,10 +218,77 @@ def test_a_message_that_cannot_have_arrived_keeps_its_last_attempt(service, rule
     rule.notify("alarm")
     rule.retry_for(10)
     service.status = lambda topic, body: 503
+    advance_loop_time(900)
     rule.retry_for(300)
     service.status = lambda topic, body: 200
     rule.retry()
     assert (len(service.taken), rule.refusals) == (1, [])
+
+
+@pytest.mark.parametrize(
+    "url", ["ntfys://127.0.0.1:{}/a?mode=private&cto=0.05&rto=0.05", "https://127.0.0.1:{}/a"]
+)
+def test_a_hanging_tls_handshake_uses_no_attempt(rule_for, url, monkeypatch):
+    monkeypatch.setattr(webhook, "_CONNECT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        rule = rule_for(url.format(listener.getsockname()[1]))
+        rule.notify("alarm")
+    assert [one.unanswered for one in rule.writer.unsent(rule.waiting)] == [0]
+
+
+@pytest.mark.parametrize(
+    ("replies", "unanswered"), [((), 0), ((220,), 0), ((220, 250, 250, 250, 354), 1)]
+)
+def test_a_mail_uses_an_attempt_only_once_it_is_sent(rule_for, replies, unanswered):
+    def reply_and_hang_up():
+        connection, _ = listener.accept()
+        with connection:
+            for code in replies:
+                connection.sendall(b"%d mock\r\n" % code)
+                connection.recv(65536)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=reply_and_hang_up, daemon=True).start()
+        port = listener.getsockname()[1]
+        rule = rule_for(f"mailto://127.0.0.1:{port}?from=a@example.com&to=b@example.com")
+        rule.notify("alarm")
+    assert [one.unanswered for one in rule.writer.unsent(rule.waiting)] == [unanswered]
+
+
+@pytest.mark.parametrize("outage_s", [30, 2000])
+def test_a_silent_service_does_not_cost_another_its_message(service, rule_for, outage_s):
+    asked = []
+    statuses = {"bell": 0, "owner": 503}
+    service.status = lambda topic, body: asked.append(topic) or statuses[topic]
+    rule = rule_for("json://{0}/bell, ntfy://{0}/owner?mode=private")
+    rule.notify("alarm")
+    for _ in range(4):
+        advance_loop_time(outage_s / 4)
+        rule.retry()
+
+    statuses["owner"] = 200
+    rule.retry()
+    assert service.messages("owner") == ["alarm"]
+
+    rule.retry_for(1000)
+    assert (asked.count("bell"), len(service.taken), rule.waiting) == (3, 1, [])
+
+
+@pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
+@pytest.mark.parametrize("status", [0, 504])
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_the_last_attempt_outlasts_an_outage(service, rule_for, url, status, has_successor):
+    service.status = lambda topic, body: status
+    rule = rule_for(url)
+    rule.notify("alarm")
+    rule.retry_for(600)
+
+    service.status = lambda topic, body: 200
+    if has_successor:
+        rule.notify("later")
+    rule.retry_for(10 if has_successor else 400)
+    assert sum(b"alarm" in body for _, body in service.taken) == 1
+    assert (rule.waiting, rule.refusals) == ([], [])
 
 
 def test_silent_peers_use_up_all_attempts_but_the_last(service, rule_for, monkeypatch):
