@@ -33,6 +33,10 @@ _PASSING_SLOW_FRAMES = 8
 """This many of them may be slow without being lasting overload."""
 _PASSING_BUSY_NS = 10 * SECOND
 """An operator that has kept up before gets this long to catch up, however many frames are slow."""
+_LONGEST_BURST_NS = 30 * SECOND
+"""One that is behind for longer is overloaded, however few of its frames are slow."""
+_RELAPSE_NS = 2 * SECOND
+"""An overload goes on if the thread is busy again this soon, and falls behind."""
 _WARM_UP_CALLS = 5
 """An operator that is slow on every frame from its start gets this many calls to warm up."""
 
@@ -70,6 +74,7 @@ class _BusyPeriod:
     started_ns: int
     has_kept_up: bool
     """Whether the thread has had an earlier period, and the last one was without overload."""
+    is_relapse: bool
     arrivals: int = 1
     """The frames that were offered to the thread, whether it had room for them or not."""
     last_arrival_ns: int = 0
@@ -97,12 +102,17 @@ class _BusyPeriod:
 
     def shows_lasting_overload(self, now_ns: int) -> bool:
         """Returns whether frames keep arriving faster than the thread finishes them."""
+        if self.is_relapse:
+            return True
+
         busy_ns = now_ns - self.started_ns
         interval_ns = busy_ns // self.arrivals
         usual_ns = self.usual_frame_time_ns()
         has_burst_ended = now_ns - self.last_arrival_ns > usual_ns
         if usual_ns <= interval_ns or has_burst_ended:
             return False
+        if busy_ns > _LONGEST_BURST_NS:
+            return True
 
         slow_frames = sum(time_ns > interval_ns for time_ns in self.frame_times_ns.values())
         is_often_slow = slow_frames > _PASSING_SLOW_FRAMES
@@ -128,6 +138,7 @@ class _OperatorThread:
     busy: _BusyPeriod | None = None
     """None while it is idle."""
     has_kept_up: bool = False
+    relapse_until_ns: int = 0
     current_key: int = -1
     """The frame of its latest call."""
     newest_key: int = -1
@@ -228,7 +239,9 @@ class OperatorBacklog:
             return False
 
         # On an idle thread, the admission or the previous call has just set that time.
-        thread.busy = _BusyPeriod(thread.last_progress_ns, thread.has_kept_up)
+        started_ns = thread.last_progress_ns
+        is_relapse = started_ns < thread.relapse_until_ns
+        thread.busy = _BusyPeriod(started_ns, thread.has_kept_up, is_relapse)
         thread.current_key = task.key
         return True
 
@@ -258,6 +271,8 @@ class OperatorBacklog:
 
         thread.busy = None
         thread.has_kept_up = not busy.is_overloaded
+        if busy.is_overloaded:
+            thread.relapse_until_ns = now_ns + _RELAPSE_NS
         return None
 
     def take_dropped(self) -> list[tuple[FrameTask, Stage]]:

@@ -114,6 +114,11 @@ def test_an_operator_that_becomes_slow_for_good_gets_recent_frames(states_of):
     assert "ok" in states[130:]
 
 
+def test_an_operator_whose_few_slow_calls_overload_it_gets_recent_frames(states_of):
+    states = states_of(itertools.cycle([1] * 4 + [1500]), frames=700)
+    assert states[400:].count("ok") > states[400:].count("late")
+
+
 def test_the_backlog_of_a_call_that_hangs_is_bounded(states_of):
     states = states_of([150, 60_000])
     assert len(states) - states.count("dropped") <= MAX_BACKLOG + 1
