@@ -63,6 +63,11 @@ def test_a_udp_connection_ends_only_when_tcp_works_again():
             camera.tcp_status = None
             with pytest.raises(CaptureError, match="back to TCP"):
                 wait_for(lambda: next(frames) is None, "the end of UDP", skip_s=600)
+
+        camera.tcp_status = 500  # as if the probe had taken its only TCP session
+        with connect(url) as reader:
+            assert reader._demuxer._tcp_probe is None
+        camera.tcp_status = None
         with connect(url) as reader:
             assert not reader.is_udp_fallback
 

@@ -11,7 +11,7 @@ from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_with_udp_fallback
 from edgesdk.capture.readers.receiver import Receiver
-from edgesdk.capture.readers.tcp_probe import TcpProbe
+from edgesdk.capture.readers.tcp_probe import TcpProbe, probed_locations
 from edgesdk.capture.source import Kind, Source
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
@@ -54,11 +54,14 @@ class Demuxer:
             source, self._hls, sleep=sleep, on_doubt=partial(self._start_tcp_probe, source)
         )
         self.is_udp_fallback = self._source.transport != source.transport
+        if not self.is_udp_fallback:
+            probed_locations.discard(source.location)
         self.is_real_time = source.live and not self._is_http_file()
 
     def _start_tcp_probe(self, source: Source) -> None:
-        self._tcp_probe = TcpProbe(source)
-        self._tcp_probe.start()
+        if source.location not in probed_locations:
+            self._tcp_probe = TcpProbe(source)
+            self._tcp_probe.start()
 
     def _is_http_file(self) -> bool:
         if self._source.kind is not Kind.HTTP:

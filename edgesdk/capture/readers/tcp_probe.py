@@ -17,9 +17,13 @@ from edgesdk.support.backoff import backoff_delay
 _FIRST_PAUSE_S = 8.0
 _LONGEST_PAUSE_S = 600.0
 
+probed_locations: set[str] = set()
+"""The streams that were probed, and have not had TCP since. Their later connections get no probe,
+since one may have ended the connection, or have taken the camera's only TCP session."""
+
 
 class TcpProbe:
-    """Requests *source* on a second connection from time to time, which costs the first no frame.
+    """Requests *source* on a second connection from time to time.
 
     Attributes:
         succeeded: Set once video has arrived over TCP.
@@ -45,6 +49,7 @@ class TcpProbe:
 def _probe(source: Source, succeeded: threading.Event) -> None:
     import av
 
+    probed_locations.add(source.location)
     with suppress(CaptureError, av.error.FFmpegError), open_container(source) as container:
         if any(packet.size for packet in container.demux()):
             succeeded.set()
