@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -189,12 +190,15 @@ class _Recounter:
     ) -> None:
         """Analyses the last seconds before each crash again, and notes where that fails."""
         for hour in self._hours(folder, self._spans):
-            for gap in counting.crash_gaps(hour, self._settled_us):
-                if reason := self._try_to_run(plan, folder, [gap], complete=True):
-                    self.notes.append(
-                        f"{recount.camera} is not counted {_period_text([gap])}, because the node "
-                        f"ended before it had stored these detections: {reason}"
-                    )
+            gaps = counting.crash_gaps(hour, self._settled_us)
+            if not gaps:
+                continue
+            reason = self._try_to_run(plan, folder, gaps, complete=True)
+            if reason:
+                self.notes.append(
+                    f"{recount.camera} lacks some seconds {_period_text(gaps)}, because the node "
+                    f"ended before it had stored their detections: {reason}"
+                )
 
     def _apply_update(
         self, recount: CameraRecount, plan: ExecutionPlan, folder: str, counting: StoredCounting
@@ -216,7 +220,7 @@ class _Recounter:
         )
         reason = self._try_to_run(plan, folder, _extents(spans, outdated), complete=False)
         if remaining := [part for span in spans for part in counting.outdated(span)]:
-            reason = reason or "the video is damaged, or the history cannot be written"
+            reason = reason or "the video is damaged, or the disk is full"
             self.notes.append(
                 f"{recount.camera} is counted without its present update "
                 f"{_period_text(remaining)}: {reason}"
@@ -290,6 +294,8 @@ class _Recounter:
         self, plan: ExecutionPlan, folder: str, spans: Sequence[TimeSpan], *, complete: bool
     ) -> str:
         """Runs *plan* over *spans*. Returns why that is impossible, as without a runtime."""
+        if not os.access(self._archive.root / folder, os.W_OK):
+            return "the history cannot be written"
         if reason := _obstacle(plan):
             return reason
         try:

@@ -156,7 +156,10 @@ def replay_notes(node: Node) -> list[str]:
     from edgesdk.history.replay.stored_history import ReplayHistory
 
     history = node.inference.history
-    return history.notes() if isinstance(history, ReplayHistory) else []
+    assert isinstance(history, ReplayHistory)
+    return history.notes(
+        {name for name, camera in node.summary().cameras.items() if camera.damaged}
+    )
 
 
 def print_notes(node: Node | None) -> None:

@@ -7,9 +7,12 @@ changed to keep the view as it was, as when the camera is mounted the other way 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,13 +24,16 @@ from edgesdk.errors import CaptureError
 from edgesdk.history.video.frames import file_of
 from edgesdk.history.video.reader import open_video, upright_pixels
 
+_Thumbnail = NDArray[Any]
+
 _QUARTER_TURN = 90
 _FULL_TURN = 360
-# Two frames show the same view if their thumbnails correlate this well, and clearly better than
-# after the rotation.
+# Two periods have the same view if some of their thumbnails correlate this well, and on average
+# clearly better than after the rotation.
 _THUMBNAIL_SIZE = 16, 16
 _MIN_CORRELATION = 0.5
 _MIN_ADVANTAGE = 0.2
+_SAMPLED_FILES = 4  # of a period, since the light changes
 
 
 class Rotations:
@@ -38,35 +44,42 @@ class Rotations:
     Attributes:
         degrees: The clockwise rotation that gives the present view, by incarnation.
         until_ns: The capture time of the last frame that needs one, or 0.
+        unknown_until_ns: The same for frames of a rotated camera whose option is not known.
     """
 
     def __init__(self, folder: Path, source: Source | None) -> None:
         self.degrees: dict[int, int] = {}
         self.until_ns = 0
+        self.unknown_until_ns = 0
         self._folder = folder
         self._source = source
-        self._degrees_by_option: dict[int, int] = {}
+        self._unknown: set[int] = set()
 
     def add(self, rows: NDArray[np.void]) -> None:
         """Examines the incarnations of *rows* (SELECTED_ROW). Each has one rotation throughout."""
-        incarnations, first_rows = np.unique(rows["incarnation"], return_index=True)
-        for incarnation, row in zip(incarnations.tolist(), rows[first_rows], strict=True):
+        for incarnation in np.unique(rows["incarnation"]).tolist():
+            own_rows = rows[rows["incarnation"] == incarnation]
             if incarnation not in self.degrees:
-                self.degrees[incarnation] = self._degrees_of(file_of(self._folder, row))
+                files = {file_of(self._folder, own_rows[i]) for i in _spread(len(own_rows))}
+                self._examine(incarnation, sorted(files))
+
+            last_ns = int(own_rows["utc_ns"].max())
             if self.degrees[incarnation]:
-                last_ns = rows["utc_ns"][rows["incarnation"] == incarnation].max()
-                self.until_ns = max(self.until_ns, int(last_ns))
+                self.until_ns = max(self.until_ns, last_ns)
+            elif incarnation in self._unknown and self._present_option:
+                self.unknown_until_ns = max(self.unknown_until_ns, last_ns)
 
-    def _degrees_of(self, file: Path) -> int:
-        option = self._option_of(file)
-        if option is None or option == self._present_option:
-            return 0
+    def _examine(self, incarnation: int, files: Sequence[Path]) -> None:
+        option = self._first_option(files)
+        if option is None:
+            self._unknown.add(incarnation)
+            option = self._present_option
 
-        if option not in self._degrees_by_option:
-            degrees = (self._present_option - option) % _FULL_TURN
-            has_kept_view = self._has_kept_view(file, option, degrees)
-            self._degrees_by_option[option] = 0 if has_kept_view else degrees
-        return self._degrees_by_option[option]
+        degrees = (self._present_option - option) % _FULL_TURN
+        self.degrees[incarnation] = 0 if not degrees or self._has_view(files, degrees) else degrees
+
+    def _first_option(self, files: Iterable[Path]) -> int | None:
+        return next((option for option in map(self._option_of, files) if option is not None), None)
 
     def _option_of(self, file: Path) -> int | None:
         """Returns the camera's ``rotate`` at the time of *file*; None if that is not known."""
@@ -83,32 +96,52 @@ class Rotations:
     def _present_option(self) -> int:
         if self._source is not None:
             return self._source.geometry.rotate
-        options = map(self._option_of, reversed(self._files))
-        return next((option for option in options if option is not None), 0)
+        return self._first_option(reversed(self._files[-_SAMPLED_FILES:])) or 0
 
     @cached_property
     def _files(self) -> list[Path]:
         videos = self._folder.glob("????-??-??/??/*.mp4")
         return sorted(file for file in videos if video_ms(file.name) is not None)
 
-    def _has_kept_view(self, file: Path, option: int, degrees: int) -> bool:
-        """Compares the last video that has the *option* of *file* with the first present one."""
-        files = self._files
-        start = bisect_left(files, file)
-        end = bisect_left(files, True, start, key=lambda other: self._option_of(other) != option)
-        present = bisect_left(
-            files, True, end, key=lambda other: self._option_of(other) == self._present_option
+    @cached_property
+    def _present_thumbnails(self) -> list[_Thumbnail]:
+        """Samples the later half of the video with the present option. The camera itself may have
+        been turned a little after the option was set."""
+        first = bisect_left(
+            self._files, True, key=lambda file: self._option_of(file) == self._present_option
         )
-        if present == len(files):
-            return False
+        files = self._files[(first + len(self._files)) // 2 :]
+        return _thumbnails(files[index] for index in _spread(len(files)))
 
-        earlier = _first_image(files[end - 1])
-        later = _first_image(files[present])
-        if earlier is None or later is None:
+    def _has_view(self, files: Sequence[Path], degrees: int) -> bool:
+        """Returns whether *files* show the present view as they are, and not after *degrees*."""
+        correlations = []
+        advantages = []
+        for earlier, present in product(_thumbnails(files), self._present_thumbnails):
+            rotated = np.rot90(earlier, -degrees // _QUARTER_TURN)
+            correlations.append(np.mean(earlier * present))
+            advantages.append(correlations[-1] - np.mean(rotated * present))
+        if max(correlations, default=0) < _MIN_CORRELATION:
             return False
-        rotated = np.rot90(earlier, -degrees // _QUARTER_TURN)
-        needed = max(_MIN_CORRELATION, _correlation(rotated, later) + _MIN_ADVANTAGE)
-        return _correlation(earlier, later) >= needed
+        return bool(np.mean(advantages) >= _MIN_ADVANTAGE)
+
+
+def _spread(count: int) -> list[int]:
+    """Returns a few indices of *count* items, from the first to the last."""
+    return sorted(set(np.linspace(0, count - 1, min(count, _SAMPLED_FILES), dtype=int).tolist()))
+
+
+def _thumbnails(files: Iterable[Path]) -> list[_Thumbnail]:
+    """Returns the first frame of each readable file, with a mean of 0 and a deviation of 1."""
+    import cv2
+
+    thumbnails = []
+    for file in files:
+        if (image := _first_image(file)) is not None:
+            grey = image.astype(np.float32)
+            small = cv2.resize(grey, _THUMBNAIL_SIZE, interpolation=cv2.INTER_AREA)
+            thumbnails.append((small - small.mean()) / max(float(small.std()), 1.0))
+    return thumbnails
 
 
 def _first_image(file: Path) -> NDArray[np.uint8] | None:
@@ -117,14 +150,3 @@ def _first_image(file: Path) -> NDArray[np.uint8] | None:
         for frame in container.decode(stream):
             return upright_pixels(frame, stream, recorded_geometry(container))[..., 1]
     return None
-
-
-def _correlation(first: NDArray[np.uint8], second: NDArray[np.uint8]) -> float:
-    """Returns how alike two images are, from -1 to 1; 0 if either is plain."""
-    import cv2
-
-    thumbnails = []
-    for image in (first, second):
-        small = cv2.resize(image.astype(np.float32), _THUMBNAIL_SIZE, interpolation=cv2.INTER_AREA)
-        thumbnails.append((small - small.mean()) / max(float(small.std()), 1.0))
-    return float(np.mean(thumbnails[0] * thumbnails[1]))

@@ -67,6 +67,12 @@ class StoredCamera(BlankHistory, Replay):
             if self._has_areas_on_pixels:
                 note += ", but not the areas of gates, crops and custom operators"
             notes.append(note)
+        if self._rotations is not None and self._rotations.unknown_until_ns:
+            until = format_time(self._rotations.unknown_until_ns)
+            notes.append(
+                f"the video of {camera} until {until} does not say its rotation; if rotate has "
+                "changed since then, the present lines and zones do not match it"
+            )
         if self._guessed_until_ns:
             notes.append(
                 f"the restarts of {camera} until {format_time(self._guessed_until_ns)} were not "

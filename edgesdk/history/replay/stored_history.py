@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Container
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +18,7 @@ from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.values import StoredValue, ValueWriter
 from edgesdk.runtime.pipeline.services import Replay, Start
 from edgesdk.runtime.pipeline.tracking import SEARCHING_KEY
+from edgesdk.support.durations import format_time
 from edgesdk.support.records import PeerShare
 
 # Such a run has no deadline, and what it computed should not be lost.
@@ -76,9 +79,24 @@ class ReplayHistory(BlankHistory, Replay):
     def rotation(self, camera: str, info: FrameInfo) -> int:
         return self.stored(camera).rotation(camera, info)
 
-    def notes(self) -> list[str]:
-        """Says why the results so far may differ from the live ones."""
-        return [note for camera, stored in self._cameras.items() for note in stored.notes(camera)]
+    def notes(self, damaged_cameras: Container[str] = ()) -> list[str]:
+        """Says why the results of the finished run may differ from the live ones."""
+        notes = []
+        for camera, stored in self._cameras.items():
+            notes += stored.notes(camera)
+            if camera not in damaged_cameras:
+                continue
+
+            rows = self.rows[camera]
+            with closing(stored):
+                times_ns = rows["utc_ns"][stored.values.outdated(rows)].tolist()
+            if times_ns:
+                notes.append(
+                    f"{camera} lacks results between {format_time(min(times_ns))} and "
+                    f"{format_time(max(times_ns))}, because its present update needs video that is "
+                    "damaged; edgesdk counts --recompute uses the live detections there"
+                )
+        return notes
 
     def close(self) -> None:
         """Flushes pending values, and closes the readers. Idempotent."""

@@ -123,6 +123,9 @@ class Tracking:
         if stage.is_counter:
             return self._count(stage, inputs[0], frame)
 
+        if stage.own and stage.stateful:  # only a recount calls these here
+            self._repeat_restart(stage, frame.info)
+
         is_positional = not stage.own and stage.planned.kind in _POSITIONAL_KINDS
         degrees = self._rotation(frame.info) if is_positional else 0
         if not degrees:
@@ -146,7 +149,7 @@ class Tracking:
         return 0 if self._replay is None else self._replay.rotation(self._graph.camera, info)
 
     def _repeat_restart(self, stage: Stage, info: FrameInfo) -> None:
-        """Starts a tracker or counter anew if the node did so before the recorded frame *info*.
+        """Starts a stateful *stage* anew if the node did so before the recorded frame *info*.
 
         Track ids and totals go on, because they belong to the whole replay.
         """

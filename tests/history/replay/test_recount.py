@@ -228,7 +228,7 @@ def test_the_seconds_before_a_crash_are_analysed_again(folder, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(recount, "run_over", fail_to_load)
         (note,) = notes(folder)
-    assert note.startswith("yard is not counted between")
+    assert note.startswith("yard lacks some seconds between")
     assert totals(folder, "--recompute")["gate"] == 2
 
 
@@ -275,13 +275,13 @@ def test_a_run_rotates_ignored_areas_too_and_keeps_the_recorded_boxes(folder):
 
 @pytest.mark.parametrize("is_remounted", [False, True])
 def test_a_rotation_that_keeps_the_view_moves_no_line(folder, is_remounted):
-    landscape = np.zeros((SIZE[1], SIZE[0], 3), np.uint8)
-    landscape[:50] = 150
+    landscape = image_of([PERSON], 0)  # as at the start of the analysed files
     camera = folder / "history/yard"
-    record(camera, START + 30 * HOUR, 1, draw=lambda _: landscape)
-    sent = landscape[::-1, ::-1].copy() if is_remounted else landscape
+    upside_down = landscape[::-1, ::-1].copy()
+    sent = upside_down if is_remounted else landscape
+    record(camera, START + 30 * HOUR, 1, draw=lambda _: sent, incarnation=2)
     tags = {TAG_KEY: CameraGeometry(180).tag}
-    record(camera, START + 31 * HOUR, 1, draw=lambda _: sent, tags=tags, incarnation=2)
+    record(camera, START + 31 * HOUR, 1, draw=lambda _: sent, tags=tags, incarnation=3)
     set_rotate(folder, 180)
 
     stored = crossings(folder)
@@ -291,6 +291,7 @@ def test_a_rotation_that_keeps_the_view_moves_no_line(folder, is_remounted):
 def test_raw_frames_that_were_rotated_before_recording_move_no_line(folder):
     edit(folder, '"synthetic:"', '"v4l2:/dev/video0?rotate=180"')
     assert crossings(folder, "--recompute") == crossings(folder)
+    assert "does not say its rotation" in notes(folder)[0]
 
 
 def set_update(folder, *boxes):
