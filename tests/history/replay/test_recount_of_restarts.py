@@ -215,8 +215,9 @@ class MockCameras:
             wait_for(lambda name=name: feeds[name].incarnation > before[name], f"{name} to return")
 
     def analyse(self, frames):
-        for channel in self.node.node.ledger.channels():
-            goal = channel.counts.ok + frames
+        channels = self.node.node.ledger.channels()
+        goals = [(channel, channel.counts.ok + frames) for channel in channels]
+        for channel, goal in goals:
             wait_for(lambda channel=channel, goal=goal: channel.counts.ok >= goal, "results")
 
 
@@ -259,7 +260,7 @@ def test_every_kind_of_camera_gives_its_stored_counts(tmp_path, monkeypatch, see
         luck.shuffle(events)
         for event in (cameras.restart_node, *events):
             event()
-            cameras.analyse(luck.randint(8, 16))
+            cameras.analyse(luck.randint(14, 20))
 
     stored = totals(report(folder))
     assert len(stored) == 21
