@@ -18,6 +18,7 @@ from jsonschema.exceptions import best_match
 
 from edgesdk import start_node
 from edgesdk.config import parse_config
+from edgesdk.history.corrections.report import SuspectMark
 from edgesdk.node.web import WebServer
 from edgesdk.support.listen import free_port
 from edgesdk.support.snapshot import OwnerPeriod
@@ -250,7 +251,8 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
 def request_marks(client: httpx.Client, state: Path) -> None:
     event = client.get("/past/events?camera=door").json()["events"][0]
     client.post("/past/marks", json=mark_of(event)).raise_for_status()
-    store_report(state, "door")
+    suspect = SuspectMark(id="a1", label="person", utc_ns=START, box=(0, 0.3, 0.3, 0.7))
+    store_report(state, "door", suspects=[suspect])
     client.get("/past/learning")
     client.post("/past/learning", json={"camera": "door", "action": "learn"}).raise_for_status()
 
