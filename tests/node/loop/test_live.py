@@ -123,14 +123,16 @@ def run_in_64_mb():
 
 
 @pytest.mark.slow
-def test_large_frames_adapt_to_a_small_shared_memory():
+def test_large_frames_adapt_to_a_small_shared_memory(tmp_path):
     mount = "mount -t tmpfs -o size=64m tmpfs /dev/shm"
     if os.geteuid() != 0 or subprocess.call(["unshare", "-m", "sh", "-c", mount]):
         pytest.skip("capability: mounting a small tmpfs needs root")
 
-    program = "from tests.node.loop.test_live import run_in_64_mb; run_in_64_mb()"
+    # The checkout comes last in the path, so that it does not hide the installed package.
+    program = f"import sys; sys.path.append({str(Path(__file__).parents[3])!r}); "
+    program += "from tests.node.loop.test_live import run_in_64_mb; run_in_64_mb()"
     command = ["unshare", "-m", "sh", "-c", f'{mount} && exec "$@"', "sh", sys.executable]
-    subprocess.run([*command, "-c", program], cwd=Path(__file__).parents[3], check=True)
+    subprocess.run([*command, "-c", program], cwd=tmp_path, check=True)
 
 
 @pytest.mark.parametrize(
