@@ -52,7 +52,12 @@ class MockRtspCamera:
         self.requested_transports = []
         self.setup_failures = []
         self.tcp_status = tcp_status
-        self._viewers = []
+        self._viewers = {}  # the name of each connection's stream
+
+    @property
+    def viewer_count(self):
+        """Returns how many open connections get video. Only those can be disconnected."""
+        return sum(connection.fileno() >= 0 for connection in list(self._viewers))
 
     @contextlib.contextmanager
     def serving(self):
@@ -60,11 +65,12 @@ class MockRtspCamera:
         with camera(self._answer) as address:
             yield f"rtsp://{address}"
 
-    def disconnect(self):
-        viewers, self._viewers = self._viewers, []
-        for connection in viewers:
-            with contextlib.suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)
+    def disconnect(self, names=WIDTHS):
+        for connection, name in list(self._viewers.items()):
+            if name in names:
+                del self._viewers[connection]
+                with contextlib.suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
 
     def _answer(self, connection, request, _):
         udp_port = None
@@ -95,7 +101,7 @@ class MockRtspCamera:
             request = connection.recv(4096)
 
     def _play(self, connection, name, udp_port):
-        self._viewers.append(connection)
+        self._viewers[connection] = name
         sequences = itertools.count()
         with socket.socket(type=socket.SOCK_DGRAM) as udp_socket:
             for index, units in enumerate(itertools.cycle(encoded(WIDTHS[name]))):

@@ -79,7 +79,8 @@ def test_the_fallback_is_logged_once_and_tcp_is_tried_at_each_connection(streams
         status = supervisor.status("door")
         is_streaming = status.state is CameraState.STREAMING
         has_requested = camera.requested_transports.count("udp") >= udp_requests
-        return has_requested and is_streaming and list(status.udp_fallbacks) == streams
+        is_playing = has_requested and camera.viewer_count == len(streams)
+        return is_playing and is_streaming and list(status.udp_fallbacks) == streams
 
     camera = MockRtspCamera(461)
     with camera.serving() as url, CaptureSupervisor() as supervisor:
@@ -87,8 +88,9 @@ def test_the_fallback_is_logged_once_and_tcp_is_tried_at_each_connection(streams
         source = msgspec.structs.replace(parse_source(f"{url}/main"), substream=substream)
         supervisor.add("door", source, ring=f"udp-fallback-{os.getpid()}", demand=FrameDemand())
         wait_for(lambda: has_connected(len(streams)), "the fallback")
-        camera.disconnect()
-        wait_for(lambda: has_connected(2 * len(streams)), "the next fallback")
+        # If the main stream ended twice, the camera would seem to admit only one viewer.
+        camera.disconnect(["sub" if substream else "main"])
+        wait_for(lambda: has_connected(len(streams) + 1), "the next fallback")
 
         camera.tcp_status = None
         camera.disconnect()
