@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import av
 import numpy as np
 import pytest
@@ -40,14 +42,20 @@ CAMERAS = {
 }
 
 
-@pytest.fixture(params=CAMERAS.values(), ids=CAMERAS)
-def root(tmp_path, request):
+@pytest.fixture(scope="module", params=CAMERAS.values(), ids=CAMERAS)
+def recorded(tmp_path_factory, request):
     """A history with 24 s of video in two files, and a result for every frame."""
+    folder = tmp_path_factory.mktemp("recorded")
     for second in (0, 12):
-        record(tmp_path / "door", START + second * SECOND, 12, **request.param)
-    times = Archive(tmp_path).frame_rows("door", START, START + 24 * SECOND)["utc_ns"]
-    store_tracks(tmp_path / "door", [(utc_ns, {1: "car"}) for utc_ns in times.tolist()])
-    return tmp_path
+        record(folder / "door", START + second * SECOND, 12, **request.param)
+    times = Archive(folder).frame_rows("door", START, START + 24 * SECOND)["utc_ns"]
+    store_tracks(folder / "door", [(utc_ns, {1: "car"}) for utc_ns in times.tolist()])
+    return folder
+
+
+@pytest.fixture
+def root(recorded, tmp_path):
+    return shutil.copytree(recorded, tmp_path, dirs_exist_ok=True)
 
 
 @pytest.mark.slow
