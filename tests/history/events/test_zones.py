@@ -214,8 +214,9 @@ EARLIER_RESULTS = {
 def pack_as_earlier_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Packs as releases up to 7956fbe8 did: without ``inside``, metadata or the other fields."""
     with monkeypatch.context() as patch:
-        patch.delitem(BUILT_IN["zone_count"].fields, "inside")
+        # The last field goes first, so that they are restored in their order.
         patch.delitem(BUILT_IN["zone_count"].fields, "entries")
+        patch.delitem(BUILT_IN["zone_count"].fields, "inside")
         (lines,) = root.rglob("*.jsonl")
         pack_hour(lines.parent)
     (file,) = root.rglob("*.parquet")
