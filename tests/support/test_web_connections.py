@@ -77,3 +77,11 @@ def test_a_request_that_stalls_is_closed(stack, monkeypatch, sent):
     with socket.create_connection(address, PATIENCE) as connection, suppress(ConnectionError):
         connection.sendall(sent)
         assert connection.recv(100) == b""
+
+
+@pytest.mark.parametrize(("new_count", "is_evicted"), [(9, False), (1, True)])
+def test_a_resting_connection_outlasts_a_flood_that_is_still_in_its_grace(new_count, is_evicted):
+    resting = connections._Connection("a", lambda: None, idle_since_s=-1.0, was_used=True)
+    new = [connections._Connection("b", lambda: None, float("inf")) for _ in range(new_count)]
+    assert connections._make_room([resting, *new], new_count + 1) == is_evicted
+    assert resting.is_evicted == is_evicted

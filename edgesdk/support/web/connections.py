@@ -17,6 +17,7 @@ CONNECTION_STATE = "edgesdk.connection"
 
 _REQUEST_S = 10.0
 _GRACE_S = 0.5  # a new connection's request may be on its way, or not have been read yet
+_FLOOD_SHARE = 0.75  # of the connections that have never sent a request
 
 
 @dataclass(eq=False)
@@ -83,6 +84,10 @@ def _make_room(connections: list[_Connection], limit: int) -> bool:
 
     latest_s = time.monotonic() - _GRACE_S
     idle = [one for one in remaining if (one.idle_since_s or latest_s) < latest_s]
+    # In a flood, the silent connections give way once their grace ends, so a resting one need not.
+    if sum(not one.was_used for one in remaining) > _FLOOD_SHARE * len(remaining):
+        idle = [one for one in idle if not one.was_used]
+
     idle.sort(key=lambda one: (one.was_used, one.idle_since_s))
     for connection in idle[:excess]:
         connection.evict()
