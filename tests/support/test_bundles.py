@@ -23,5 +23,7 @@ def test_a_worker_does_not_reach_the_programs_code(tmp_path, monkeypatch):
 
 def test_a_bundle_without_the_hooks_is_refused(monkeypatch):
     monkeypatch.setattr(sys, "frozen", True, raising=False)
+    # The test of released module paths imports the hook, and may have run in this process.
+    monkeypatch.setattr(child, "_bundle_runs_workers", False)
     with pytest.raises(UsageError, match="bundled without edgesdk's hooks"):
         list(edge.run("edgesdk.programs:motion_estimation", "synthetic:?frames=1"))
