@@ -34,7 +34,7 @@ _PASSING_SLOW_FRAMES = 8
 _PASSING_BUSY_NS = 10 * SECOND
 """An operator that has kept up before gets this long to catch up, however many frames are slow."""
 _LONGEST_BURST_NS = 30 * SECOND
-"""One that is behind for longer is overloaded, however few of its frames are slow."""
+"""One that is behind for longer, not counting its longest call, is always overloaded."""
 _RELAPSE_NS = 2 * SECOND
 """An overload goes on if the thread is busy again this soon, and falls behind."""
 _WARM_UP_CALLS = 5
@@ -79,6 +79,7 @@ class _BusyPeriod:
     """The frames that were offered to the thread, whether it had room for them or not."""
     last_arrival_ns: int = 0
     calls: int = 0
+    longest_call_ns: int = 0
     has_overflowed: bool = False
     is_overloaded: bool = False
     frame_times_ns: Counter[int] = field(default_factory=Counter)
@@ -87,6 +88,7 @@ class _BusyPeriod:
 
     def add_call(self, key: int, stage: Stage, run_time_ns: int) -> None:
         self.calls += 1
+        self.longest_call_ns = max(self.longest_call_ns, run_time_ns)
         self.stage_times_ns[stage] += run_time_ns
         self.frame_times_ns[key] += run_time_ns
         if len(self.frame_times_ns) > _TIMED_FRAMES:
@@ -106,13 +108,14 @@ class _BusyPeriod:
             return True
 
         busy_ns = now_ns - self.started_ns
+        if busy_ns - self.longest_call_ns > _LONGEST_BURST_NS:
+            return True
+
         interval_ns = busy_ns // self.arrivals
         usual_ns = self.usual_frame_time_ns()
         has_burst_ended = now_ns - self.last_arrival_ns > usual_ns
         if usual_ns <= interval_ns or has_burst_ended:
             return False
-        if busy_ns > _LONGEST_BURST_NS:
-            return True
 
         slow_frames = sum(time_ns > interval_ns for time_ns in self.frame_times_ns.values())
         is_often_slow = slow_frames > _PASSING_SLOW_FRAMES

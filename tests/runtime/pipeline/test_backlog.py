@@ -95,7 +95,7 @@ def test_single_slow_calls_lose_nothing(states_of, run_times_ms):
 
 @pytest.mark.parametrize(
     ("fps", "fast_calls", "slow_ms"),
-    [(5, 20, [2000]), (25, 20, [10_000]), (25, 20, [2000] * 8), (5, 0, [2000] * 4)],
+    [(5, 20, [2000]), (25, 20, [40_000]), (25, 20, [2000] * 8), (5, 0, [2000] * 4)],
     ids=["one", "long", "several", "warm-up"],
 )
 def test_a_passing_delay_keeps_the_frames_that_follow_it(states_of, fps, slow_ms, fast_calls):
@@ -117,6 +117,11 @@ def test_an_operator_that_becomes_slow_for_good_gets_recent_frames(states_of):
 def test_an_operator_whose_few_slow_calls_overload_it_gets_recent_frames(states_of):
     states = states_of(itertools.cycle([1] * 4 + [1500]), frames=700)
     assert states[400:].count("ok") > states[400:].count("late")
+
+
+def test_one_slow_call_in_fifty_can_be_an_overload(states_of):
+    states = states_of(itertools.cycle([80] * 49 + [1500]), frames=700)
+    assert "ok" in states[400:]
 
 
 def test_the_backlog_of_a_call_that_hangs_is_bounded(states_of):
