@@ -104,26 +104,30 @@ class Rotations:
         return sorted(file for file in videos if video_ms(file.name) is not None)
 
     @cached_property
-    def _present_thumbnails(self) -> list[_Thumbnail]:
-        """Samples the later half of the video with the present option. The camera itself may have
-        been turned a little after the option was set."""
+    def _present_thumbnails(self) -> list[list[_Thumbnail]]:
+        """Samples each half of the video with the present option, the later one first. The camera
+        itself may have been turned a little after the option was set."""
         first = bisect_left(
             self._files, True, key=lambda file: self._option_of(file) == self._present_option
         )
-        files = self._files[(first + len(self._files)) // 2 :]
-        return _thumbnails(files[index] for index in _spread(len(files)))
+        middle = (first + len(self._files)) // 2
+        halves = self._files[middle:], self._files[first:middle]
+        return [_thumbnails(files[index] for index in _spread(len(files))) for files in halves]
 
     def _has_view(self, files: Sequence[Path], degrees: int) -> bool:
         """Returns whether *files* show the present view as they are, and not after *degrees*."""
-        correlations = []
-        advantages = []
-        for earlier, present in product(_thumbnails(files), self._present_thumbnails):
-            rotated = np.rot90(earlier, -degrees // _QUARTER_TURN)
-            correlations.append(np.mean(earlier * present))
-            advantages.append(correlations[-1] - np.mean(rotated * present))
-        if max(correlations, default=0) < _MIN_CORRELATION:
-            return False
-        return bool(np.mean(advantages) >= _MIN_ADVANTAGE)
+        earlier_thumbnails = _thumbnails(files)
+        for present_thumbnails in self._present_thumbnails:
+            as_recorded = []
+            as_rotated = []
+            for earlier, present in product(earlier_thumbnails, present_thumbnails):
+                as_recorded.append(np.mean(earlier * present))
+                as_rotated.append(np.mean(np.rot90(earlier, -degrees // _QUARTER_TURN) * present))
+
+            # A half that resembles neither, as at night, is no evidence.
+            if max(as_recorded + as_rotated, default=0) >= _MIN_CORRELATION:
+                return bool(np.mean(as_recorded) - np.mean(as_rotated) >= _MIN_ADVANTAGE)
+        return False
 
 
 def _spread(count: int) -> list[int]:

@@ -282,6 +282,8 @@ def test_a_rotation_that_keeps_the_view_moves_no_line(folder, is_remounted):
     record(camera, START + 30 * HOUR, 1, draw=lambda _: sent, incarnation=2)
     tags = {TAG_KEY: CameraGeometry(180).tag}
     record(camera, START + 31 * HOUR, 1, draw=lambda _: sent, tags=tags, incarnation=3)
+    night = np.zeros_like(sent)
+    record(camera, START + 40 * HOUR, 1, draw=lambda _: night, tags=tags, incarnation=3)
     set_rotate(folder, 180)
 
     stored = crossings(folder)
