@@ -274,6 +274,17 @@ def test_a_silent_service_does_not_cost_another_its_message(service, rule_for, o
     assert (asked.count("bell"), len(service.taken), rule.waiting) == (3, 1, [])
 
 
+def test_a_service_beside_a_silent_one_has_attempts_of_its_own(service, rule_for):
+    statuses = {"bell": 0, "owner": 503}
+    service.status = lambda topic, body: statuses[topic]
+    rule = rule_for("json://{0}/bell, ntfy://{0}/owner?mode=private")
+    rule.notify("alarm")
+    for status in (503, 503, 0, 200):
+        statuses["owner"] = status
+        rule.retry_for(10)
+    assert service.messages("owner") == ["alarm"]
+
+
 @pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
 @pytest.mark.parametrize("status", [0, 504])
 @pytest.mark.parametrize("has_successor", [False, True])
