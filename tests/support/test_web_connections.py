@@ -79,7 +79,7 @@ def test_a_request_that_stalls_is_closed(stack, monkeypatch, sent):
         assert connection.recv(100) == b""
 
 
-@pytest.mark.parametrize(("new_count", "is_evicted"), [(9, False), (1, True)])
+@pytest.mark.parametrize(("new_count", "is_evicted"), [(47, False), (9, True)])
 def test_a_resting_connection_outlasts_a_flood_that_is_still_in_its_grace(new_count, is_evicted):
     resting = connections._Connection("a", lambda: None, idle_since_s=-1.0, was_used=True)
     new = [connections._Connection("b", lambda: None, float("inf")) for _ in range(new_count)]

@@ -17,7 +17,7 @@ CONNECTION_STATE = "edgesdk.connection"
 
 _REQUEST_S = 10.0
 _GRACE_S = 0.5  # a new connection's request may be on its way, or not have been read yet
-_FLOOD_SHARE = 0.75  # of the connections that have never sent a request
+_FLOOD_SHARE = 0.95  # of the connections that have never sent a request
 
 
 @dataclass(eq=False)
