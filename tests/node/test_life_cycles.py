@@ -4,6 +4,7 @@
 
 import itertools
 import json
+import math
 import subprocess
 import sys
 import time
@@ -14,6 +15,7 @@ import pytest
 
 from edgesdk.history.video import playback
 from edgesdk.node.sharing.claims import ClaimState
+from edgesdk.runtime.models import costs
 from edgesdk.support.background import loop_time_ns
 from tests.integrations.clients import test_cameras as client_cameras
 from tests.integrations.clients.reference_client import jpeg_of
@@ -118,6 +120,8 @@ class Owner:
 )
 def test_an_event_on_one_node_leaves_nothing(nodes, event, monkeypatch):
     monkeypatch.setattr(playback, "_HELD_CLIPS", 1)
+    # A model has an input buffer for each batch size that it keeps, which timings would decide.
+    monkeypatch.setattr(costs, "_MIN_BATCH_SAVING", math.inf)
     assert_leaves_nothing(getattr(Owner(nodes), event))
 
 
