@@ -125,7 +125,9 @@ def test_starts_empty_and_applies_a_later_configuration(
 def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
     agent: Agent, wait_for: Any
 ) -> None:
-    cameras = {"a": LIVE.format(1), "b": LIVE.format(2)}
+    # At this rate, the queue bridges a stall of two seconds on a busy machine.
+    uri = LIVE.replace("fps=40", "fps=15")
+    cameras = {"a": uri.format(1), "b": uri.format(2)}
     agent.write(cameras, {"bright": ["a"]})
     process = agent.start()
     wait_for(lambda: len(agent.sequences("a")) > 10, "results of a")

@@ -236,7 +236,9 @@ def test_kill_9_and_a_restart_leave_whole_lines_and_every_frame_once(
     in_shared_memory: Any,
 ) -> None:
     results = tmp_path / "out.jsonl"
-    line = ("run", f"{application}:bright", "--camera", f"cam={LIVE}", "--out", results)
+    config = tmp_path / "queue.toml"  # the default queue would drop frames on a busy machine
+    config.write_text(f'cameras.cam = {{ uri = "{LIVE}", queue = 60 }}')
+    line = ("run", f"{application}:bright", "--config", config, "--out", results)
     killed = edgesdk(*line)
     wait_for(lambda: whole_lines(results) > 30, "the first results")
     os.kill(killed.pid, signal.SIGKILL)

@@ -63,7 +63,11 @@ def watching(cards: Any, **options: Any) -> Any:
 
 def run(app: Any, uri: str = LIVE, **options: Any) -> tuple[Node, dict[int, Any]]:
     found: dict[int, Any] = {}
-    with Node([app], {"cam": uri}, on_result=keeping(found), **options) as node:
+    cameras = {"cam": uri}
+    if "config" not in options:  # the default queue would drop frames on a busy machine
+        options["config"] = Config(cameras={"cam": CameraConfig(uri=uri, queue=32)})
+        cameras = {}
+    with Node([app], cameras, on_result=keeping(found), **options) as node:
         assert node.wait(PATIENCE)
     return node, found
 

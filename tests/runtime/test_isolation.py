@@ -272,7 +272,8 @@ def test_web_shows_metrics_and_previews_of_a_running_node(cards: Any, wait_for: 
                 metrics = answer.read().decode()
             assert 'camera="cam"' in metrics
             preview = node.preview("cam")
-            wait_for(lambda: preview.latest() is not None, "a picture")
+            # A dropped frame is shown too, so the first image may precede the first result.
+            wait_for(lambda: preview.latest() and preview.latest().detections, "a result")
             picture = preview.latest()
             assert picture is not None
             assert picture.pixels.shape == (96, 128, 3)

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
+from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import Cancelled
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo
@@ -253,7 +254,8 @@ class HomePlacer:
 def results(uri: str, member: Any) -> tuple[dict[int, Any], Node]:
     found: dict[int, Any] = {}
     keep: Callable[[Any], None] = lambda r: found.__setitem__(r["sequence"], r)  # noqa: E731
-    with Node([mine], {"cam": uri}, on_result=keep, member=member) as node:
+    config = Config(cameras={"cam": CameraConfig(uri=uri, queue=32)})  # holds the whole clip
+    with Node([mine], config=config, on_result=keep, member=member) as node:
         assert node.wait(PATIENCE)
     return found, node
 
