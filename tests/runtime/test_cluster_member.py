@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import edgesdk as edge
@@ -61,13 +62,15 @@ def watching(cards: Any, **options: Any) -> Any:
     return watching
 
 
+def cameras_of(uri: str, **options: Any) -> dict[str, CameraConfig]:
+    """The queue holds the whole clip. The default one would drop frames on a busy machine."""
+    return {"cam": CameraConfig(uri=uri, queue=32, **options)}
+
+
 def run(app: Any, uri: str = LIVE, **options: Any) -> tuple[Node, dict[int, Any]]:
     found: dict[int, Any] = {}
-    cameras = {"cam": uri}
-    if "config" not in options:  # the default queue would drop frames on a busy machine
-        options["config"] = Config(cameras={"cam": CameraConfig(uri=uri, queue=32)})
-        cameras = {}
-    with Node([app], cameras, on_result=keeping(found), **options) as node:
+    config = msgspec.structs.replace(options.pop("config", Config()), cameras=cameras_of(uri))
+    with Node([app], config=config, on_result=keeping(found), **options) as node:
         assert node.wait(PATIENCE)
     return node, found
 
@@ -88,7 +91,7 @@ def test_a_peer_gives_the_values_of_the_node_itself_and_is_named(
     cards: Any, peer: Peer, here: dict[int, Any]
 ) -> None:
     member, done = PeerPlacer(peer), peer.executor.executed
-    config = Config(cameras={"cam": CameraConfig(uri=LIVE, frames="site")})
+    config = Config(cameras=cameras_of(LIVE, frames="site"))
     there: dict[int, Any] = {}
     app = watching(cards, exact=True, weight=3.0)
     with Node([app], config=config, member=member, on_result=keeping(there)) as node:
@@ -189,7 +192,12 @@ def test_a_request_abandoned_on_a_peer_and_run_locally_counts_once(cards: Any, p
                 executor.submit(request)
 
     member, done = Impatient(peer), peer.executor.executed
-    node, there = run(watching(cards), member=member)
+    there: dict[int, Any] = {}
+    options = {"config": Config(cameras=cameras_of(LIVE)), "on_result": keeping(there)}
+    # A node that ends with its clip would not wait for the last duplicates.
+    with Node([watching(cards)], member=member, standing=True, **options) as node:
+        wait_for(lambda: len(there) == 30, "the results")
+        wait_for(lambda: node.snapshot().placed.duplicates >= len(member.requests), "duplicates")
     frames = frames_of(node)
     placed = node.summary().placed
     assert frames.ok == len(there) > 10

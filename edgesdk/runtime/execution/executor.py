@@ -330,19 +330,11 @@ class Executor:
             )
 
         now_ns = time.monotonic_ns()
-        for request in requests:
-            request.submitted_ns = now_ns
-            request.model = reserved.model
-        requests_by_job = split_requests(requests, reserved.model.max_batch)
-
         with self._lock:
-            if not self._reservations.take(reserved) or self._is_stopping:
-                return False
-            if not self._claim_jobs(requests_by_job, reserved, now_ns):
+            if not self._claim(requests, reserved, now_ns):
                 return False
             outcomes = self._take_drops()
             self._prepare_upcoming()
-            self._wake.notify_all()
         if outcomes:
             self._report(outcomes)
         return True
@@ -416,7 +408,6 @@ class Executor:
 
     def _submit_without_stream(self, request: Request) -> None:
         """Reserves time for *request* and claims it at once, or else drops the request."""
-        now_ns = time.monotonic_ns()
         model = self._models.find(request.model)
         if model is None:
             self._report([Outcome(request, dropped="deadline")])
@@ -424,12 +415,22 @@ class Executor:
 
         model = self._successors.get(model, model)
         items = len(request.images)
-        reserved = self.reserve(
-            model, items, release_ns=now_ns, deadline_ns=request.deadline_ns, now_ns=now_ns
-        )
-        if reserved is None or not self.claim([request], reserved):
+        # Both steps have one time, or else a stall between them would expire the reservation.
+        with self._lock:
+            now_ns = time.monotonic_ns()
+            reserved = self.reserve(
+                model, items, release_ns=now_ns, deadline_ns=request.deadline_ns, now_ns=now_ns
+            )
+            is_claimed = reserved is not None and self._claim([request], reserved, now_ns)
+            outcomes = self._take_drops()
+            if is_claimed:
+                self._prepare_upcoming()
+
+        if not is_claimed:
             self.reconsider(model, items, request.deadline_ns - now_ns)
-            self._report([Outcome(request, dropped="deadline")])
+            outcomes.append(Outcome(request, dropped="deadline"))
+        if outcomes:
+            self._report(outcomes)
 
     def _enqueue(self, request: Request, now_ns: int) -> list[Outcome]:
         """Adds the jobs of *request* to its stream. Call it with the lock held.
@@ -455,13 +456,18 @@ class Executor:
                 raise
         return outcomes
 
-    def _claim_jobs(
-        self, requests_by_job: list[tuple[Request, ...]], reserved: GroupReservation, now_ns: int
-    ) -> bool:
+    def _claim(self, requests: Sequence[Request], reserved: GroupReservation, now_ns: int) -> bool:
         """Turns each reservation of a group into a job. Call it with the lock held.
 
-        Returns False if they have expired in the scheduler.
+        Returns False if they have been cancelled or claimed, or have expired.
         """
+        for request in requests:
+            request.submitted_ns = now_ns
+            request.model = reserved.model
+        requests_by_job = split_requests(requests, reserved.model.max_batch)
+        if not self._reservations.take(reserved) or self._is_stopping:
+            return False
+
         for reservation, job_requests in zip(reserved.reservations, requests_by_job, strict=True):
             job = self._new_job(job_requests)
             try:
@@ -471,6 +477,7 @@ class Executor:
                 if reservation is reserved.reservations[0]:
                     return False  # same release time, so the others have expired too
                 raise
+        self._wake.notify_all()
         return True
 
     def _new_job(self, requests: tuple[Request, ...]) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 import time
@@ -104,6 +105,20 @@ def bench() -> Iterator[Callable[..., Bench]]:
     yield make
     for one in made:
         assert one.executor.stop(5)
+
+
+def test_a_request_without_a_stream_survives_a_stall_of_its_thread(bench, wait_for, monkeypatch):
+    def stalling_clock_ns():
+        return time.monotonic_ns() + next(stalls_ns)
+
+    stalls_ns = itertools.count(step=200 * MS)  # twice the grace of a reservation
+    model = model_of()
+    one = bench(model)
+    clock = SimpleNamespace(monotonic_ns=stalling_clock_ns, monotonic=time.monotonic)
+    monkeypatch.setattr("edgesdk.runtime.execution.executor.time", clock)
+    one.executor.submit(one.request(model, [7]))
+    wait_for(lambda: one.outcomes, "the outcome")
+    assert [(outcome.dropped, outcome.values) for outcome in one.outcomes] == [(None, [(7,)])]
 
 
 def test_a_claimed_request_ends_in_one_outcome_like_a_submitted_one(
