@@ -37,7 +37,6 @@ _MIN_SECRET_LENGTH = 4
 _UNANSWERED_PAUSES_S = (10.0, 900.0)
 _MAX_UNANSWERED = len(_UNANSWERED_PAUSES_S) + 1
 _GIVEN_UP = f"{_MAX_UNANSWERED} attempts had no answer, but may have arrived"
-_GIVEN_UP_IN_PART = "a service gave no answer, but may have them; the URL's others still get them"
 _RELAY_AFTER_S = 20.0  # a brief failure must not move a camera
 _DOWN_MEMORY_S = 300.0  # once a peer has sent the backlog, no attempt can show the outage's end
 
@@ -217,14 +216,11 @@ class NotificationWriter(RecordWriter):
         try:
             self.send(_summary(group), receipts)
         except WriterUnavailable as error:
-            if skipped and isinstance(error, OutcomeUnknown) and not progress.has_spare_attempt:
-                # This first silence of the other services must not spend the last attempt of all.
-                for entry in group:
-                    self._progress[entry.id] = _Progress(frozenset(receipts), unanswered=1)
-                self._warn_of_giving_up(group, _GIVEN_UP_IN_PART)
-            else:
+            # If these fall silent too, all wait for the last attempt together.
+            is_last_left = skipped and not progress.has_spare_attempt
+            if not (is_last_left and isinstance(error, OutcomeUnknown)):
                 self._note_failure(group, receipts - skipped, error)
-            return
+                return
 
         for entry in group:
             self._progress[entry.id] = _Progress(frozenset(receipts - skipped), progress.unanswered)
@@ -304,7 +300,9 @@ class NotificationWriter(RecordWriter):
             self._progress[entry.id] = progress
 
         if abandoned:
-            self._warn_of_giving_up(abandoned, _GIVEN_UP_IN_PART)
+            self._warn_of_giving_up(
+                abandoned, f"{_GIVEN_UP}; the URL's other services still get them"
+            )
 
     def _give_up_exhausted(self, entries: Sequence[OutboxEntry], report: DeliveryReport) -> None:
         exhausted = [one for one in entries if self._progress_of(one).unanswered >= _MAX_UNANSWERED]

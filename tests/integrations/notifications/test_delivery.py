@@ -274,15 +274,21 @@ def test_a_silent_service_does_not_cost_another_its_message(service, rule_for, o
     assert (asked.count("bell"), len(service.taken), rule.waiting) == (3, 1, [])
 
 
-def test_a_service_beside_a_silent_one_has_attempts_of_its_own(service, rule_for):
-    statuses = {"bell": 0, "owner": 503}
-    service.status = lambda topic, body: statuses[topic]
+@pytest.mark.parametrize("last_status", [200, 0])
+def test_a_service_beside_a_silent_one_keeps_the_last_attempt(service, rule_for, last_status):
+    statuses = {"bell": 0, "owner": 0}
+    asked = []
+    service.status = lambda topic, body: asked.append((topic, statuses[topic])) or statuses[topic]
     rule = rule_for("json://{0}/bell, ntfy://{0}/owner?mode=private")
     rule.notify("alarm")
-    for status in (503, 503, 0, 200):
+    for status in (503, 503, 0, last_status):
         statuses["owner"] = status
         rule.retry_for(10)
-    assert service.messages("owner") == ["alarm"]
+    rule.retry_for(1000)
+
+    assert service.messages("owner") == (["alarm"] if last_status else [])
+    assert asked.count(("bell", 0)) == 3
+    assert asked.count(("owner", 0)) == (2 if last_status else 3)
 
 
 @pytest.mark.parametrize("url", ["ntfy://{}/owner?mode=private", "http://{}/owner"])
