@@ -36,7 +36,7 @@ _PASSING_BUSY_NS = 10 * SECOND
 _LONGEST_BURST_NS = 30 * SECOND
 """One that is behind for longer, not counting its longest call, is always overloaded."""
 _RELAPSE_NS = 2 * SECOND
-"""An overload goes on if the thread is busy again this soon, and falls behind."""
+"""An overload goes on if the thread falls behind before it has been idle for this long in all."""
 _WARM_UP_CALLS = 5
 """An operator that is slow on every frame from its start gets this many calls to warm up."""
 
@@ -276,6 +276,8 @@ class OperatorBacklog:
         thread.has_kept_up = not busy.is_overloaded
         if busy.is_overloaded:
             thread.relapse_until_ns = now_ns + _RELAPSE_NS
+        elif busy.is_relapse:
+            thread.relapse_until_ns += now_ns - busy.started_ns
         return None
 
     def take_dropped(self) -> list[tuple[FrameTask, Stage]]:

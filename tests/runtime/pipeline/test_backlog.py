@@ -121,7 +121,7 @@ def test_an_operator_whose_few_slow_calls_overload_it_gets_recent_frames(states_
 
 def test_one_slow_call_in_fifty_can_be_an_overload(states_of):
     states = states_of(itertools.cycle([80] * 49 + [1500]), frames=700)
-    assert "ok" in states[400:]
+    assert states[400:].count("ok") > 10 * states[400:].count("late")
 
 
 def test_the_backlog_of_a_call_that_hangs_is_bounded(states_of):
