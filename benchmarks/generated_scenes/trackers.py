@@ -1,0 +1,100 @@
+"""Counts a scene's detections with edgesdk, from release 0.6, or with a peer.
+
+Each function imports its own library, so that an environment needs only one of them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from benchmarks.generated_scenes.detector import DetectedBox
+from benchmarks.generated_scenes.families import SIZES
+from benchmarks.generated_scenes.truth import Tally
+from benchmarks.generated_scenes.world import FRAME_SIZE, Scene
+
+LABELS = list(SIZES)
+
+
+def columns(frame: list[DetectedBox]) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
+    """Returns the boxes, scores and label ids of a *frame*."""
+    boxes = np.array([row.box for row in frame], np.float32).reshape(-1, 4)
+    scores = np.array([row.score for row in frame], np.float32)
+    return boxes, scores, np.array([LABELS.index(row.label) for row in frame], np.int32)
+
+
+def count_with_edgesdk(scene: Scene, frames: list[list[DetectedBox]], rate: float) -> Tally:
+    """Runs the tracker and the counters of watch, with its defaults."""
+    from edgesdk import Detections, FrameInfo
+    from edgesdk.graph.operators.bytetrack import ByteTrack
+    from edgesdk.graph.operators.count import ZoneCount
+    from edgesdk.graph.operators.line_count import LineCount
+
+    tracker = ByteTrack(high=0.5, low=0.1, start=0.6, overlap=0.2, lost_ns=2 * 10**9, confirm=2)
+    lines = [LineCount(line=line, margin=0.01, anchor="bottom", confirm=2) for line in scene.lines]
+    zones = [ZoneCount(polygon=zone, anchor="bottom", confirm=2) for zone in scene.zones]
+
+    tally = Tally()
+    for number, frame in enumerate(frames):
+        time_ns = round(number / rate * 1e9)
+        info = FrameInfo(number, 1, time_ns, time_ns, *FRAME_SIZE)
+        tracks = tracker.step(Detections(*columns(frame), tuple(row.label for row in frame)), info)
+
+        for index, line in enumerate(lines):
+            for crossing in line.step(tracks, info, tracker.context).fields["crossings"]:
+                tally.labels[crossing["direction"], index][crossing["label"]] += 1
+        for index, zone in enumerate(zones):
+            for entry in zone.step(tracks, info, tracker.context).fields["entries"]:
+                tally.labels["zone", index][entry["label"]] += 1
+
+    tally.events = tracker.export_state()["last_id"]
+    return tally
+
+
+def count_with_supervision(scene: Scene, frames: list[list[DetectedBox]], rate: float) -> Tally:
+    """Runs Roboflow's ByteTrack with LineZone and PolygonZone, and the thresholds of watch."""
+    import supervision as sv
+    from trackers import ByteTrackTracker
+
+    tracker = ByteTrackTracker(
+        lost_track_buffer=60,  # in frames at 30 FPS
+        frame_rate=rate,
+        track_activation_threshold=0.6,
+        minimum_consecutive_frames=1,
+        minimum_iou_threshold=0.01,  # the default loses fast cars
+        high_conf_det_threshold=0.5,
+    )
+    lines = []
+    for line in scene.lines:
+        start, end = (sv.Point(*point) for point in np.multiply(line, FRAME_SIZE))
+        lines.append(sv.LineZone(start, end, [sv.Position.BOTTOM_CENTER], 2))
+    zones = [sv.PolygonZone(np.multiply(zone, FRAME_SIZE).astype(int)) for zone in scene.zones]
+
+    tally = Tally()
+    track_ids = set()
+    entries: dict[tuple[int, int], str] = {}
+    for frame in frames:
+        boxes, scores, label_ids = columns(frame)
+        tracks = tracker.update(sv.Detections(boxes, confidence=scores, class_id=label_ids))
+        tracks = tracks[tracks.tracker_id >= 0]
+        track_ids.update(tracks.tracker_id)
+        labels = np.array(LABELS)[tracks.class_id]
+        tracks.class_id = np.zeros(len(tracks), int)  # a changing class must not lose a crossing
+
+        for index, line_zone in enumerate(lines):
+            # Its directions are the opposite of edgesdk's.
+            for direction, rows in zip(("out", "in"), line_zone.trigger(tracks), strict=True):
+                tally.labels[direction, index].update(labels[rows].tolist())
+        for index, zone in enumerate(zones):
+            for row in np.flatnonzero(zone.trigger(tracks)):
+                entries.setdefault((index, tracks.tracker_id[row]), str(labels[row]))
+
+    for (index, _), label in entries.items():
+        tally.labels["zone", index][label] += 1
+    tally.events = len(track_ids)
+    return tally
+
+
+TRACKERS = {"edgesdk": count_with_edgesdk, "supervision": count_with_supervision}
