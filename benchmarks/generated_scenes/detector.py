@@ -68,8 +68,12 @@ def detect_object(
     scores = drifting_scores(body.score or rng.uniform(*MEAN_SCORES), rate, rng)
     labels = confused_labels(body.label or "", rng)
 
-    for index in np.flatnonzero(appearance.shares >= MIN_VISIBLE_SHARE).tolist():
+    indices = np.flatnonzero(appearance.shares >= MIN_VISIBLE_SHARE).tolist()
+    lucky_index = rng.choice(indices) if body.lucky_score and indices else None
+    for index in indices:
         score = next(scores) - HIDING_PENALTY * (1 - appearance.shares[index]) ** 2
+        if index == lucky_index:
+            score = body.lucky_score
         label = next(labels)
         x1, y1, x2, y2 = box = jittered(appearance.boxes[index], rng)
         if score < MIN_SCORE or min(x2 - x1, y2 - y1) < MIN_SIDE or rng.random() < MISS_RATE:

@@ -214,7 +214,8 @@ def brief_visits(rng: Random, pitch: float) -> Scene:
     camera = camera_at(rng, max(pitch, 30), 3.8, SIDEWAYS)
     visitor = body_at(rng, "person", -0.6, -0.7, rng.uniform(1, 1.5))
     visitor.go(rng.uniform(0.3, 0.8), -0.7, 1.3)
-    visitor.score = rng.uniform(0.5, 0.65)
+    visitor.score = rng.uniform(0.35, 0.55)
+    visitor.lucky_score = 0.7
     return Scene(camera, [visitor])
 
 
@@ -246,6 +247,7 @@ def swaying_things(rng: Random, pitch: float) -> Scene:
     for side in [1, -1] * 8:
         thing.go(side * rng.uniform(0.05, 0.2), 0, 0.3)
     thing.score = rng.uniform(0.33, 0.43)
+    thing.lucky_score = 0.61
     thing.is_false = True
     return with_line_and_zone(camera_at(rng, pitch, ROOM, ANY_YAW), [thing], ROOM)
 

@@ -74,6 +74,7 @@ class Body:
         size: Its length, width and height.
         lift: The height of its lower face.
         score: The mean of its scores in plain view, if that is not the detector's usual one.
+        lucky_score: Its score in one of its frames, if that stands out.
         is_rider: Whether it rides another body. It may have a track, but must not be counted.
         is_false: Whether the detector only mistakes it for an object.
         is_opaque: Whether it hides what is behind it.
@@ -84,6 +85,7 @@ class Body:
     poses: list[Pose]
     lift: float = 0.0
     score: float | None = None
+    lucky_score: float | None = None
     is_rider: bool = False
     is_false: bool = False
     is_opaque: bool = True
