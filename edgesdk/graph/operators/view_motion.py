@@ -59,7 +59,9 @@ _BOX_MARGIN = 5
 _MAX_BRIGHTNESS_RATIO = 2.0
 _MIN_TEXTURE_SHARE = 0.25
 _MIN_CORNERS = 10
-_MIN_CORNER_SPREAD = 0.5  # of the width; corners within less may be one object
+# Corners may be those of one object, unless they span this share of the width or of the area.
+_MIN_SPREAD_WIDTH = 0.5
+_MIN_SPREAD_AREA = 0.2
 
 # Shares of the corners.
 _MAX_IN_PLACE_SHARE = 0.2  # in a moving view: a clock in the image, or the centre of a zoom
@@ -292,7 +294,8 @@ def _are_comparable(before: _Snapshot, after: _Snapshot) -> bool:
     darker, brighter = sorted([before.samples.mean(), after.samples.mean()])
     has_similar_light = brighter <= _MAX_BRIGHTNESS_RATIO * darker
     has_texture = after.is_textured.sum() >= _MIN_TEXTURE_SHARE * before.is_textured.sum()
-    is_spread = np.ptp(before.corners[:, 0]) >= _MIN_CORNER_SPREAD * before.detail.shape[1]
+    width, height = np.ptp(before.corners, axis=0) / before.detail.shape[::-1]
+    is_spread = width >= _MIN_SPREAD_WIDTH or width * height >= _MIN_SPREAD_AREA
     return bool(is_spread and has_texture and has_similar_light)
 
 
