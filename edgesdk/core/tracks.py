@@ -77,6 +77,15 @@ class TrackTable:
                 break
         return boxes
 
+    def extents(self) -> dict[int, tuple[list[float], float]]:
+        """Returns the whole box of each track that the last step matched, and how much of its
+        bottom was newly uncovered, in pixels and by id."""
+        extents = {}
+        for track in self._tracks[0 : self._tracker.count]:
+            if track.id and not track.lost:
+                extents[track.id] = ffi.unpack(track.whole_box, 4), track.extent.uncovered
+        return extents
+
     def step(
         self,
         detected: Detections,

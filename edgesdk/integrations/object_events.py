@@ -120,8 +120,12 @@ def _candidates(
         candidates.append((None, track, {"event_type": "appeared"}))
 
     if operator.is_zone:
+        classes = {entry["track_id"]: entry["label"] for entry in value.fields.get("entries", ())}
         for track in tracks_inside(value.fields):
-            candidates.append((output, track, {"event_type": "entered", "zone": output}))
+            details = {"event_type": "entered", "zone": output}
+            if track in classes:
+                details["class"] = classes[track]
+            candidates.append((output, track, details))
     elif operator.counts == "line":
         totals = (output, operator.key, value.fields["in"], value.fields["out"])
         for crossing in outputs[output].fields["crossings"]:

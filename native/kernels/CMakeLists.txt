@@ -2,7 +2,8 @@
 # and size, and does not need libm. Only the tracker is installed, as a static library.
 file(GLOB kernel_sources CONFIGURE_DEPENDS src/*.c)
 set(tracker_sources ${kernel_sources})
-set(tracker_files "/(assignment|association|confirmation|filter|place|similarity|tracker)\\.c$")
+set(tracker_files
+  "/(assignment|association|confirmation|extent|filter|place|similarity|tracker)\\.c$")
 list(FILTER tracker_sources INCLUDE REGEX ${tracker_files})
 
 # Built only for targets that link it, so a build of the library alone skips it.

@@ -1,8 +1,8 @@
 """Implements the built-in operators. They are pure: no clock, no I/O and no threads.
 
 Each class is instantiated once per stream with the operator's parameters. Its ``step`` takes the
-values of the operator's inputs in order, then the frame's FrameInfo, and for a counter a
-TrackContext. The output depends only on the arguments of this and earlier steps.
+values of the operator's inputs in order, then the frame's FrameInfo, and for a counter or ``speed``
+a TrackContext. The output depends only on the arguments of this and earlier steps.
 
 To add an operator, write a class in this package, declare it in ``OPERATORS``, and add a stream
 method in :mod:`edgesdk.graph.streams`.
@@ -56,7 +56,8 @@ Counted = Literal["tracks", "zone", "line"]
 
 MEASURED_TYPES = ("int", "total", "float", "duration")
 USUAL_CONFIRM = 2
-"""Up to this *confirm*, a track that travels steadily counts in its first frame beyond a line."""
+"""Up to this *confirm*, a track that travels steadily counts in its first frame beyond a line, and
+when its path leads through a zone."""
 
 _TRACKING_FPS = 2  # below it, counts of walking people have clearly more errors
 

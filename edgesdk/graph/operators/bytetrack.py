@@ -11,14 +11,17 @@ from numpy.typing import NDArray
 
 from edgesdk.core.tracks import TrackRow, TrackTable
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.objects.classes import GROUP_IDS, PEOPLE, ClassVotes
+from edgesdk.graph.operators.objects.riders import Riders
 from edgesdk.graph.operators.state import (
     Nanoseconds,
     NonNegative,
     StateV1,
     check_finite,
     read_state,
+    track_ids,
 )
-from edgesdk.graph.operators.track_context import Arrival, TrackContext
+from edgesdk.graph.operators.track_context import Arrival, ObjectEstimate, TrackContext
 from edgesdk.graph.regions.merging import iou
 from edgesdk.values import Detections
 
@@ -35,16 +38,6 @@ _MAX_FILTER_VALUE = 1e9  # beyond it, the next step may overflow
 _Label = Annotated[int, msgspec.Meta(ge=-(1 << 31), lt=1 << 31)]
 _Filter = Annotated[list[float], msgspec.Meta(min_length=_FILTER_LENGTH, max_length=_FILTER_LENGTH)]
 
-# Label ids for the groups of classes that detectors confuse. No model has negative ones.
-_VEHICLES = -101
-_TWO_WHEELERS = -102
-_ANIMALS = -103
-_GROUPS = {
-    **dict.fromkeys(("car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"), _VEHICLES),
-    **dict.fromkeys(("bicycle", "bike", "motorcycle", "motorbike", "scooter"), _TWO_WHEELERS),
-    **dict.fromkeys(("cat", "dog", "horse", "sheep", "cow", "bear"), _ANIMALS),
-}
-_PEOPLE = frozenset({"person", "pedestrian", "rider", "cyclist"})
 # The IoU from which two boxes are one object. Unrelated classes may be an object and its part.
 _DUPLICATE_IOU_IN_GROUP = 0.7
 _DUPLICATE_IOU_UNRELATED = 0.9
@@ -82,6 +75,8 @@ class ByteTrack:
       three consecutive misses, unless it has left the frame. Time without analysed frames does not
       count, unless the object's own motion has carried it away meanwhile.
     - An object that is detected in two classes has one track.
+    - A box that is cut short does not move its track; see native/kernels/src/extent.c. Counters
+      get each object's whole box and class, and what it rides, in the context.
     - A track is confirmed by its scores over several frames or by travelling, and not while it
       seems to be a part of another; see native/kernels/src/confirmation.c.
     - Ids are assigned on confirmation, so that they count tracks.
@@ -113,6 +108,8 @@ class ByteTrack:
         self._tracks = TrackTable(
             high=high, low=low, start=start, overlap=overlap, lost_ns=lost_ns, confirm=confirm
         )
+        self._votes = ClassVotes()
+        self._riders = Riders()
         self._lost_ns = lost_ns
         self._frame_count = 0
         self._last_incarnation: int | None = 0  # None after an import: any incarnation continues
@@ -148,6 +145,8 @@ class ByteTrack:
 
         rows = [row._replace(matched_ns=row.matched_ns + ahead_ns) for row in rows]
         self._tracks.restore(rows, imported.last_id)
+        self._votes = ClassVotes()
+        self._riders = Riders()
         self._frame_count = imported.frames
         self._last_incarnation = None
         self._last_frame_ns = imported.seen_ns + ahead_ns
@@ -174,9 +173,22 @@ class ByteTrack:
             detections = detections.select(rows)
             ids = ids[rows]
 
-        tracks = detections.with_track_ids(ids)
-        self.context = TrackContext(ids, self._arrivals(tracks, previous_last_id))
+        tracks, classes = self._votes.vote(detections.with_track_ids(ids), info.capture_mono_ns)
+        arrivals = self._arrivals(tracks, previous_last_id)
+        estimates = self._estimates(tracks, classes)
+        vehicles = self._riders.step(estimates, arrivals, info)
+        self.context = TrackContext(ids, arrivals, estimates=estimates, vehicles=vehicles)
         return tracks
+
+    def _estimates(self, tracks: Detections, classes: list[str]) -> dict[int, ObjectEstimate]:
+        extents = self._tracks.extents()
+        estimates = {}
+        rows = zip(track_ids(tracks), classes, tracks.boxes.tolist(), strict=True)
+        for row, (track, label, row_box) in enumerate(rows):
+            box, uncovered = extents[track]
+            row_label = tracks.labels[row] if label else ""
+            estimates[track] = ObjectEstimate(track, box, label, row_box, row_label, uncovered)
+        return estimates
 
     def _advance_clock(self, info: FrameInfo) -> int:
         """Returns the time since the last frame; 0 if the source has reconnected."""
@@ -231,10 +243,10 @@ def _check_rows(rows: list[TrackRow], last_id: int) -> None:
 def grouped(detections: Detections, scores: NDArray[np.float32] | None = None) -> Detections:
     """Returns *detections* with one label id for each group of classes that detectors confuse, and
     with the *scores* of these groups."""
-    if _GROUPS.keys().isdisjoint(map(str.lower, detections.labels)):
+    if GROUP_IDS.keys().isdisjoint(map(str.lower, detections.labels)):
         return detections
     pairs = zip(detections.labels, detections.label_ids.tolist(), strict=False)
-    label_ids = [_GROUPS.get(label.lower(), label_id) for label, label_id in pairs]
+    label_ids = [GROUP_IDS.get(label.lower(), label_id) for label, label_id in pairs]
     if len(label_ids) != len(detections.label_ids):  # a custom operator gave no labels
         return detections
     scores = detections.scores if scores is None else scores
@@ -271,8 +283,8 @@ def _merge_duplicates(detections: Detections) -> tuple[Detections, NDArray[np.fl
     second_scores = np.zeros_like(detections.scores)
     for better, worse in np.argwhere(overlaps >= _DUPLICATE_IOU_IN_GROUP).tolist():
         labels = {detections.labels[rows[better]].lower(), detections.labels[rows[worse]].lower()}
-        if labels & _PEOPLE:
-            is_same_object = labels <= _PEOPLE
+        if labels & PEOPLE:
+            is_same_object = labels <= PEOPLE
         elif groups[better] == groups[worse]:
             is_same_object = True
         else:

@@ -2,21 +2,24 @@
 
 A single frame is unreliable: a detector that briefly misses a person's legs moves the anchor by
 half their height. A track therefore enters or leaves a zone only after *confirm* consecutive
-frames. Being undetected for more than *confirm* frames resets that count.
+frames. Being undetected for more than *confirm* frames resets that count. An object that is too
+fast for this has entered if its path leads through the zone.
 
 No total grows while a camera pans, because objects then enter the view or a zone without moving.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import msgspec
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import Points, anchors_in
+from edgesdk.graph.operators import USUAL_CONFIRM
+from edgesdk.graph.operators.geometry import Points, anchor_of, inside, within_frame
+from edgesdk.graph.operators.objects.passages import Passages
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -27,9 +30,8 @@ from edgesdk.graph.operators.state import (
     TrackId,
     TrackMemory,
     read_state,
-    track_ids,
 )
-from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, TrackContext
+from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
@@ -124,20 +126,30 @@ class TrackCount:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
-        new_ids = [sighting.track for sighting in sightings if sighting.is_new]
+        objects = context.objects_to_count(tracks, self._memory)
+        # A vehicle that is detected later than its rider has been counted as the rider.
+        counted_ids = {each.rides for each in objects if each.track in self._memory}
+        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        new_ids = []
+        for sighting, estimate in zip(sightings, objects, strict=True):
+            if sighting.is_new and not estimate.rides and estimate.track not in counted_ids:
+                new_ids.append(estimate.track)
+
         new_ids = self.counted_before.remove_from(new_ids, info, context)
         if context.is_pan or self._deferred:
-            new_ids = self._defer(new_ids, tracks, is_panning=context.is_pan)
+            new_ids = self._defer(new_ids, objects, is_panning=context.is_pan)
 
         self.totals["total"] += len(new_ids)
-        return Measurement("count", {"now": len(sightings), **self.totals, "new": new_ids})
+        present = sum(not estimate.rides for estimate in objects)
+        return Measurement("count", {"now": present, **self.totals, "new": new_ids})
 
-    def _defer(self, new_ids: list[int], tracks: Detections, *, is_panning: bool) -> list[int]:
+    def _defer(
+        self, new_ids: list[int], objects: list[ObjectEstimate], *, is_panning: bool
+    ) -> list[int]:
         """Defers new tracks during a pan. Returns the tracks to count now: outside a pan, the new
         ones, and the deferred ones that have moved."""
         ids_to_count = []
-        for track, box in zip(track_ids(tracks), tracks.boxes.tolist(), strict=True):
+        for track, box, *_ in objects:
             if track not in new_ids and track not in self._deferred:
                 continue
             if is_panning:
@@ -172,7 +184,7 @@ class _Zone:
         self._is_first_frame = True
 
     def observations(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext
+        self, objects: list[ObjectEstimate], info: FrameInfo, context: TrackContext
     ) -> list[list[bool]]:
         """Returns a list of observations for each track, each of which is True for inside.
 
@@ -183,27 +195,25 @@ class _Zone:
         is_decisive = self._is_first_frame and context.detected_ids is not None
         self._is_first_frame = False
         repeats = self._confirm if is_decisive else 1
-        observations = [[is_inside] * repeats for is_inside in self._contains(tracks, info)]
-        if not context.arrivals:
-            return observations
+        boxes = [estimate.box for estimate in objects]
+        observations = [[is_inside] * repeats for is_inside in self._contains(boxes, info)]
 
-        for row, track in enumerate(track_ids(tracks)):
-            earlier_box = context.earlier_box(track, tracks.boxes[row].tolist())
+        for row, estimate in enumerate(objects):
+            earlier_box = context.earlier_box(estimate)
             if earlier_box is not None:
-                earlier = replace(tracks.select([row]), boxes=np.array([earlier_box], np.float32))
-                observations[row] = self._contains(earlier, info) + observations[row]
+                observations[row] = self._contains([earlier_box], info) + observations[row]
         return observations
 
     def update_occupants(
-        self, tracks: Detections, inside_ids: list[int], context: TrackContext
+        self, objects: list[ObjectEstimate], inside_ids: list[int], context: TrackContext
     ) -> list[int]:
-        """Records which of a frame's *tracks* are inside, and returns the hidden occupants.
+        """Records which of a frame's *objects* are inside, and returns the hidden occupants.
 
         These are undetected, but stood still and have been missed in fewer than ``confirm`` frames.
         They stay in the count because, behind a gate, one frame's result may stand for long.
         """
-        boxes = dict(zip(track_ids(tracks), tracks.boxes.tolist(), strict=True))
-        detected_ids = boxes.keys() | context.filtered_out(boxes)
+        estimates = {estimate.track: estimate for estimate in objects}
+        detected_ids = estimates.keys() | context.filtered_out(estimates)
         occupants = {}
         for track, occupant in self._occupants.items():
             if track not in detected_ids and occupant.is_still:
@@ -213,18 +223,20 @@ class _Zone:
         hidden_ids = list(occupants)
 
         for track in inside_ids:
-            box = boxes[track]
+            estimate = estimates[track]
+            box = estimate.box
             previous = self._occupants.get(track)
-            previous_box = context.earlier_box(track, box) if previous is None else previous.box
+            previous_box = context.earlier_box(estimate) if previous is None else previous.box
             is_still = previous_box is None or displacement(previous_box, box) <= _MAX_JITTER
             occupants[track] = _Occupant(box, is_still)
         self._occupants = occupants
         return hidden_ids
 
-    def _contains(self, tracks: Detections, info: FrameInfo) -> list[bool]:
-        if self._polygon is None:
-            return [True] * len(tracks)
-        flags: list[bool] = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
+    def _contains(self, boxes: list[Box], info: FrameInfo) -> list[bool]:
+        if self._polygon is None or not boxes:
+            return [True] * len(boxes)
+        points = np.array([anchor_of(box, self._anchor, info) for box in boxes])
+        flags: list[bool] = inside(within_frame(points, info), self._polygon).tolist()
         return flags
 
 
@@ -262,7 +274,8 @@ class _ZoneState(StateV2, frozen=True):
 class ZoneCount:
     """Counts the tracks that are inside a polygon (``now``) or have been (``total``). ``inside``
     lists the ids of the former, and ``entries`` the track and class of each that it has counted in
-    this frame.
+    this frame. A track that has passed through between frames is inside for that one frame, so that
+    it causes an event.
     """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
@@ -270,6 +283,7 @@ class ZoneCount:
         self.counted_before = CountedBefore()
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
+        self._passages = Passages(polygon, anchor)
         self._memory: TrackMemory[_Visit] = TrackMemory(_Visit)
 
     def export_state(self) -> dict[str, Any]:
@@ -284,38 +298,46 @@ class ZoneCount:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
-        observations = self._zone.observations(tracks, info, context)
+        objects = context.objects_to_count(tracks, self._memory)
+        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        observations = self._zone.observations(objects, info, context)
+        self._passages.follow(objects, info, context)
+
         inside_ids = []
-        entered_ids = []
-        for sighting, inside_flags in zip(sightings, observations, strict=True):
+        passed_ids = []
+        entered_labels = {}
+        for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
             visit = sighting.entry
             if sighting.missed > self._confirm:
                 visit.against = 0
             for is_inside in inside_flags:
                 visit.observe(is_inside, self._confirm)
+            if estimate.rides:
+                continue
 
             if visit.inside:
-                inside_ids.append(sighting.track)
-            if visit.inside and not visit.counted:
-                entered_ids.append(sighting.track)
+                inside_ids.append(estimate.track)
+            elif self._may_have_passed(visit) and self._passages.has_passed(estimate, info):
+                passed_ids.append(estimate.track)
+            else:
+                continue
+            if not visit.counted:
+                entered_labels[estimate.track] = estimate.label
                 visit.counted = True
 
-        entered_ids = self.counted_before.remove_from(entered_ids, info, context)
-        entries = [] if context.view_moves else _entries(tracks, entered_ids)
+        entered_ids = self.counted_before.remove_from(list(entered_labels), info, context)
+        if context.view_moves:
+            entered_ids = []
+        entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         self.totals["total"] += len(entries)
 
-        inside_ids += self._zone.update_occupants(tracks, inside_ids, context)
+        inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
         return Measurement("zone_count", fields)
 
-
-def _entries(tracks: Detections, entered_ids: list[int]) -> list[dict[str, Any]]:
-    if not entered_ids:
-        return []
-    # A custom operator may have given no labels.
-    labels = dict(zip(track_ids(tracks), tracks.labels, strict=False))
-    return [{"track_id": track, "label": labels.get(track, "")} for track in entered_ids]
+    def _may_have_passed(self, visit: _Visit) -> bool:
+        """A higher *confirm* asks for a stay. A pending entry is decided by the next frame."""
+        return self._confirm <= USUAL_CONFIRM and not visit.counted and not visit.against
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -385,18 +407,19 @@ class Dwell:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        ids = track_ids(tracks)
+        objects = context.objects_to_count(tracks, self._memory)
+        ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns)
-        observations = self._zone.observations(tracks, info, context)
+        observations = self._zone.observations(objects, info, context)
         inside_ids = []
-        for sighting, inside_flags in zip(sightings, observations, strict=True):
+        for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
             self._update_stay(sighting, inside_flags)
-            if sighting.entry.inside:
+            if sighting.entry.inside and not estimate.rides:
                 inside_ids.append(sighting.track)
 
         filtered_out = self._filtered_out.difference(ids) | context.filtered_out(ids)
         self._filtered_out = {track for track in filtered_out if track in self._memory}
-        inside_ids += self._zone.update_occupants(tracks, inside_ids, context)
+        inside_ids += self._zone.update_occupants(objects, inside_ids, context)
         return self._measurement(inside_ids)
 
     def _update_stay(self, sighting: Sighting[_Stay], inside_flags: list[bool]) -> None:

@@ -13,7 +13,8 @@ from edgesdk.values import Detections
 
 Points = Sequence[Sequence[float]]
 
-_BORDER_PIXELS = 1.5  # see anchors_in
+BORDER_PIXELS = 1.5  # see within_frame
+_CUT_OFF_SHARE = 0.01  # of the frame; a box that is this close to its border may be cut off
 _OVERSHOOT = 0.05  # the fraction of its height by which a box may extend below an ignored polygon
 
 
@@ -37,15 +38,45 @@ def anchors(detections: Detections, anchor: str, info: FrameInfo) -> NDArray[np.
 def anchors_in(
     polygon: Points, detections: Detections, anchor: str, info: FrameInfo
 ) -> NDArray[np.bool_]:
-    """Returns whether each box's anchor is in *polygon*: bool ``[n]``.
+    """Returns whether each box's anchor is in *polygon*: bool ``[n]``."""
+    return inside(within_frame(anchors(detections, anchor, info), info), polygon)
 
-    A person close to the camera has a box that ends at or beyond the frame's border. Such an anchor
-    is moved to 1.5 pixels inside the frame, because polygons are often drawn to the last pixel
-    rather than to 1.0.
+
+def within_frame(points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.float64]:
+    """Returns *points* ``[..., 2]``, moved to at least 1.5 pixels inside the frame.
+
+    A person close to the camera has a box that ends at or beyond the frame's border, and polygons
+    are often drawn to the last pixel rather than to 1.0.
     """
-    border = _BORDER_PIXELS / np.maximum([info.width, info.height], 2 * _BORDER_PIXELS)
-    points = np.clip(anchors(detections, anchor, info), border, 1 - border)
-    return inside(points, polygon)
+    border = BORDER_PIXELS / np.maximum([info.width, info.height], 2 * BORDER_PIXELS)
+    return np.asarray(np.clip(points, border, 1 - border))
+
+
+def is_cut_off(position: float, frame_side: int) -> bool:
+    """Returns whether a box's edge at *position*, in pixels, may be the frame's border."""
+    return not _CUT_OFF_SHARE < position / max(frame_side, 1) < 1 - _CUT_OFF_SHARE
+
+
+def free_edge_moves(
+    before: Sequence[float], after: Sequence[float], axis: int, info: FrameInfo
+) -> list[float]:
+    """Returns by how many pixels a box's two edges on *axis* have moved, without those that the
+    frame cuts off."""
+    frame_side = info.height if axis else info.width
+    moves = []
+    for edge in axis, axis + 2:
+        if not is_cut_off(before[edge], frame_side) and not is_cut_off(after[edge], frame_side):
+            moves.append(after[edge] - before[edge])
+    return moves
+
+
+def translation(before: Sequence[float], after: Sequence[float], info: FrameInfo) -> list[float]:
+    """Returns by how many pixels a box has moved in x and y. A change of its size is no move."""
+    shifts = []
+    for axis in 0, 1:
+        moves = free_edge_moves(before, after, axis, info) or [0.0]
+        shifts.append(min(max(0.0, min(moves)), max(moves)))
+    return shifts
 
 
 def ignored(
@@ -83,3 +114,18 @@ def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
     crossing_x = starts[:, 0] + (y - starts[:, 1]) * run / np.where(rise == 0, 1.0, rise)
     crossings = np.count_nonzero(spans_y & (x < crossing_x), axis=1)
     return np.asarray(crossings % 2 == 1, np.bool_)
+
+
+def meets(segment: NDArray[np.float64], polygon: Points) -> bool:
+    """Returns whether any part of *segment*, given by its ends ``[2, 2]``, lies in *polygon*."""
+    start, end = segment.tolist()
+    for corner, next_corner in zip(polygon, [*polygon[1:], polygon[0]], strict=True):
+        separates_corners = _is_left(corner, start, end) != _is_left(next_corner, start, end)
+        separates_ends = _is_left(start, corner, next_corner) != _is_left(end, corner, next_corner)
+        if separates_corners and separates_ends:
+            return True
+    return bool(inside(segment, polygon).any())
+
+
+def _is_left(point: Sequence[float], start: Sequence[float], end: Sequence[float]) -> bool:
+    return (end[0] - start[0]) * (point[1] - start[1]) < (end[1] - start[1]) * (point[0] - start[0])

@@ -11,7 +11,7 @@ import msgspec
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
-from edgesdk.graph.operators.geometry import Points, anchor_of
+from edgesdk.graph.operators.geometry import Points, anchor_of, is_cut_off
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -22,7 +22,6 @@ from edgesdk.graph.operators.state import (
     TrackMemory,
     check_finite,
     read_state,
-    track_ids,
 )
 from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, TrackContext
 from edgesdk.values import Detections, Measurement
@@ -35,7 +34,6 @@ _END_TOLERANCE = 0.01
 # A steady step is less than five times the one before. An edge that moves five times as far as the
 # opposite one, and by a fifth of the box, has been covered or uncovered.
 _STEADY_RATIO = 0.2
-_FRAME_BORDER = 0.01  # of the frame; an edge of a box that is this close may be cut off
 
 
 class _SideState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -72,12 +70,16 @@ class _Path:
     """Holds a track's *sides*, which are exported, and its latest motion, which is not.
 
     *distance* is the last *box*'s signed distance from the line, and *step* its last change.
+    *farthest* is the greatest distance so far. *was_misplaced* is whether the track seemed to be on
+    its confirmed side only because its lower part had always been hidden.
     """
 
     sides: _SideState = field(default_factory=_SideState)
     box: Box | None = None
     distance: float = 0.0
     step: float | None = None
+    farthest: float = 0.0
+    was_misplaced: bool = False
 
 
 class _Line(NamedTuple):
@@ -191,23 +193,30 @@ class LineCount:
         line = _Line(start_x * aspect, start_y, (end_x - start_x) * aspect, end_y - start_y)
 
         crossings = []
-        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
-        for row, (sighting, box) in enumerate(zip(sightings, tracks.boxes.tolist(), strict=True)):
+        objects = context.objects_to_count(tracks, self._memory)
+        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        for sighting, estimate in zip(sightings, objects, strict=True):
             path = sighting.entry
-            earlier_box = context.earlier_box(sighting.track, box) if sighting.is_new else None
+            earlier_box = context.earlier_box(estimate) if sighting.is_new else None
             if earlier_box is not None:
                 self._advance(path, earlier_box, line, info)
             if sighting.missed > self._confirm:
                 path.sides.next_side = 0
+            if estimate.uncovered and self._explains_side(estimate.uncovered, path, line, info):
+                path.was_misplaced = True
 
-            if self._advance(path, box, line, info):
-                # A custom operator may have given no labels.
-                label = tracks.labels[row] if row < len(tracks.labels) else ""
+            if self._advance(path, estimate.box, line, info) and not estimate.rides:
                 direction = "in" if path.sides.side > 0 else "out"
                 crossings.append(
-                    {"track_id": sighting.track, "label": label, "direction": direction}
+                    {"track_id": estimate.track, "label": estimate.label, "direction": direction}
                 )
         return crossings
+
+    def _explains_side(self, uncovered: float, path: _Path, line: _Line, info: FrameInfo) -> bool:
+        """Returns whether *path* would never have been on its side of the line if its boxes had
+        reached lower by *uncovered* pixels."""
+        _, drop = anchor_of((0, 0, 0, uncovered), self._anchor, info)
+        return -path.sides.side * line.distance(line.x, line.y + drop) > path.farthest
 
     def _advance(self, path: _Path, box: Box, line: _Line, info: FrameInfo) -> bool:
         """Moves *path* on to *box*. Returns whether it has crossed the line."""
@@ -229,10 +238,16 @@ class LineCount:
         path.step = None if path.box is None else distance - path.distance
         path.box = box
         path.distance = distance
+        path.farthest = max(path.farthest, abs(distance))
+        if side == sides.side:
+            path.was_misplaced = False
 
         if not self._confirms_new_side(sides, side, x, y, is_steady=is_steady):
             return False
-        has_crossed = sides.side != 0 and line.is_crossed_by(sides)
+        has_crossed = sides.side != 0 and line.is_crossed_by(sides) and not path.was_misplaced
+        path.was_misplaced = False
+        if has_crossed:
+            path.farthest = math.inf  # so that its way back counts too
         sides.confirm(side, x, y)
         return has_crossed
 
@@ -293,4 +308,4 @@ def _is_deformed(before: Sequence[float], after: Sequence[float], frame_side: in
 
     # While an object enters or leaves the frame, one edge stays at the border.
     still_edge = after[moves.index(min(moves))]
-    return _FRAME_BORDER < still_edge / max(frame_side, 1) < 1 - _FRAME_BORDER
+    return not is_cut_off(still_edge, frame_side)

@@ -5,6 +5,7 @@ Rotated boxes are float64, so that rotating them back gives exactly the float32 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.track_context import Arrival, TrackContext
+from edgesdk.graph.operators.track_context import Arrival, ObjectEstimate, TrackContext
 from edgesdk.values import Detections
 
 _QUARTER_TURN = 90
@@ -35,7 +36,22 @@ def rotated_context(context: TrackContext, info: FrameInfo, degrees: int) -> Tra
     arrivals = {}
     for track, arrival in context.arrivals.items():
         arrivals[track] = Arrival(*_rotated_boxes(arrival, info, degrees).tolist())
-    return context._replace(arrivals=arrivals)
+    return context._replace(
+        arrivals=arrivals,
+        estimates=_rotated_estimates(context.estimates, info, degrees),
+        vehicles=_rotated_estimates(context.vehicles, info, degrees),
+    )
+
+
+def _rotated_estimates(
+    estimates: Mapping[int, ObjectEstimate], info: FrameInfo, degrees: int
+) -> dict[int, ObjectEstimate]:
+    rotated = {}
+    for track, estimate in estimates.items():
+        box, row_box = _rotated_boxes([estimate.box, estimate.row_box], info, degrees).tolist()
+        # The edge that was uncovered is no longer the bottom.
+        rotated[track] = estimate._replace(box=box, row_box=row_box, uncovered=0.0)
+    return rotated
 
 
 def _rotated_boxes(boxes: Any, info: FrameInfo, degrees: int) -> NDArray[Any]:

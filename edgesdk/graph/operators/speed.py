@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import anchors
+from edgesdk.graph.operators.geometry import anchor_of, free_edge_moves, is_cut_off
 from edgesdk.graph.operators.state import (
     Nanoseconds,
     NonNegative,
@@ -24,6 +25,7 @@ from edgesdk.graph.operators.state import (
     read_state,
     track_ids,
 )
+from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
 from edgesdk.values import Detections
 
 Homography = tuple[tuple[float, float, float], ...]
@@ -34,6 +36,7 @@ _MAX_EXPORTED_TRACKS = 256
 _MAX_EXPORTED_POSITIONS = 2000
 # A track has a speed once its history covers one part in this many of the measuring time.
 _MIN_HISTORY_DIVISOR = 4
+_MAX_TOP_JITTER = 0.1  # of the height of a box
 _MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _MIN_DETERMINANT = 1e-12
 _EXPECTED_SCALE = (
@@ -47,6 +50,18 @@ class _Position(NamedTuple):
     time_ns: int
     x: float
     y: float
+
+
+@dataclass(slots=True)
+class _Way:
+    """Holds a track's *history*, which is exported, and its last *box*, which is not.
+
+    *known_top* is the top of its box when its distance from the camera was last known or reset.
+    """
+
+    history: deque[_Position] = field(default_factory=lambda: deque(maxlen=_MAX_POSITIONS))
+    box: Box | None = None
+    known_top: float = 0.0
 
 
 _ExportedPositions = Annotated[
@@ -70,6 +85,9 @@ class Speed:
 
     The speed is null until a quarter of that time is covered. *scale* is metres per pixel, or a
     homography from (x, y, 1) in [0, 1] of the frame to the ground.
+
+    While the frame cuts a box off, its opposite edge gives the motion. Where that cannot, the speed
+    is null.
     """
 
     def __init__(
@@ -78,17 +96,15 @@ class Speed:
         self._scale = np.asarray(scale, np.float64)
         self._over_ns = over_ns
         self._name = name
-        self._memory: TrackMemory[deque[_Position]] = TrackMemory(
-            lambda: deque(maxlen=_MAX_POSITIONS)
-        )
+        self._memory: TrackMemory[_Way] = TrackMemory(_Way)
 
     def export_state(self) -> dict[str, Any]:
         """Returns the tracks' positions. Long histories are subsampled, but keep both ends."""
         latest = list(self._memory.latest(_MAX_EXPORTED_TRACKS))
         positions_per_track = max(2, _MAX_EXPORTED_POSITIONS // max(len(latest), 1))
         ways = [
-            [track, steps_ago, seen_ns, _subsample(history, positions_per_track)]
-            for track, steps_ago, seen_ns, history in latest
+            [track, steps_ago, seen_ns, _subsample(way.history, positions_per_track)]
+            for track, steps_ago, seen_ns, way in latest
         ]
         return {"v": 1, "ways": ways}
 
@@ -100,20 +116,55 @@ class Speed:
             for time_ns, x, y in positions:
                 check_finite(x, y)
                 history.append(_Position(time_ns + ahead_ns, x, y))
-            tracks.append((track, steps_ago, seen_ns, deque(sorted(history), _MAX_POSITIONS)))
+            tracks.append((track, steps_ago, seen_ns, _Way(deque(sorted(history), _MAX_POSITIONS))))
         self._memory.restore(tracks, ahead_ns)
 
-    def step(self, tracks: Detections, info: FrameInfo) -> Detections:
-        ground_points = self._on_ground(anchors(tracks, "bottom", info), info).tolist()
+    def step(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+    ) -> Detections:
+        objects = context.estimates_of(tracks)
+        anchors = np.array([anchor_of(estimate.box, "bottom", info) for estimate in objects])
+        ground_points = self._on_ground(anchors.reshape(-1, 2), info).tolist()
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         speeds = []
-        for sighting, (x, y) in zip(sightings, ground_points, strict=True):
-            history = sighting.entry
+        for sighting, estimate, (x, y) in zip(sightings, objects, ground_points, strict=True):
+            self._revise(sighting.entry, estimate, info)
+            history = sighting.entry.history
             self._record(history, info.capture_mono_ns, x, y)
             covered_ns = history[-1].time_ns - history[0].time_ns
             has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
             speeds.append(round(_speed(history), 3) if has_enough_history else None)
         return tracks.with_attribute(self._name, tuple(speeds))
+
+    def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
+        """Shifts the history of *way* by the part of its next step that is not motion."""
+        before = way.box
+        box = estimate.box
+        way.box = box
+        if before is None:
+            way.known_top = box[1]
+            return
+
+        x_moves = free_edge_moves(before, box, 0, info)
+        lacks_bottom = is_cut_off(before[3], info.height) or is_cut_off(box[3], info.height)
+        has_top_moved = abs(box[1] - way.known_top) > _MAX_TOP_JITTER * (box[3] - box[1])
+        if has_top_moved or not lacks_bottom:
+            way.known_top = box[1]
+
+        # A homography holds on the ground only, so the top cannot replace the bottom.
+        is_off_ground = lacks_bottom and has_top_moved and self._scale.ndim > 0
+        spans_frame = not x_moves and box[2] - box[0] > info.width / 2
+        if is_off_ground or spans_frame:
+            way.history.clear()
+        elif x_moves and (len(x_moves) == 1 or lacks_bottom or estimate.uncovered):
+            y_move = box[1] - before[1] if lacks_bottom else box[3] - before[3] - estimate.uncovered
+            step = np.mean(x_moves) / max(info.width, 1), y_move / max(info.height, 1)
+            revised = self._on_ground(np.array([anchor_of(box, "bottom", info)]) - step, info)
+            shift_x, shift_y = (revised[0] - way.history[-1][1:]).tolist()
+            shifted = [
+                _Position(time_ns, x + shift_x, y + shift_y) for time_ns, x, y in way.history
+            ]
+            way.history = deque(shifted, _MAX_POSITIONS)
 
     def _record(self, history: deque[_Position], time_ns: int, x: float, y: float) -> None:
         """Appends a position to *history*, and drops those from before the measuring time."""

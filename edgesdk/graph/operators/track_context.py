@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+from edgesdk.graph.operators.state import track_ids
+from edgesdk.values import Detections
 
 Box = Sequence[float]
 
@@ -17,6 +20,27 @@ class Arrival(NamedTuple):
 
     first_box: Box
     box: Box
+
+
+class ObjectEstimate(NamedTuple):
+    """Holds what a tracker has concluded about the object of a *track*. Lengths are in pixels.
+
+    Attributes:
+        box: Its whole box, with the parts that are hidden or beyond the frame.
+        label: Its class over all frames so far; empty if a custom operator gave no labels.
+        row_box: The box of its row in the tracker's output. *row_label* is that row's class.
+        uncovered: How far the bottom of *box* has just moved because more of the object became
+            visible than ever before. That is not motion.
+        rides: The track that a counter counts in its place, or 0.
+    """
+
+    track: int
+    box: Box
+    label: str
+    row_box: Box
+    row_label: str
+    uncovered: float = 0.0
+    rides: int = 0
 
 
 class TrackContext(NamedTuple):
@@ -29,6 +53,8 @@ class TrackContext(NamedTuple):
         is_pan: Whether that is a mounted camera's motion, and not a hand-held one's or a cut.
         resting_ids: The tracks of objects that were in view before a restart, and have not moved.
         is_searching: Whether the detector has yet to search parts of the frame.
+        estimates: The objects in the tracker's output, by id.
+        vehicles: What each rider among them rides, by the rider's id.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -37,18 +63,60 @@ class TrackContext(NamedTuple):
     is_pan: bool = False
     resting_ids: frozenset[int] = frozenset()
     is_searching: bool = False
+    estimates: Mapping[int, ObjectEstimate] = MappingProxyType({})
+    vehicles: Mapping[int, ObjectEstimate] = MappingProxyType({})
 
-    def earlier_box(self, track: int, box: Box) -> Box | None:
-        """Returns the first box of *track* if this frame has confirmed it at *box*, else None.
+    def estimates_of(self, tracks: Detections) -> list[ObjectEstimate]:
+        """Returns the object of each row. A box or label that a custom operator set is kept."""
+        estimates = []
+        boxes = tracks.boxes.tolist()
+        for row, track in enumerate(track_ids(tracks)):
+            box = boxes[row]
+            label = tracks.labels[row] if row < len(tracks.labels) else ""
+            estimate = self.estimates.get(track)
+            if estimate is None or estimate.row_box != box:
+                estimate = ObjectEstimate(track, box, label, box, label)
+            elif estimate.row_label != label:
+                estimate = estimate._replace(label=label)
+            estimates.append(estimate)
+        return estimates
+
+    def objects_to_count(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
+        """Returns :meth:`estimates_of`, for a counter that has seen the *known* tracks before.
+
+        A rider is marked only if the vehicle reaches this counter too. If the detector has missed
+        it in this frame, it is added.
+        """
+        objects = self.estimates_of(tracks)
+        if not self.vehicles:
+            return objects
+
+        present_ids = {estimate.track for estimate in objects}
+        for row, rider in enumerate(objects.copy()):
+            vehicle = self.vehicles.get(rider.track)
+            if vehicle is None:
+                continue
+            is_missed = vehicle.track not in self.estimates and vehicle.track not in present_ids
+            if is_missed and vehicle.track in known:
+                objects.append(vehicle)
+                present_ids.add(vehicle.track)
+            if vehicle.track in present_ids:
+                objects[row] = rider._replace(rides=vehicle.track)
+        return objects
+
+    def earlier_box(self, estimate: ObjectEstimate) -> Box | None:
+        """Returns the first box of an object if this frame has confirmed it, else None.
 
         It is also None if a custom operator has changed the box: the two are then not comparable.
         """
-        arrival = self.arrivals.get(track)
-        return arrival.first_box if arrival is not None and arrival.box == box else None
+        arrival = self.arrivals.get(estimate.track)
+        if arrival is None or arrival.box != estimate.row_box:
+            return None
+        return arrival.first_box
 
     def filtered_out(self, ids: Collection[int]) -> set[int]:
         """Returns the tracks that were detected, but are not among the *ids* that remain."""
-        if self.detected_ids is None or len(self.detected_ids) == len(ids):
+        if self.detected_ids is None:
             return set()
         return set(self.detected_ids.tolist()).difference(ids)
 

@@ -181,7 +181,9 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         """Assigns a track id to each object, by its position, size and velocity.
 
         Ids start at 1 in each stream. Detections without a track are removed, and so is the
-        weaker of two detections of one object, such as a car and a truck.
+        weaker of two detections of one object, such as a car and a truck. Among such similar
+        classes, a row has the one that its track has mostly had. Rows keep the detector's boxes;
+        counters and ``speed`` add the parts that are hidden.
 
         Args:
             high: Detections with at least this score are matched first. If neither this nor
@@ -306,7 +308,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         Args:
             polygon: The zone, as points (x, y) in [0, 1] of the frame.
             anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
-            confirm: The number of consecutive frames that confirm an entry or an exit.
+            confirm: The number of consecutive frames that confirm an entry or an exit. Up to 2, a
+                track also counts if its path leads straight through the zone between frames. It is
+                then listed in ``inside`` once, just after it has passed.
 
         Examples:
             >>> queue = tracks.zone_count(polygon=[(0, 0.5), (0.5, 0.5), (0.5, 1), (0, 1)])
@@ -438,7 +442,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     ) -> TrackStream:
         """Measures each track's ground speed in metres per second and adds it as a column.
 
-        The speed is that of the box's bottom centre. It is null in a track's first frames.
+        The speed is that of the whole object's bottom centre. It is null in a track's first frames,
+        and while the frame cuts off both sides of the box. With a homography, it is also null while
+        an object enters or leaves at the frame's lower edge.
 
         Args:
             scale: Metres per pixel, or a 3x3 homography that maps (x, y, 1) in [0, 1] of the frame

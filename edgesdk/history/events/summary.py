@@ -465,15 +465,21 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
         if not mention.crossed:
             return None
         label = sightings.labels[sightings.label[row]]
-        if mention.label not in ("", label):  # another tracker's object
-            continue
+        if mention.label not in ("", label) and not _ever_has_class(sightings, mention):
+            continue  # another tracker's object
         return replace(
             event,
             score=round(float(sightings.score[row]), 3),
             box=_relative_box(results, sightings, row),
-            votes={label: 1},
+            votes={mention.label or label: 1},
         )
     return event
+
+
+def _ever_has_class(sightings: Sightings, mention: Mention) -> bool:
+    """A crossing has its track's usual class, which need not be that of its frame."""
+    codes = np.unique(sightings.label[sightings.track == mention.track])
+    return any(sightings.labels[code] == mention.label for code in codes)
 
 
 def _direction(counts: Column, frame: int) -> str:

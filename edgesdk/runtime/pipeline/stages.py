@@ -65,7 +65,7 @@ class Stage:
         exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
             any.
         score_check: Set for a tracker.
-        tracker: For a counter, the index of the built-in tracker before it; otherwise -1.
+        tracker: For a counter or ``speed``, the index of the built-in tracker before it, or -1.
         thread: For a custom operator, the name of the thread that calls it.
         is_running: Whether that thread is calling it now.
         step: The operator's instance, which holds its state and has a ``step`` method. Sources and
@@ -103,7 +103,8 @@ class Stage:
 
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
-        self.tracker = _tracker_before(plan, planned) if self.is_counter else -1
+        takes_context = self.is_counter or (planned.kind == "speed" and not self.own)
+        self.tracker = _tracker_before(plan, planned) if takes_context else -1
 
     def start(self) -> Step:
         """Returns :attr:`step`, which is created if necessary. Raises GraphError."""
@@ -112,7 +113,7 @@ class Stage:
         return self.step
 
     def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext) -> Any:
-        """Calls the operator on one frame and returns its value. Only counters take a *context*."""
+        """Calls the operator on one frame and returns its value. The *context* is its tracker's."""
         self.is_running = True
         try:
             return (self.step or self.start()).step(*inputs, info, *context)

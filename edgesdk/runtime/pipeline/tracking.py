@@ -79,7 +79,7 @@ class Tracking:
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
         for stage in graph.stages.values():
             tracker = graph.stages[stage.tracker].step if stage.tracker in graph.stages else None
-            if isinstance(tracker, ByteTrack) and not tracker.moving_camera:
+            if stage.is_counter and isinstance(tracker, ByteTrack) and not tracker.moving_camera:
                 self._view_motions[stage.tracker] = ViewMotion()
 
     def take_over(self, previous: Tracking) -> None:
@@ -128,9 +128,10 @@ class Tracking:
 
         is_positional = not stage.own and stage.planned.kind in _POSITIONAL_KINDS
         degrees = self._rotation(frame.info) if is_positional else 0
+        contexts = [frame.contexts[stage.tracker]] if stage.tracker in frame.contexts else []
         if not degrees:
-            return stage.run(inputs, frame.info)
-        return _run_rotated(stage, inputs[0], frame.info, degrees)
+            return stage.run(inputs, frame.info, *contexts)
+        return _run_rotated(stage, inputs[0], frame.info, degrees, *contexts)
 
     def _count(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> Measurement:
         info = frame.info
@@ -208,10 +209,15 @@ class Tracking:
         return None if self._history is None else self._history.gate(self._graph.camera, key, info)
 
 
-def _run_rotated(stage: Stage, detections: Detections, info: FrameInfo, degrees: int) -> Detections:
+def _run_rotated(
+    stage: Stage, detections: Detections, info: FrameInfo, degrees: int, *contexts: TrackContext
+) -> Detections:
     """Runs *stage* on rotated *detections*, and returns its own for the unrotated frame *info*."""
     rotated_info = rotated_frame(info, degrees)
-    output = stage.run([rotated_detections(detections, info, degrees)], rotated_info)
+    rotated_contexts = [rotated_context(context, info, degrees) for context in contexts]
+    output = stage.run(
+        [rotated_detections(detections, info, degrees)], rotated_info, *rotated_contexts
+    )
     output = rotated_detections(output, rotated_info, _FULL_TURN - degrees)
     return replace(output, boxes=output.boxes.astype(np.float32))
 

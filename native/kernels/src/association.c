@@ -1,5 +1,6 @@
 #include "association.h"
 
+#include "extent.h"
 #include "filter.h"
 #include "place.h"
 #include "similarity.h"
@@ -8,6 +9,10 @@
 #define NEAR_COST 5.0
 #define FAR_COST 15.0
 #define WEAK_COST 6.0
+/* What it costs to take a detection for a part of the object. */
+#define NEW_CUT_COST 2.5
+#define LASTING_CUT_COST 0.5
+#define PART_SHARE 0.7 /* of such a detection, within the predicted box */
 
 #define PLACE_OVERLAP 0.2 /* the lowest IoU of a match at a place */
 #define SAME_PLACE 0.6    /* the lowest IoU of a match with a detection of another class */
@@ -15,6 +20,7 @@
 
 enum measure {
     BY_COST,
+    ALSO_PARTS, /* by cost, and the detection may be a part of an object that was whole */
     BY_OVERLAP, /* IoU times score, for a box that has suddenly changed its shape */
     ANY_CLASS,  /* by IoU */
     AT_PLACES,  /* stationary tracks, including dormant ones, by IoU with their places */
@@ -61,6 +67,27 @@ static double overlap(const struct matcher *m, const edge_track *track, int32_t 
     return weight * edge_iou(predicted, box);
 }
 
+/* Returns the cost of `box` as a part of the object of track `index`; see edge_match_cost. */
+static double cost_as_part(const struct matcher *m, int32_t index, const double box[4])
+{
+    const edge_track *track = &m->tracker->tracks[index];
+    bool was_cut = edge_extent_is_cut(&track->extent);
+    if (track->id == 0 || (!was_cut && m->pass.measure != ALSO_PARTS)) {
+        return m->pass.limit;
+    }
+
+    double predicted[4], whole[4];
+    edge_filter_box(&track->filter, predicted);
+    if (edge_contained_share(predicted, box) < PART_SHARE ||
+        !edge_extent_complete(track, m->frame, box, whole)) {
+        return m->pass.limit;
+    }
+
+    struct outline outline = edge_outline_of(whole);
+    double cut_cost = was_cut ? LASTING_CUT_COST : NEW_CUT_COST;
+    return cut_cost + edge_match_cost(track, &m->expected[index], whole, &outline, m->pass.limit);
+}
+
 /* Returns a negative number for a pair that may be matched; the lower, the better. */
 static double cost(const void *context, int32_t row, int32_t column)
 {
@@ -70,13 +97,15 @@ static double cost(const void *context, int32_t row, int32_t column)
     if (m->pass.measure != ANY_CLASS && track->label != m->frame->labels[detection]) {
         return 0;
     }
-    if (m->pass.measure != BY_COST) {
+    if (m->pass.measure != BY_COST && m->pass.measure != ALSO_PARTS) {
         return m->pass.limit - overlap(m, track, detection);
     }
 
     const double *box = m->frame->boxes + 4 * detection;
     double limit = m->pass.limit;
-    return edge_match_cost(track, &m->expected[index], box, &m->detected[detection], limit) - limit;
+    double as_whole =
+        edge_match_cost(track, &m->expected[index], box, &m->detected[detection], limit);
+    return fmin(as_whole, cost_as_part(m, index, box)) - limit;
 }
 
 static int32_t list_detections(struct matcher *m)
@@ -144,7 +173,9 @@ static void match(struct matcher *m, struct pass pass, struct arena arena)
         m->track_of[detection] = track;
         m->taken[track] = true;
         if (pass.measure == AT_PLACES) { /* its prediction has drifted in the meantime */
-            m->tracker->tracks[track].filter = edge_filter_start(m->frame->boxes + 4 * detection);
+            edge_track *found = &m->tracker->tracks[track];
+            found->filter = edge_filter_start(found->place.box);
+            found->extent.ground_velocity = 0;
         }
     }
 }
@@ -175,7 +206,7 @@ void edge_associate(edge_tracker *tracker, const edge_tracker_frame *frame, int3
         {CONFIRMED, BY_COST, false, NEAR_COST},     {STARTED, BY_COST, false, NEAR_COST},
         {STARTED, BY_COST, true, NEAR_COST},        {STARTED, ANY_CLASS, false, SAME_PLACE},
         {STARTED, AT_PLACES, false, PLACE_OVERLAP}, {STARTED, BY_COST, false, FAR_COST},
-        {STARTED, BY_COST, true, WEAK_COST},        {STARTED, BY_OVERLAP, false, tracker->overlap},
+        {STARTED, ALSO_PARTS, true, WEAK_COST},     {STARTED, BY_OVERLAP, false, tracker->overlap},
         {CANDIDATES, BY_COST, false, WEAK_COST},    {CANDIDATES, BY_COST, true, WEAK_COST},
     };
     for (size_t i = 0; i < sizeof passes / sizeof *passes; i++) {

@@ -9,14 +9,31 @@
 
 #define NEUTRAL_SCORE 0.7 /* times `high`; a lower score is evidence against an object */
 #define WEAK_WEIGHT 0.5   /* the evidence of a score just below `high` */
+#define CLEAR_SCORE 0.35  /* of the way from `start` to 1 */
+
+/* Whatever is detected for long has some lucky scores. So after `confirm` and these hits, the
+ * scores from `high` to `start` are weak evidence, and lower ones count against the object. */
+#define SPARE_HITS 3
+#define DOUBT 0.25
+
+/* The least height of a near visitor, as a share of the frame's. */
+#define PASSING_HEIGHT 0.3
+#define STANDING_HEIGHT 0.5
+#define PASSING_TRAVEL 0.35 /* of the box's shorter side */
+#define BRIEF_VISIT (6 * SECOND / 5)
 
 #define PART_SHARE 0.6    /* of a box, within another one that may show the same object */
 #define PART_EVIDENCE 3.0 /* times the usual evidence, for such a box */
 #define STAYING_SHARE 0.3 /* of a predicted box, within the whole box */
-#define SHAPE_TOLERANCE 0.1
 /* The front or rear of a vehicle has much of its height, unlike a car in front of a bus. */
 #define VEHICLE_ASPECT 0.8
 #define END_HEIGHT 0.55
+/* It also shares edges with the vehicle. These are shares of the vehicle's side. */
+#define END_OFFSET 0.1
+#define NEARER_OFFSET 0.05 /* a box that reaches this much lower stands in front */
+/* A detector does not report an end with clear scores for longer than this. */
+#define LONGEST_STANDING_END (4 * SECOND)
+#define LONGEST_MOVING_END SECOND
 
 /* What an unconfirmed track may be of a confirmed one, or the reverse. */
 enum relation { SEPARATE, POSSIBLE_PART, VEHICLE_END };
@@ -31,32 +48,31 @@ static bool is_larger(const double a[4], const double b[4])
     return box_side(a, 0) * box_side(a, 1) > box_side(b, 0) * box_side(b, 1);
 }
 
-/* An object that recedes shrinks on both axes alike, which a box of its part does not. */
-static bool has_receded(const double box[4], const double whole[4])
+static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
-    double width_share = box_side(box, 0) / box_side(whole, 0);
-    double height_share = box_side(box, 1) / box_side(whole, 1);
-    bool has_same_shape = fabs(width_share / height_share - 1) < SHAPE_TOLERANCE;
-    return has_same_shape || height_share < END_HEIGHT;
+    bool lingers = track->hits - tracker->confirm > SPARE_HITS - track->weak_hits;
+    if (score >= tracker->high) {
+        return lingers && score < tracker->start ? WEAK_WEIGHT : 1;
+    }
+    double weight = WEAK_WEIGHT * (score / tracker->high - NEUTRAL_SCORE) / (1 - NEUTRAL_SCORE);
+    return lingers ? fmin(weight, -DOUBT) : weight;
 }
 
-void edge_add_evidence(const edge_tracker *tracker, edge_track *track, const double box[4],
-                       double score)
+void edge_add_evidence(const edge_tracker *tracker, edge_track *track, double score)
 {
     bool is_strong = score >= tracker->high;
-    bool is_whole = is_larger(box, track->whole_box) || has_receded(box, track->whole_box);
-    bool has_left = edge_contained_share(box, track->whole_box) < PART_SHARE;
-    if (has_left || (is_strong && is_whole)) {
-        memcpy(track->whole_box, box, sizeof track->whole_box);
-    }
-
-    double weight = 1;
-    if (!is_strong) {
-        weight = WEAK_WEIGHT * (score / tracker->high - NEUTRAL_SCORE) / (1 - NEUTRAL_SCORE);
-    } else if (score >= tracker->start) {
+    track->evidence = fmax(track->evidence + evidence_of(tracker, track, score), 0);
+    if (is_strong && score >= tracker->start) {
         track->candidate = false;
     }
-    track->evidence = fmax(track->evidence + weight, 0);
+    if (score < tracker->start + CLEAR_SCORE * (1 - tracker->start)) {
+        track->clear_since = track->matched;
+    }
+}
+
+static bool shares_edge(const double whole[4], const double part[4], int edge)
+{
+    return fabs(whole[edge] - part[edge]) < END_OFFSET * box_side(whole, edge % 2);
 }
 
 static enum relation relation_of(const double a[4], const double b[4])
@@ -68,7 +84,10 @@ static enum relation relation_of(const double a[4], const double b[4])
     const double *part = whole == a ? b : a;
     bool is_wide = box_side(whole, 0) > VEHICLE_ASPECT * box_side(whole, 1);
     bool is_high = box_side(part, 1) > END_HEIGHT * box_side(whole, 1);
-    return is_wide && is_high ? VEHICLE_END : POSSIBLE_PART;
+    bool is_at_end = shares_edge(whole, part, LEFT) || shares_edge(whole, part, RIGHT);
+    bool is_level = shares_edge(whole, part, TOP) || shares_edge(whole, part, BOTTOM);
+    bool is_nearer = part[BOTTOM] - whole[BOTTOM] > NEARER_OFFSET * box_side(whole, VERTICAL);
+    return is_wide && is_high && is_at_end && is_level && !is_nearer ? VEHICLE_END : POSSIBLE_PART;
 }
 
 /* A missed track that was moving has probably gone on, and the next object may be in its place. */
@@ -101,12 +120,32 @@ static enum relation closest_relation(const edge_tracker *tracker, int32_t label
     return closest;
 }
 
+static double distance_between(const double a[4], const double b[4])
+{
+    return hypot(a[0] + a[2] - b[0] - b[2], a[1] + a[3] - b[1] - b[3]) / 2;
+}
+
 /* Flames and reflections stay where they are. */
 static bool has_travelled(const double first[4], const double box[4])
 {
-    double x = (box[0] + box[2] - first[0] - first[2]) / 2;
-    double y = (box[1] + box[3] - first[1] - first[3]) / 2;
-    return hypot(x, y) > fmax(edge_outline_of(box).size, box_side(box, 1));
+    return distance_between(first, box) > fmax(edge_outline_of(box).size, box_side(box, VERTICAL));
+}
+
+/* Someone close to the camera is blurred, and gone before travelling their own height. */
+static bool is_near_visitor(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                            const edge_track *track)
+{
+    if (frame->height <= 0 || time_minus(frame->now, track->first_seen) > BRIEF_VISIT) {
+        return false;
+    }
+
+    const double *box = track->whole_box;
+    double height = box_side(box, VERTICAL) / frame->height;
+    double side = fmin(box_side(box, HORIZONTAL), box_side(box, VERTICAL));
+    if (distance_between(track->first_box, box) > PASSING_TRAVEL * side) {
+        return height > PASSING_HEIGHT;
+    }
+    return height > STANDING_HEIGHT && track->hits > tracker->confirm && track->evidence > 1;
 }
 
 bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, const double box[4],
@@ -116,23 +155,33 @@ bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, cons
     return track->candidate && has_start_score && !has_travelled(track->first_box, box);
 }
 
-bool edge_review_track(const edge_tracker *tracker, edge_track *track)
+bool edge_review_track(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                       edge_track *track)
 {
     double box[4];
     edge_filter_box(&track->filter, box);
     enum relation relation = closest_relation(tracker, track->label, box);
+    int64_t clear_time = time_minus(frame->now, track->clear_since);
+    double needed = (double)tracker->confirm;
     if (relation == VEHICLE_END) {
+        /* One frame in which its edges are off must not confirm it. */
+        track->evidence = fmin(track->evidence, needed - 1);
+    }
+    if (relation == VEHICLE_END && clear_time == 0) {
         /* The vehicle's own track has made the crossings up to here. */
         memcpy(track->first_box, box, sizeof track->first_box);
-        return false;
     }
-    if (track->candidate || track->hits < tracker->confirm) {
+    if (track->candidate || track->weak_hits < tracker->confirm - track->hits) {
         return false;
     }
 
-    double needed = (double)tracker->confirm;
-    if (relation == POSSIBLE_PART) {
-        return track->evidence >= PART_EVIDENCE * needed;
+    bool travels = has_travelled(track->first_box, box);
+    if (relation == VEHICLE_END) {
+        return clear_time >= (travels ? LONGEST_MOVING_END : LONGEST_STANDING_END);
     }
-    return track->evidence >= needed || has_travelled(track->first_box, box);
+    if (relation == POSSIBLE_PART) {
+        bool travels_clearly = travels && clear_time > 0 && track->evidence > needed;
+        return travels_clearly || track->evidence >= PART_EVIDENCE * needed;
+    }
+    return travels || track->evidence >= needed || is_near_visitor(tracker, frame, track);
 }

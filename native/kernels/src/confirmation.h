@@ -9,9 +9,8 @@
 /* Returns whether a detection with `score` is followed until it reaches the score `start`. */
 bool edge_is_worth_following(const edge_tracker *tracker, double score);
 
-/* Adds a detection to the evidence and the whole box of its `track`. */
-void edge_add_evidence(const edge_tracker *tracker, edge_track *track, const double box[4],
-                       double score);
+/* Adds the `score` of a detection to the evidence of its `track`. */
+void edge_add_evidence(const edge_tracker *tracker, edge_track *track, double score);
 
 /* Returns whether a detection is the first good one of a candidate that has not travelled. That
  * score may be luck, so the weaker ones before it are no evidence. */
@@ -20,6 +19,7 @@ bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, cons
 
 /* Returns whether the unconfirmed `track`, which this frame has matched, gets an id. Its first box
  * moves along while it is an end of a tracked vehicle. */
-bool edge_review_track(const edge_tracker *tracker, edge_track *track);
+bool edge_review_track(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                       edge_track *track);
 
 #endif

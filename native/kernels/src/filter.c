@@ -6,13 +6,13 @@
 #define FIRST_SPEED 3.5   /* of a new track that is as wide as it is high */
 #define TURN 0.2          /* the change of velocity in a second, from rest */
 #define TURN_BY_SPEED 0.6 /* the same, as a share of the velocity */
-#define VERTICAL 0.4 /* the share of these that applies upwards: cameras look along the ground */
+#define UPWARDS 0.4 /* the share of these that applies upwards: cameras look along the ground */
 #define FASTEST_ASPECT 2.0 /* wide objects are vehicles, which are faster than people */
 /* Standard deviations, as shares of the aspect or the height. */
 #define SHAPE_JITTER 0.1
 #define SHAPE_DRIFT 0.3 /* in a second */
 
-static const double share_by_axis[2] = {1, VERTICAL};
+static const double share_by_axis[2] = {1, UPWARDS};
 
 static void measure(const double box[4], double position[4])
 {

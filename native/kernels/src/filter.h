@@ -5,6 +5,8 @@
 #include <edgesdk/tracker.h>
 
 enum { CENTRE_X, CENTRE_Y, ASPECT, HEIGHT };
+enum { LEFT, TOP, RIGHT, BOTTOM };
+enum { HORIZONTAL, VERTICAL };
 
 #define JITTER 0.07        /* the standard deviation of a detected centre, in sizes of the box */
 #define SHORTEST_SIDE 1e-3 /* pixels */

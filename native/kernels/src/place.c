@@ -1,11 +1,11 @@
 #include "place.h"
 
+#include "extent.h"
 #include "filter.h"
 
 #include <math.h>
 #include <string.h>
 
-#define SECOND INT64_C(1000000000)
 #define SETTLE (2 * SECOND)   /* an object is stationary after this long in one place */
 #define REST (SECOND / 3)     /* and has stopped after this long, before a motion gate closes */
 #define DRIFT 0.15            /* how far an edge may jitter, as a share of the box's side */
@@ -97,6 +97,7 @@ void edge_tracker_reconnect(edge_tracker *tracker, int64_t now)
         }
         track.lost = true;
         track.matched = now;
+        track.extent.ground_velocity = 0;
         track.place.since = time_minus(now, LONGEST);
         track.place.until = now;
         track.filter = edge_filter_start(track.place.box);
@@ -137,9 +138,12 @@ void edge_tracker_import(edge_tracker *tracker)
         track->misses = track->lost != 0;
         track->evidence = 1;
         track->candidate = false;
+        track->weak_hits = 0;
+        track->first_seen = track->matched;
+        track->clear_since = track->matched;
         memcpy(track->first_box, box, sizeof box);
         memcpy(track->strong_box, box, sizeof box);
-        memcpy(track->whole_box, box, sizeof box);
+        edge_extent_start(track, box);
         if (was_stationary(track)) {
             track->place.since = time_minus(track->matched, LONGEST);
         }

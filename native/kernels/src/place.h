@@ -6,6 +6,8 @@
 
 #include <stdbool.h>
 
+#define SECOND INT64_C(1000000000)
+
 /* Returns a - b. It wraps instead of overflowing, because times may come from another node. */
 static inline int64_t time_minus(int64_t a, int64_t b)
 {

@@ -3,6 +3,7 @@
 #include "filter.h"
 
 #include <math.h>
+#include <stdbool.h>
 
 /* Standard deviations of the logarithm of a box's side. */
 #define HEIGHT_CHANGE 0.18
@@ -13,6 +14,11 @@
 #define JUMP_COST 2.0 /* a wider tolerance makes each match less likely */
 #define MISS_COST 0.4 /* for each frame that missed the track */
 #define COSTLY_MISSES 2
+
+/* Objects start and stop more abruptly than the filter expects. So close to a track that was just
+ * seen, a cost above this grows with the distance, instead of with its square. */
+#define ABRUPT_COST 3.0
+#define ABRUPT_REACH 0.7 /* sizes */
 
 static double extent(double from, double to)
 {
@@ -65,6 +71,10 @@ double edge_match_cost(const edge_track *track, const struct outline *expected, 
     double scale = detected->size > expected->size ? detected->size / expected->size : 1;
     double distance = square(residual_x) / variance_x + square(residual_y) / variance_y;
     double cost = distance / square(scale) / 2;
+    bool is_close = square(residual_x) + square(residual_y) < square(ABRUPT_REACH * expected->size);
+    if (is_close && cost > ABRUPT_COST && track->id != 0 && track->misses == 0) {
+        cost = 2 * sqrt(cost * ABRUPT_COST) - ABRUPT_COST;
+    }
     if (!(cost < limit)) {
         return limit; /* as for most pairs, which saves the logarithms */
     }

@@ -1,6 +1,7 @@
 /* The life of tracks: they are predicted, updated or started, confirmed, and forgotten. */
 #include "association.h"
 #include "confirmation.h"
+#include "extent.h"
 #include "filter.h"
 #include "place.h"
 #include "similarity.h"
@@ -109,7 +110,10 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
         .filter = edge_filter_start(box),
         .place = edge_place_start(box, frame->now),
         .candidate = true,
+        .first_seen = frame->now,
+        .clear_since = frame->now,
     };
+    edge_extent_start(track, box);
     memcpy(track->first_box, box, sizeof track->first_box);
     memcpy(track->strong_box, box, sizeof track->strong_box);
 }
@@ -121,14 +125,19 @@ static void replace_candidate(edge_tracker *tracker, const edge_tracker_frame *f
     start_track(tracker, frame, detection);
     edge_track *track = &tracker->tracks[tracker->count - 1];
     memcpy(track->first_box, candidate->first_box, sizeof track->first_box);
+    track->weak_hits = candidate->hits;
+    track->first_seen = candidate->first_seen;
     candidate->misses = INT32_MAX; /* the next step forgets it */
 }
 
-static void continue_track(edge_track *track, const double box[4], int64_t now, bool is_strong)
+static void continue_track(edge_track *track, const edge_tracker_frame *frame,
+                           const double detected[4], bool is_strong)
 {
+    edge_extent_update(track, frame, detected);
+    const double *box = track->extent.completed;
     edge_filter_update(&track->filter, box);
-    edge_place_see(&track->place, box, now);
-    track->matched = now;
+    edge_place_see(&track->place, box, frame->now);
+    track->matched = frame->now;
     track->hits++;
     track->lost = false;
     track->misses = 0;
@@ -154,13 +163,13 @@ static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32
             track_of[i] = (int32_t)tracker->count;
             replace_candidate(tracker, frame, i, matched);
         } else if (matched != NULL) {
-            continue_track(matched, box, frame->now, is_strong);
+            continue_track(matched, frame, box, is_strong);
         } else if (box != NULL && edge_is_worth_following(tracker, frame->scores[i])) {
             track_of[i] = (int32_t)tracker->count;
             start_track(tracker, frame, i);
         }
         if (track_of[i] != UNMATCHED) {
-            edge_add_evidence(tracker, &tracker->tracks[track_of[i]], box, frame->scores[i]);
+            edge_add_evidence(tracker, &tracker->tracks[track_of[i]], frame->scores[i]);
         }
     }
 }
@@ -173,7 +182,7 @@ static void confirm(edge_tracker *tracker, const edge_tracker_frame *frame)
         if (track->id != 0 || track->lost) {
             continue;
         }
-        if (is_immediate ? !track->candidate : edge_review_track(tracker, track)) {
+        if (is_immediate ? !track->candidate : edge_review_track(tracker, frame, track)) {
             track->id = ++tracker->last_id;
         }
     }

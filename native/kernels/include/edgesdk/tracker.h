@@ -38,6 +38,24 @@ typedef struct edge_place {
     int64_t since, until;
 } edge_place;
 
+/* The part of an object that its detections lack on one axis. */
+typedef struct edge_cut {
+    double hidden;       /* pixels below or to the right, less those to the left; 0 for no cut */
+    double first_box[4]; /* the detection with which the cut began */
+} edge_cut;
+
+/* What a track knows of its object's size. Pairs are for the horizontal and the vertical axis. */
+typedef struct edge_extent {
+    double detected[4];  /* the last detection */
+    double completed[4]; /* the same, with the parts that it lacks */
+    double uncovered;    /* how far its bottom moved because more of the object showed than ever */
+    double size[2];      /* the recent mean */
+    double wobble[2];    /* the mean change of a side between frames, as a share of the size */
+    double oversized[2]; /* the seconds for which the detections have exceeded the size */
+    double ground, ground_velocity; /* the smoothed bottom, and its pixels per second */
+    edge_cut cuts[2];
+} edge_extent;
+
 typedef struct edge_track {
     int64_t id; /* 0 until it is confirmed */
     int64_t hits;
@@ -50,9 +68,13 @@ typedef struct edge_track {
     double unseen_seconds; /* for which the filter has predicted since the last match */
     double first_box[4];   /* where it was first detected, which may be before it had an id */
     double strong_box[4];  /* where it last had a score of at least `high` */
-    double whole_box[4];   /* its largest box here, since a detector may report only a part */
+    double whole_box[4];   /* where it was last seen, with its hidden parts: count with this box */
     double evidence;       /* what its scores are worth, in strong ones */
     int32_t candidate;     /* whether it has never had the score `start` */
+    int64_t weak_hits;     /* those of the candidate that it has replaced */
+    int64_t first_seen;
+    int64_t clear_since; /* all its scores after this time were well above `start` */
+    edge_extent extent;
 } edge_track;
 
 typedef struct edge_tracker {

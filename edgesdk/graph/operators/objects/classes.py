@@ -1,0 +1,87 @@
+"""Gives each track one class, although a detector's labels for it change from frame to frame."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from edgesdk.graph.operators.state import TrackMemory, track_ids
+from edgesdk.graph.operators.track_context import Box
+from edgesdk.values import Detections
+
+PEOPLE = frozenset({"person", "pedestrian", "rider", "cyclist"})
+TWO_WHEELERS = frozenset({"bicycle", "bike", "motorcycle", "motorbike", "scooter"})
+_VEHICLES = "car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"
+_ANIMALS = "cat", "dog", "horse", "sheep", "cow", "bear"
+
+GROUP_IDS = {
+    **dict.fromkeys(_VEHICLES, -101),
+    **dict.fromkeys(TWO_WHEELERS, -102),
+    **dict.fromkeys(_ANIMALS, -103),
+}
+"""Has a label id for each group of classes that detectors confuse. No model has negative ones."""
+
+_FULL_VIEW_SHARE = 0.8  # of the largest area of a track; a smaller box has less weight
+_MAX_CLASSES = 8  # of one track; a custom operator may invent a label for each frame
+
+
+@dataclass(slots=True)
+class _Ballot:
+    """Holds the *votes* of one track, by label and label id."""
+
+    votes: dict[tuple[str, int], float] = field(default_factory=dict)
+    largest_area: float = 1.0
+
+    def add(self, label: str, label_id: int, score: float, box: Box) -> tuple[str, int]:
+        """Adds a detection, and returns the leading label and its id."""
+        area = abs((box[2] - box[0]) * (box[3] - box[1]))
+        self.largest_area = max(self.largest_area, area)
+        key = label, label_id
+        if key in self.votes or len(self.votes) < _MAX_CLASSES:
+            weight = min(area / (_FULL_VIEW_SHARE * self.largest_area), 1) ** 2
+            self.votes[key] = self.votes.get(key, 0) + weight * score
+        return max(self.votes, key=self.votes.__getitem__)
+
+
+class ClassVotes:
+    """Sums the scores of each track by class.
+
+    A detection counts less once the object has receded or is partly hidden: in the distance, every
+    bus looks like a car.
+    """
+
+    def __init__(self) -> None:
+        self._memory: TrackMemory[_Ballot] = TrackMemory(_Ballot)
+
+    def vote(self, tracks: Detections, now_ns: int) -> tuple[Detections, list[str]]:
+        """Adds the *tracks* of a frame. Returns them, and the leading class of each.
+
+        That class replaces a row's own if detectors confuse the two. Other changes may be real, as
+        from ``standing`` to ``fallen``.
+        """
+        if len(tracks.labels) != len(tracks):  # a custom operator gave no labels
+            return tracks, [""] * len(tracks)
+
+        labels = list(tracks.labels)
+        label_ids = tracks.label_ids.tolist()
+        scores = tracks.scores.tolist()
+        boxes = tracks.boxes.tolist()
+        classes = []
+        for row, sighting in enumerate(self._memory.observe(track_ids(tracks), now_ns)):
+            label, label_id = sighting.entry.add(
+                labels[row], label_ids[row], scores[row], boxes[row]
+            )
+            classes.append(label)
+            if label != labels[row] and _are_confused(label, labels[row]):
+                labels[row] = label
+                label_ids[row] = label_id
+
+        if tuple(labels) != tracks.labels:
+            tracks = replace(tracks, labels=tuple(labels), label_ids=np.array(label_ids, np.int32))
+        return tracks, classes
+
+
+def _are_confused(label: str, other_label: str) -> bool:
+    group = GROUP_IDS.get(label.lower())
+    return group is not None and group == GROUP_IDS.get(other_label.lower())

@@ -1,0 +1,97 @@
+"""Finds the objects that pass through a zone too quickly to be seen in it twice."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.geometry import BORDER_PIXELS, Points, anchor_of, meets, within_frame
+from edgesdk.graph.operators.state import TrackMemory
+from edgesdk.graph.operators.track_context import Box, ObjectEstimate, TrackContext
+
+# Shares of the box's shorter side, which its jitter stays below.
+_MIN_STEP = 0.15
+_SIDE_MARGIN = 0.05
+
+_MIN_STRAIGHTNESS = 0.9  # the distance that two steps cover, over their length
+
+
+class _Waypoint(NamedTuple):
+    """Holds an anchor in pixels, and the number of its frame."""
+
+    x: float
+    y: float
+    frame: int
+
+
+class Passages:
+    """Tests the last three places of each object against a *polygon*.
+
+    Any one of them may be a detector's error. So the object has passed through only if each two of
+    them give a straight path that meets the polygon.
+    """
+
+    def __init__(self, polygon: Points, anchor: str) -> None:
+        self._polygon = polygon
+        self._bounds = [*np.min(polygon, axis=0).tolist(), *np.max(polygon, axis=0).tolist()]
+        self._anchor = anchor
+        self._frame_count = 0
+        self._memory: TrackMemory[deque[_Waypoint]] = TrackMemory(lambda: deque(maxlen=3))
+
+    def follow(
+        self, objects: Sequence[ObjectEstimate], info: FrameInfo, context: TrackContext
+    ) -> None:
+        """Adds the *objects* of the next frame."""
+        self._frame_count += 1
+        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        for sighting, estimate in zip(sightings, objects, strict=True):
+            path = sighting.entry
+            if context.view_moves:
+                path.clear()
+            elif (first_box := context.earlier_box(estimate)) is not None:
+                path.append(self._waypoint(first_box, self._frame_count - 1, info))
+            path.append(self._waypoint(estimate.box, self._frame_count, info))
+
+    def has_passed(self, estimate: ObjectEstimate, info: FrameInfo) -> bool:
+        """Returns whether an object of the last frame has just been in the polygon."""
+        path = self._memory[estimate.track]
+        if len(path) < 3 or not self._is_near(path[0], path[2], info):
+            return False
+
+        first, middle, last = np.array(path)[:, :2]
+        x1, y1, x2, y2 = estimate.box
+        side = max(min(x2 - x1, y2 - y1), 1)
+        steps = math.dist(first, middle), math.dist(middle, last)
+        length = math.dist(first, last)
+        if not (min(steps) > _MIN_STEP * side and length > _MIN_STRAIGHTNESS * sum(steps)):
+            return False
+
+        # The durations of the two steps differ if the object was missed.
+        ratio = max(path[2].frame - path[1].frame, 1) / max(path[1].frame - path[0].frame, 1)
+        margin = (last - first)[::-1] * (1, -1) * _SIDE_MARGIN * side / length
+        segments = [
+            (first + margin, last + margin),
+            (first - margin, last - margin),
+            (first, middle + (middle - first) * ratio),
+            (middle + (middle - last) / ratio, last),
+        ]
+        ends = within_frame(np.array(segments) / (info.width, info.height), info)
+        return all(meets(segment, self._polygon) for segment in ends)
+
+    def _waypoint(self, box: Box, frame: int, info: FrameInfo) -> _Waypoint:
+        x, y = anchor_of(box, self._anchor, info)
+        return _Waypoint(min(max(x, 0), 1) * info.width, min(max(y, 0), 1) * info.height, frame)
+
+    def _is_near(self, start: _Waypoint, end: _Waypoint, info: FrameInfo) -> bool:
+        """Compares bounding boxes, which rules out most paths cheaply."""
+        for axis, frame_side in enumerate((info.width, info.height)):
+            lowest = self._bounds[axis] * frame_side - BORDER_PIXELS
+            highest = self._bounds[axis + 2] * frame_side + BORDER_PIXELS
+            if max(start[axis], end[axis]) < lowest or min(start[axis], end[axis]) > highest:
+                return False
+        return True
