@@ -1,16 +1,14 @@
 """One object makes one track, a lucky score makes none, and a late confirmation loses nothing."""
 
-import numpy as np
 import pytest
 
 from edgesdk.core._native import ffi, lib
 from edgesdk.core.memory import scratch
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.line_count import LineCount
-from edgesdk.values import Detections
+from tests.graph.scripted_tracks import detected
 from tests.graph.test_tracking import OPTIONS, SECOND, detections, frame
 
-LABELS = ("person", "car", "truck", "bus")
 PARKED = ("car", (300, 300, 540, 440), 0.8)
 FRONT = ("car", (300, 310, 420, 440), 0.8)
 REAR = ("car", (424, 312, 540, 440), 0.8)
@@ -21,13 +19,8 @@ def tracks_and_crossings(script):
     tracker = ByteTrack(**OPTIONS)
     line = LineCount(line=[(0.5, 1), (0.5, 0)], margin=0.01, anchor="bottom", confirm=2)
     for number, objects in enumerate([[], *script]):
-        labels, boxes, scores = zip(*objects, strict=True) if objects else ((), (), ())
-        label_ids = np.array([LABELS.index(label) for label in labels], np.int32)
-        detected = Detections(
-            np.float32(boxes).reshape(-1, 4), np.float32(scores), label_ids, labels
-        )
         info = frame(number / 5)
-        line.step(tracker.step(detected, info), info, tracker.context)
+        line.step(tracker.step(detected(objects), info), info, tracker.context)
     return tracker.export_state()["last_id"], sum(line.totals.values())
 
 
@@ -42,6 +35,9 @@ def car(left, score, label="car"):
         ([0.4, 0.2, 0.65, 0.45, 0.15, 0.4], 0),
         ([0.7, *[0.15] * 6, 0.7, 0.15], 0),
         ([0.55] * 20, 0),
+        ([*[0.42] * 10, 0.61, *[0.42] * 40], 0),
+        ([0.61, *[0.4] * 40], 0),
+        ([*[0.42] * 10, 0.61, 0.65], 1),
         ([0.62, 0.52], 1),
         ([0.62, *[0.45] * 4], 1),
     ],
@@ -81,6 +77,30 @@ def test_the_parts_of_a_parked_car_get_no_tracks(boxes):
 def test_a_smaller_object_in_front_of_another_gets_a_track_if_it_lasts(large, small):
     assert tracks_and_crossings([[large]] * 5 + [[large, small]] * 3) == (1, 0)
     assert tracks_and_crossings([[large]] * 5 + [[large, small]] * 8) == (2, 0)
+
+
+@pytest.mark.parametrize("offset", [0, 120], ids=["at its end", "at its middle"])
+@pytest.mark.parametrize("bottom", [432, 460])
+def test_a_clearly_detected_car_beside_a_van_is_counted(offset, bottom):
+    script = []
+    for left in range(20, 620, 50):
+        beside = left + offset, bottom - 170, left + offset + 380, bottom
+        script.append([("truck", (left, 160, left + 640, 430)), ("car", beside)])
+    assert tracks_and_crossings(script) == (2, 2)
+
+
+def test_a_visitor_behind_someone_seated_gets_a_track():
+    seated = "person", (200, 300, 560, 700)
+    script = [[seated]] * 15 + [[seated, ("person", (300, 240, 420, 520))]] * 8
+    assert tracks_and_crossings(script) == (2, 0)
+
+
+@pytest.mark.parametrize("step", [0, 60])
+def test_a_near_blurred_visitor_gets_a_track_within_a_second(step):
+    scores = 0.4, 0.7, 0.4, 0.35
+    boxes = [(100 + step * number, 80, 340 + step * number, 700) for number in range(4)]
+    script = [[("person", box, score)] for box, score in zip(boxes, scores, strict=True)]
+    assert tracks_and_crossings(script) == (1, 0)
 
 
 @pytest.mark.parametrize("shrinking", [0.96, 0.8])

@@ -45,6 +45,15 @@ def test_a_pan_is_noticed_and_ends_a_second_after_the_camera_stops(pixels):
     assert result[-1] == "."
 
 
+def test_a_pan_is_noticed_if_more_than_half_the_view_is_plain():
+    world = WORLD[:360].copy()
+    world[:, :200] = 60
+    world[:, 470:] = 60
+    offsets = [200] * STILL_FRAMES + [180, 160, 140]
+    images = [world[:, offset : offset + 640].copy() for offset in offsets]
+    assert verdicts(images, still_frames=0)[-1] == "pan"
+
+
 def test_a_pan_just_after_darkness_is_noticed():
     darkness = [np.zeros_like(view())] * 3
     assert verdicts(darkness + [view(12 * step) for step in range(4)])[-1] == "pan"

@@ -302,6 +302,7 @@ class ZoneCount:
         sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
         observations = self._zone.observations(objects, info, context)
         self._passages.follow(objects, info, context)
+        self._share_entries(objects)
 
         inside_ids = []
         passed_ids = []
@@ -334,6 +335,16 @@ class ZoneCount:
         inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
         return Measurement("zone_count", fields)
+
+    def _share_entries(self, objects: list[ObjectEstimate]) -> None:
+        """Gives a rider and the vehicle one entry, even if one of them gets a new track."""
+        for estimate in objects:
+            if not estimate.rides:
+                continue
+            rider = self._memory[estimate.track]
+            vehicle = self._memory[estimate.rides]
+            rider.counted |= vehicle.counted
+            vehicle.counted |= rider.counted
 
     def _may_have_passed(self, visit: _Visit) -> bool:
         """A higher *confirm* asks for a stay. A pending entry is decided by the next frame."""

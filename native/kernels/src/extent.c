@@ -32,7 +32,6 @@
 #define SAME_SHAPE 0.1    /* the change of the aspect */
 #define FLATTER 0.8       /* the height for a given width, against the last detection's */
 #define WIDE 1.2          /* the aspect of a vehicle */
-#define SUDDEN_SHARE 0.5  /* of a cut, in one frame */
 #define WALKING_SPEED 0.2 /* in heights per second */
 #define TURNED 1.3        /* the growth of one side that explains why the other has shrunk */
 #define FREE_EDGE 0.3     /* the most that the opposite edge moves, as a share of a cut */
@@ -105,6 +104,13 @@ static bool is_passing(const edge_track *track)
     return sideways_speed > WALKING_SPEED * track->extent.size[VERTICAL];
 }
 
+/* The top of someone who walks under a lintel stays in place, while the bottom really moves. */
+static bool may_be_in_doorway(const edge_track *track)
+{
+    const double *size = track->extent.size;
+    return size[HORIZONTAL] < WIDE * size[VERTICAL] && !is_passing(track);
+}
+
 /* Whatever leaves at the top of the frame loses its height from below. */
 static bool may_leave_at_top(const edge_track *track, const edge_tracker_frame *frame,
                              const double box[4])
@@ -148,10 +154,8 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
         return 0;
     }
 
-    /* A box also loses its height gradually when someone walks away under a lintel. */
-    bool is_sudden = last[BOTTOM] - box[BOTTOM] > SUDDEN_SHARE * hidden;
-    bool is_wide = extent->size[HORIZONTAL] > WIDE * extent->size[VERTICAL];
-    return is_passing(track) || is_sudden || is_wide ? hidden : 0;
+    bool is_sudden = last[BOTTOM] - box[BOTTOM] > smallest_cut(extent, VERTICAL);
+    return is_sudden || !may_be_in_doorway(track) ? hidden : 0;
 }
 
 /* Returns the pixels that are hidden below `box`, if the last detection was cut there too. */
@@ -251,11 +255,19 @@ bool edge_extent_is_cut(const edge_extent *extent)
 }
 
 /* Returns by how much `whole` suddenly reaches lower than the object was thought to. */
-static double uncovered_below(const edge_extent *extent, const double whole[4])
+static double uncovered_below(const edge_track *track, const edge_tracker_frame *frame,
+                              const double whole[4])
 {
+    const edge_extent *extent = &track->extent;
+    if (track->hits < KNOWN_HITS || may_be_in_doorway(track) ||
+        is_at_border(frame, extent->detected, TOP)) {
+        return 0;
+    }
+
     double height = box_side(whole, VERTICAL);
     double growth = height - fmax(box_side(extent->completed, VERTICAL), extent->size[VERTICAL]);
-    double uncovered = fmin(growth, whole[BOTTOM] - extent->completed[BOTTOM]);
+    double approach = fmax(extent->ground_velocity, 0) * track->unseen_seconds;
+    double uncovered = fmin(growth, whole[BOTTOM] - extent->completed[BOTTOM] - approach);
     bool is_sudden = uncovered > SMALLEST_UNCOVERING * height;
     return is_sudden && !has_same_shape(extent, whole) ? uncovered : 0;
 }
@@ -351,7 +363,7 @@ void edge_extent_update(edge_track *track, const edge_tracker_frame *frame,
     edge_extent *extent = &track->extent;
     double whole[4];
     edge_extent_complete(track, frame, detected, whole);
-    extent->uncovered = uncovered_below(extent, whole);
+    extent->uncovered = uncovered_below(track, frame, whole);
     follow_axis(track, frame, detected, whole, HORIZONTAL);
     follow_axis(track, frame, detected, whole, VERTICAL);
 
