@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from edgesdk.graph.operators.track_context import NO_CONTEXT
+from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -25,11 +25,12 @@ TrackKey = tuple[Hashable, int]
 
 class ObjectEvent(NamedTuple):
     """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
-    is visible."""
+    is visible. *other_classes* are those of its riders, and its own in this frame."""
 
     attributes: dict[str, Any]
     box: list[float] | None
     track: TrackKey
+    other_classes: tuple[str, ...] = ()
 
 
 class NodeObjectEvents:
@@ -86,14 +87,15 @@ class ObjectEvents:
             value = origin.values[index]
             rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
             candidates = _candidates(output, operators[index], value, outputs, rows)
-            resting_ids = origin.contexts.get(tracked[-1], NO_CONTEXT).resting_ids
+            context = origin.contexts.get(tracked[-1], NO_CONTEXT)
             for place, track, details in candidates:
                 # What a pan or a restart brings into view has not arrived.
-                was_there = origin.view_moves or are_known or track in resting_ids
+                was_there = origin.view_moves or are_known or track in context.resting_ids
                 is_crossing = details["event_type"] == "crossed"
                 is_suspended = was_there and not is_crossing
                 if self._is_new((tracker, place, track)) and not is_suspended:
-                    events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
+                    event = _event(app, tracks, (tracker, track), rows.get(track), details)
+                    events.append(_with_other_classes(event, tracks, context))
         return events
 
     def _is_new(self, key: Hashable) -> bool:
@@ -200,3 +202,18 @@ def _event(
     }
     box = None if row is None else tracks.boxes[row].tolist()
     return ObjectEvent(attributes | details, box, track)
+
+
+def _with_other_classes(
+    event: ObjectEvent, tracks: Detections, context: TrackContext
+) -> ObjectEvent:
+    """A counter reports a cyclist as a bicycle, which must still raise an alarm about people."""
+    if event.attributes["event_type"] == "appeared":  # a rider appears with a track of their own
+        return event
+
+    _, track = event.track
+    classes = []
+    for estimate in context.objects_to_count(tracks, {track}):
+        if track in (estimate.track, estimate.rides):
+            classes.append(estimate.row_label)
+    return event._replace(other_classes=tuple(classes))

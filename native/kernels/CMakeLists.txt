@@ -3,7 +3,7 @@
 file(GLOB kernel_sources CONFIGURE_DEPENDS src/*.c)
 set(tracker_sources ${kernel_sources})
 set(tracker_files
-  "/(assignment|association|confirmation|extent|filter|place|similarity|tracker)\\.c$")
+  "/(assignment|association|completion|confirmation|extent|filter|place|similarity|tracker)\\.c$")
 list(FILTER tracker_sources INCLUDE REGEX ${tracker_files})
 
 # Built only for targets that link it, so a build of the library alone skips it.

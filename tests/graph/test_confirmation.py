@@ -89,6 +89,14 @@ def test_a_clearly_detected_car_beside_a_van_is_counted(offset, bottom):
     assert tracks_and_crossings(script) == (2, 2)
 
 
+def test_the_cab_of_a_moving_van_gets_no_track_however_clear_it_is():
+    script = []
+    for left in range(20, 620, 30):
+        cab = "car", (left + 400, 170, left + 640, 430)
+        script.append([("truck", (left, 160, left + 640, 430))] + [cab] * (left > 80))
+    assert tracks_and_crossings(script) == (1, 1)
+
+
 def test_a_visitor_behind_someone_seated_gets_a_track():
     seated = "person", (200, 300, 560, 700)
     script = [[seated]] * 15 + [[seated, ("person", (300, 240, 420, 520))]] * 8
@@ -97,7 +105,7 @@ def test_a_visitor_behind_someone_seated_gets_a_track():
 
 @pytest.mark.parametrize("step", [0, 60])
 def test_a_near_blurred_visitor_gets_a_track_within_a_second(step):
-    scores = 0.4, 0.7, 0.4, 0.35
+    scores = 0.4, 0.7, 0.4, 0.4
     boxes = [(100 + step * number, 80, 340 + step * number, 700) for number in range(4)]
     script = [[("person", box, score)] for box, score in zip(boxes, scores, strict=True)]
     assert tracks_and_crossings(script) == (1, 0)

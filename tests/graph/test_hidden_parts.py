@@ -136,3 +136,24 @@ def test_a_homography_gives_no_speed_to_a_car_that_leaves_at_the_lower_edge():
     plane = edge.ground_plane(image=corners, metres=np.multiply(corners, (12.8, 7.2)).tolist())
     script = [[("car", (500, top, 700, top + 300))] for top in range(50, 650, 50)]
     assert speeds(script, plane) == pytest.approx([2.5] * 5)
+
+
+def test_a_car_that_turns_away_into_a_bay_is_placed_there():
+    side_on = 100, 260, 580, 450
+    turning = 440, 232, 726, 402
+    parked = 578, 216, 704, 348
+    keyframes = (0, (20, 260, 500, 450)), (0.4, side_on), (1.6, turning), (2.5, parked), (8, parked)
+    values = play(zone_at(600, 300, 680, 370), glide("car", *keyframes))
+    assert {value.fields["now"] for value in values[16:]} == {1}
+
+
+def test_the_speed_is_right_while_a_car_comes_out_from_behind_a_wall():
+    script = [[("car", (max(right - 360, 300), 300, right, 420))] for right in range(420, 1000, 40)]
+    assert speeds(script) == pytest.approx([2.0] * 12)
+
+
+def test_the_growth_of_an_approaching_car_does_not_change_its_speed():
+    plane = (4 * 1280, 0, -4 * 640), (0, 0, 4000), (0, 720, -120)  # of a camera at 4 m
+    outline = np.array([-900, 2500, 900, 4000])
+    script = [[("car", np.add(outline / metres, (640, 120) * 2))] for metres in range(30, 7, -2)]
+    assert speeds(script, plane)[-4:] == pytest.approx([10] * 4, rel=0.01)

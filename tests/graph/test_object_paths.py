@@ -107,3 +107,33 @@ def test_a_person_beside_a_parked_bicycle_is_a_pedestrian():
 def test_a_cyclist_who_parks_and_walks_on_is_a_pedestrian():
     script = [[rider(x), bicycle(min(x, 300))] for x in range(50, 900, 25)]
     assert counted(line_at(x=640), script) == ["person"]
+
+
+def test_a_parked_bicycle_that_is_no_longer_detected_does_not_follow_its_owner():
+    script = [[rider(x), bicycle(x)] for x in [*range(50, 400, 40), *[400] * 10]]
+    script += [[rider(x)] for x in range(400, 800, 25)]
+    assert counted(line_at(x=640), script) == ["person"]
+
+
+def test_a_bicycle_that_is_first_detected_beyond_the_line_counts_with_its_rider():
+    script = [[rider(x - 50)] + [bicycle(x)] * (x > 560) for x in range(100, 900, 30)]
+    assert counted(line_at(x=640), script) == ["bicycle"]
+
+
+def test_someone_who_walks_beside_a_cyclist_is_a_pedestrian():
+    script = []
+    for x in range(100, 900, 25):
+        script.append([rider(x), bicycle(x), ("person", (x - 15, 390, x + 45, 580))])
+    assert sorted(counted(line_at(x=640), script)) == ["bicycle", "person"]
+
+
+def test_a_cyclist_counts_once_at_a_high_frame_rate():
+    script = [[rider(x), bicycle(x)] for x in range(100, 400, 8)]
+    assert play(TrackCount(), script, fps=25)[-1].fields["total"] == 1
+    assert counted(zone_at(0, 0, 1280, 720), script, fps=25) == ["bicycle"]
+
+
+def test_a_lasting_change_between_unrelated_classes_is_believed_and_keeps_the_track():
+    script = [[car(x, label="standing" if x < 480 else "fallen")] for x in range(160, 1360, 20)]
+    assert counted(line_at(x=640), script) == ["fallen"]
+    assert play(TrackCount(), script)[-1].fields["total"] == 1

@@ -75,8 +75,8 @@ class ByteTrack:
       three consecutive misses, unless it has left the frame. Time without analysed frames does not
       count, unless the object's own motion has carried it away meanwhile.
     - An object that is detected in two classes has one track.
-    - A box that is cut short does not move its track; see native/kernels/src/extent.c. Counters
-      get each object's whole box and class, and what it rides, in the context.
+    - A box that is cut short does not move its track; see native/kernels/src/completion.c.
+      Counters get each object's whole box and class, and what it rides, in the context.
     - A track is confirmed by its scores over several frames or by travelling, and not while it
       seems to be a part of another; see native/kernels/src/confirmation.c.
     - Ids are assigned on confirmation, so that they count tracks.
@@ -177,7 +177,13 @@ class ByteTrack:
         arrivals = self._arrivals(tracks, previous_last_id)
         estimates = self._estimates(tracks, classes)
         vehicles = self._riders.step(estimates, arrivals, info)
-        self.context = TrackContext(ids, arrivals, estimates=estimates, vehicles=vehicles)
+        # A gate may hold the frames after the first for long.
+        undecided = (
+            self._riders.undecided_pairs(info.capture_mono_ns) if self._frame_count > 1 else []
+        )
+        self.context = TrackContext(
+            ids, arrivals, estimates=estimates, vehicles=vehicles, undecided=undecided
+        )
         return tracks
 
     def _estimates(self, tracks: Detections, classes: list[str]) -> dict[int, ObjectEstimate]:

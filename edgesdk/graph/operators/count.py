@@ -18,7 +18,7 @@ import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
-from edgesdk.graph.operators.geometry import Points, anchor_of, inside, within_frame
+from edgesdk.graph.operators.geometry import Points, anchor_of, displacement, inside, within_frame
 from edgesdk.graph.operators.objects.passages import Passages
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
@@ -126,7 +126,7 @@ class TrackCount:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        objects = context.objects_to_count(tracks, self._memory)
+        objects = context.decided_objects(tracks, self._memory)
         # A vehicle that is detected later than its rider has been counted as the rider.
         counted_ids = {each.rides for each in objects if each.track in self._memory}
         sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
@@ -240,12 +240,6 @@ class _Zone:
         return flags
 
 
-def displacement(before: Box, after: Box) -> float:
-    """Returns the largest movement of any edge of a box, as a fraction of the box's height."""
-    farthest = max(abs(after[edge] - before[edge]) for edge in range(4))
-    return farthest / max(after[3] - after[1], 1.0)
-
-
 class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Holds a track's state in a zone counter. It is exported, so its fields must not change.
 
@@ -298,7 +292,7 @@ class ZoneCount:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        objects = context.objects_to_count(tracks, self._memory)
+        objects = context.decided_objects(tracks, self._memory)
         sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
         observations = self._zone.observations(objects, info, context)
         self._passages.follow(objects, info, context)
@@ -318,7 +312,7 @@ class ZoneCount:
 
             if visit.inside:
                 inside_ids.append(estimate.track)
-            elif self._may_have_passed(visit) and self._passages.has_passed(estimate, info):
+            elif self._has_passed(visit, estimate, info):
                 passed_ids.append(estimate.track)
             else:
                 continue
@@ -346,9 +340,10 @@ class ZoneCount:
             rider.counted |= vehicle.counted
             vehicle.counted |= rider.counted
 
-    def _may_have_passed(self, visit: _Visit) -> bool:
-        """A higher *confirm* asks for a stay. A pending entry is decided by the next frame."""
-        return self._confirm <= USUAL_CONFIRM and not visit.counted and not visit.against
+    def _has_passed(self, visit: _Visit, estimate: ObjectEstimate, info: FrameInfo) -> bool:
+        if visit.counted or self._confirm > USUAL_CONFIRM:  # which asks for a stay
+            return False
+        return self._passages.has_passed(estimate, info, is_inside=visit.against > 0)
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

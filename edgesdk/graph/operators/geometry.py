@@ -52,6 +52,12 @@ def within_frame(points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.flo
     return np.asarray(np.clip(points, border, 1 - border))
 
 
+def displacement(before: Sequence[float], after: Sequence[float]) -> float:
+    """Returns the largest movement of any edge of a box, as a fraction of the box's height."""
+    farthest = max(abs(after[edge] - before[edge]) for edge in range(4))
+    return farthest / max(after[3] - after[1], 1.0)
+
+
 def is_cut_off(position: float, frame_side: int) -> bool:
     """Returns whether a box's edge at *position*, in pixels, may be the frame's border."""
     return not _CUT_OFF_SHARE < position / max(frame_side, 1) < 1 - _CUT_OFF_SHARE
@@ -68,15 +74,6 @@ def free_edge_moves(
         if not is_cut_off(before[edge], frame_side) and not is_cut_off(after[edge], frame_side):
             moves.append(after[edge] - before[edge])
     return moves
-
-
-def translation(before: Sequence[float], after: Sequence[float], info: FrameInfo) -> list[float]:
-    """Returns by how many pixels a box has moved in x and y. A change of its size is no move."""
-    shifts = []
-    for axis in 0, 1:
-        moves = free_edge_moves(before, after, axis, info) or [0.0]
-        shifts.append(min(max(0.0, min(moves)), max(moves)))
-    return shifts
 
 
 def ignored(

@@ -23,7 +23,7 @@ from edgesdk.graph.operators.state import (
     check_finite,
     read_state,
 )
-from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, TrackContext
+from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
 from edgesdk.values import Detections, Measurement
 
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
@@ -80,6 +80,7 @@ class _Path:
     step: float | None = None
     farthest: float = 0.0
     was_misplaced: bool = False
+    has_crossed: bool = False
 
 
 class _Line(NamedTuple):
@@ -192,7 +193,7 @@ class LineCount:
         (start_x, start_y), (end_x, end_y) = self._ends
         line = _Line(start_x * aspect, start_y, (end_x - start_x) * aspect, end_y - start_y)
 
-        crossings = []
+        crossers = []
         objects = context.objects_to_count(tracks, self._memory)
         sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
         for sighting, estimate in zip(sightings, objects, strict=True):
@@ -205,16 +206,38 @@ class LineCount:
             if estimate.uncovered and self._explains_side(estimate.uncovered, path, line, info):
                 path.was_misplaced = True
 
-            if self._advance(path, estimate.box, line, info) and not estimate.rides:
-                direction = "in" if path.sides.side > 0 else "out"
+            if self._advance(path, estimate.box, line, info):
+                crossers.append(estimate)
+
+        crossings = []
+        for crosser in crossers:
+            side = self._memory[crosser.track].sides.side
+            counted = self._uncounted_vehicle(crosser, objects) if crosser.rides else crosser
+            if counted is not None:
+                direction = "in" if side > 0 else "out"
                 crossings.append(
-                    {"track_id": estimate.track, "label": estimate.label, "direction": direction}
+                    {"track_id": counted.track, "label": counted.label, "direction": direction}
                 )
         return crossings
+
+    def _uncounted_vehicle(
+        self, rider: ObjectEstimate, objects: list[ObjectEstimate]
+    ) -> ObjectEstimate | None:
+        """Returns the vehicle of a *rider* who has crossed, if it was detected too late to cross by
+        itself. It is then on the rider's side."""
+        sides = self._memory[rider.track].sides
+        vehicle_path = self._memory[rider.rides]
+        if vehicle_path.has_crossed or vehicle_path.sides.side == -sides.side:
+            return None
+        vehicle_path.sides.confirm(sides.side, sides.x, sides.y)
+        vehicle_path.has_crossed = True
+        return next(each for each in objects if each.track == rider.rides)
 
     def _explains_side(self, uncovered: float, path: _Path, line: _Line, info: FrameInfo) -> bool:
         """Returns whether *path* would never have been on its side of the line if its boxes had
         reached lower by *uncovered* pixels."""
+        if path.has_crossed:  # so its way back must count too
+            return False
         _, drop = anchor_of((0, 0, 0, uncovered), self._anchor, info)
         return -path.sides.side * line.distance(line.x, line.y + drop) > path.farthest
 
@@ -246,8 +269,7 @@ class LineCount:
             return False
         has_crossed = sides.side != 0 and line.is_crossed_by(sides) and not path.was_misplaced
         path.was_misplaced = False
-        if has_crossed:
-            path.farthest = math.inf  # so that its way back counts too
+        path.has_crossed |= has_crossed
         sides.confirm(side, x, y)
         return has_crossed
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.count import CountedBefore, displacement
+from edgesdk.graph.operators.count import CountedBefore
+from edgesdk.graph.operators.geometry import displacement
 from edgesdk.graph.operators.state import track_ids
 from edgesdk.graph.operators.track_context import Box, TrackContext
 from edgesdk.values import Detections

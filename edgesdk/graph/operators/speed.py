@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import anchor_of, free_edge_moves, is_cut_off
+from edgesdk.graph.operators.geometry import anchor_of
+from edgesdk.graph.operators.objects.steps import TrueSteps
 from edgesdk.graph.operators.state import (
     Nanoseconds,
     NonNegative,
@@ -25,7 +26,7 @@ from edgesdk.graph.operators.state import (
     read_state,
     track_ids,
 )
-from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
+from edgesdk.graph.operators.track_context import NO_CONTEXT, ObjectEstimate, TrackContext
 from edgesdk.values import Detections
 
 Homography = tuple[tuple[float, float, float], ...]
@@ -36,7 +37,6 @@ _MAX_EXPORTED_TRACKS = 256
 _MAX_EXPORTED_POSITIONS = 2000
 # A track has a speed once its history covers one part in this many of the measuring time.
 _MIN_HISTORY_DIVISOR = 4
-_MAX_TOP_JITTER = 0.1  # of the height of a box
 _MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _MIN_DETERMINANT = 1e-12
 _EXPECTED_SCALE = (
@@ -54,14 +54,10 @@ class _Position(NamedTuple):
 
 @dataclass(slots=True)
 class _Way:
-    """Holds a track's *history*, which is exported, and its last *box*, which is not.
-
-    *known_top* is the top of its box when its distance from the camera was last known or reset.
-    """
+    """Holds a track's *history*, which is exported, and its *steps*, which are not."""
 
     history: deque[_Position] = field(default_factory=lambda: deque(maxlen=_MAX_POSITIONS))
-    box: Box | None = None
-    known_top: float = 0.0
+    steps: TrueSteps | None = None
 
 
 _ExportedPositions = Annotated[
@@ -138,33 +134,22 @@ class Speed:
 
     def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
         """Shifts the history of *way* by the part of its next step that is not motion."""
-        before = way.box
-        box = estimate.box
-        way.box = box
-        if before is None:
-            way.known_top = box[1]
+        if way.steps is None:
+            way.steps = TrueSteps(estimate.box, info, is_flat=self._scale.ndim == 0)
             return
 
-        x_moves = free_edge_moves(before, box, 0, info)
-        lacks_bottom = is_cut_off(before[3], info.height) or is_cut_off(box[3], info.height)
-        has_top_moved = abs(box[1] - way.known_top) > _MAX_TOP_JITTER * (box[3] - box[1])
-        if has_top_moved or not lacks_bottom:
-            way.known_top = box[1]
-
-        # A homography holds on the ground only, so the top cannot replace the bottom.
-        is_off_ground = lacks_bottom and has_top_moved and self._scale.ndim > 0
-        spans_frame = not x_moves and box[2] - box[0] > info.width / 2
-        if is_off_ground or spans_frame:
+        previous = anchor_of(way.steps.box, "bottom", info)
+        start = way.steps.advance(estimate, info)
+        if start is None:
             way.history.clear()
-        elif x_moves and (len(x_moves) == 1 or lacks_bottom or estimate.uncovered):
-            y_move = box[1] - before[1] if lacks_bottom else box[3] - before[3] - estimate.uncovered
-            step = np.mean(x_moves) / max(info.width, 1), y_move / max(info.height, 1)
-            revised = self._on_ground(np.array([anchor_of(box, "bottom", info)]) - step, info)
-            shift_x, shift_y = (revised[0] - way.history[-1][1:]).tolist()
-            shifted = [
-                _Position(time_ns, x + shift_x, y + shift_y) for time_ns, x, y in way.history
-            ]
-            way.history = deque(shifted, _MAX_POSITIONS)
+        if start is None or start == previous:
+            return
+
+        shift_x, shift_y = (
+            self._on_ground(np.array([start]), info)[0] - way.history[-1][1:]
+        ).tolist()
+        shifted = [_Position(time_ns, x + shift_x, y + shift_y) for time_ns, x, y in way.history]
+        way.history = deque(shifted, _MAX_POSITIONS)
 
     def _record(self, history: deque[_Position], time_ns: int, x: float, y: float) -> None:
         """Appends a position to *history*, and drops those from before the measuring time."""

@@ -55,6 +55,7 @@ class TrackContext(NamedTuple):
         is_searching: Whether the detector has yet to search parts of the frame.
         estimates: The objects in the tracker's output, by id.
         vehicles: What each rider among them rides, by the rider's id.
+        undecided: The ids of each person and vehicle that may turn out to be a rider and theirs.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -65,6 +66,7 @@ class TrackContext(NamedTuple):
     is_searching: bool = False
     estimates: Mapping[int, ObjectEstimate] = MappingProxyType({})
     vehicles: Mapping[int, ObjectEstimate] = MappingProxyType({})
+    undecided: Sequence[tuple[int, int]] = ()
 
     def estimates_of(self, tracks: Detections) -> list[ObjectEstimate]:
         """Returns the object of each row. A box or label that a custom operator set is kept."""
@@ -77,15 +79,15 @@ class TrackContext(NamedTuple):
             if estimate is None or estimate.row_box != box:
                 estimate = ObjectEstimate(track, box, label, box, label)
             elif estimate.row_label != label:
-                estimate = estimate._replace(label=label)
+                estimate = estimate._replace(label=label, row_label=label)
             estimates.append(estimate)
         return estimates
 
     def objects_to_count(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
         """Returns :meth:`estimates_of`, for a counter that has seen the *known* tracks before.
 
-        A rider is marked only if the vehicle reaches this counter too. If the detector has missed
-        it in this frame, it is added.
+        A rider is marked only if the vehicle reaches this counter too. If it is missing in this
+        frame only, it is added.
         """
         objects = self.estimates_of(tracks)
         if not self.vehicles:
@@ -96,12 +98,22 @@ class TrackContext(NamedTuple):
             vehicle = self.vehicles.get(rider.track)
             if vehicle is None:
                 continue
-            is_missed = vehicle.track not in self.estimates and vehicle.track not in present_ids
-            if is_missed and vehicle.track in known:
+            if vehicle.track in known and vehicle.track not in present_ids:
                 objects.append(vehicle)
                 present_ids.add(vehicle.track)
             if vehicle.track in present_ids:
                 objects[row] = rider._replace(rides=vehicle.track)
+        return objects
+
+    def decided_objects(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
+        """Returns :meth:`objects_to_count`, without the new ones of an undecided pair."""
+        objects = self.objects_to_count(tracks, known)
+        for pair in self.undecided:
+            if set(pair) <= set(track_ids(tracks)):
+                waiting_ids = set(pair) - {each.rides for each in objects}
+                objects = [
+                    each for each in objects if each.track in known or each.track not in waiting_ids
+                ]
         return objects
 
     def earlier_box(self, estimate: ObjectEstimate) -> Box | None:

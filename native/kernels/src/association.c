@@ -1,5 +1,6 @@
 #include "association.h"
 
+#include "completion.h"
 #include "extent.h"
 #include "filter.h"
 #include "place.h"
@@ -64,7 +65,13 @@ static double overlap(const struct matcher *m, const edge_track *track, int32_t 
     double predicted[4];
     edge_filter_box(&track->filter, predicted);
     double weight = m->pass.measure == BY_OVERLAP ? m->frame->scores[detection] : 1;
-    return weight * edge_iou(predicted, box);
+    double iou = edge_iou(predicted, box);
+    double whole[4];
+    if (iou > 0 && edge_extent_is_cut(&track->extent) &&
+        edge_complete_box(track, m->frame, box, whole)) {
+        iou = edge_iou(predicted, whole);
+    }
+    return weight * iou;
 }
 
 /* Returns the cost of `box` as a part of the object of track `index`; see edge_match_cost. */
@@ -79,7 +86,7 @@ static double cost_as_part(const struct matcher *m, int32_t index, const double 
     double predicted[4], whole[4];
     edge_filter_box(&track->filter, predicted);
     if (edge_contained_share(predicted, box) < PART_SHARE ||
-        !edge_extent_complete(track, m->frame, box, whole)) {
+        !edge_complete_box(track, m->frame, box, whole)) {
         return m->pass.limit;
     }
 

@@ -11,15 +11,21 @@
 #define WEAK_WEIGHT 0.5   /* the evidence of a score just below `high` */
 #define CLEAR_SCORE 0.35  /* of the way from `start` to 1 */
 
-/* Whatever is detected for long has some lucky scores. So after `confirm` and these hits, the
- * scores from `high` to `start` are weak evidence, and lower ones count against the object. */
+/* Whatever lingers in one place has some lucky scores. After `confirm` and these hits, its scores
+ * from `high` to `start` are weak evidence, and lower ones are none. */
 #define SPARE_HITS 3
+#define DOUBTFUL_SCORE 0.9 /* times `high`; a lower one counts against it, by at least DOUBT */
 #define DOUBT 0.25
+#define LINGERING_DEPTH 0.2 /* heights by which its bottom may move; things sway sideways */
 
-/* The least height of a near visitor, as a share of the frame's. */
-#define PASSING_HEIGHT 0.3
-#define STANDING_HEIGHT 0.5
-#define PASSING_TRAVEL 0.35 /* of the box's shorter side */
+/* A visitor is near from this share of the frame's height, and passes by this share of their width.
+ */
+#define NEAR_HEIGHT 0.3
+#define NEAR_TRAVEL 0.75
+/* A very near one needs less travel, or else a little evidence beyond one strong score. */
+#define VERY_NEAR_HEIGHT 0.55
+#define VERY_NEAR_TRAVEL 0.3
+#define VERY_NEAR_EVIDENCE 1.3
 #define BRIEF_VISIT (6 * SECOND / 5)
 
 #define PART_SHARE 0.6    /* of a box, within another one that may show the same object */
@@ -30,13 +36,14 @@
 #define END_HEIGHT 0.55
 /* It also shares edges with the vehicle. These are shares of the vehicle's side. */
 #define END_OFFSET 0.1
+#define SLICE_SHARE 0.85   /* within the vehicle, of a box that has both its top and its bottom */
 #define NEARER_OFFSET 0.05 /* a box that reaches this much lower stands in front */
 /* A detector does not report an end with clear scores for longer than this. */
 #define LONGEST_STANDING_END (4 * SECOND)
 #define LONGEST_MOVING_END SECOND
 
 /* What an unconfirmed track may be of a confirmed one, or the reverse. */
-enum relation { SEPARATE, POSSIBLE_PART, VEHICLE_END };
+enum relation { SEPARATE, POSSIBLE_PART, VEHICLE_END, VEHICLE_SLICE };
 
 bool edge_is_worth_following(const edge_tracker *tracker, double score)
 {
@@ -50,12 +57,17 @@ static bool is_larger(const double a[4], const double b[4])
 
 static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
-    bool lingers = track->hits - tracker->confirm > SPARE_HITS - track->weak_hits;
+    double depth = fabs(track->whole_box[BOTTOM] - track->first_box[BOTTOM]);
+    bool lingers = track->hits - tracker->confirm > SPARE_HITS - track->weak_hits &&
+                   depth < LINGERING_DEPTH * box_side(track->whole_box, VERTICAL);
     if (score >= tracker->high) {
         return lingers && score < tracker->start ? WEAK_WEIGHT : 1;
     }
     double weight = WEAK_WEIGHT * (score / tracker->high - NEUTRAL_SCORE) / (1 - NEUTRAL_SCORE);
-    return lingers ? fmin(weight, -DOUBT) : weight;
+    if (!lingers) {
+        return weight;
+    }
+    return score < DOUBTFUL_SCORE * tracker->high ? fmin(weight, -DOUBT) : 0;
 }
 
 void edge_add_evidence(const edge_tracker *tracker, edge_track *track, double score)
@@ -84,10 +96,18 @@ static enum relation relation_of(const double a[4], const double b[4])
     const double *part = whole == a ? b : a;
     bool is_wide = box_side(whole, 0) > VEHICLE_ASPECT * box_side(whole, 1);
     bool is_high = box_side(part, 1) > END_HEIGHT * box_side(whole, 1);
-    bool is_at_end = shares_edge(whole, part, LEFT) || shares_edge(whole, part, RIGHT);
-    bool is_level = shares_edge(whole, part, TOP) || shares_edge(whole, part, BOTTOM);
     bool is_nearer = part[BOTTOM] - whole[BOTTOM] > NEARER_OFFSET * box_side(whole, VERTICAL);
-    return is_wide && is_high && is_at_end && is_level && !is_nearer ? VEHICLE_END : POSSIBLE_PART;
+    if (!is_wide || !is_high || is_nearer) {
+        return POSSIBLE_PART;
+    }
+
+    bool shares_top = shares_edge(whole, part, TOP);
+    bool shares_bottom = shares_edge(whole, part, BOTTOM);
+    if (shares_top && shares_bottom && edge_contained_share(a, b) > SLICE_SHARE) {
+        return VEHICLE_SLICE;
+    }
+    bool is_at_end = shares_edge(whole, part, LEFT) || shares_edge(whole, part, RIGHT);
+    return is_at_end && (shares_top || shares_bottom) ? VEHICLE_END : POSSIBLE_PART;
 }
 
 /* A missed track that was moving has probably gone on, and the next object may be in its place. */
@@ -110,7 +130,7 @@ static enum relation closest_relation(const edge_tracker *tracker, int32_t label
                                       const double box[4])
 {
     enum relation closest = SEPARATE;
-    for (uint32_t i = 0; i < tracker->count && closest != VEHICLE_END; i++) {
+    for (uint32_t i = 0; i < tracker->count && closest != VEHICLE_SLICE; i++) {
         const edge_track *other = &tracker->tracks[i];
         if (other->id != 0 && other->label == label && is_in_whole_box(other)) {
             closest = closer(closest, relation_of(box, other->whole_box));
@@ -142,10 +162,11 @@ static bool is_near_visitor(const edge_tracker *tracker, const edge_tracker_fram
     const double *box = track->whole_box;
     double height = box_side(box, VERTICAL) / frame->height;
     double side = fmin(box_side(box, HORIZONTAL), box_side(box, VERTICAL));
-    if (distance_between(track->first_box, box) > PASSING_TRAVEL * side) {
-        return height > PASSING_HEIGHT;
+    double travel = distance_between(track->first_box, box) / side;
+    if (height > VERY_NEAR_HEIGHT) {
+        return travel > VERY_NEAR_TRAVEL || track->evidence > VERY_NEAR_EVIDENCE;
     }
-    return height > STANDING_HEIGHT && track->hits > tracker->confirm && track->evidence > 1;
+    return height > NEAR_HEIGHT && travel > NEAR_TRAVEL;
 }
 
 bool edge_starts_anew(const edge_tracker *tracker, const edge_track *track, const double box[4],
@@ -161,6 +182,11 @@ bool edge_review_track(const edge_tracker *tracker, const edge_tracker_frame *fr
     double box[4];
     edge_filter_box(&track->filter, box);
     enum relation relation = closest_relation(tracker, track->label, box);
+    if (relation == VEHICLE_SLICE) { /* no score makes that a second object */
+        track->clear_since = frame->now;
+        relation = VEHICLE_END;
+    }
+
     int64_t clear_time = time_minus(frame->now, track->clear_since);
     double needed = (double)tracker->confirm;
     if (relation == VEHICLE_END) {
@@ -171,7 +197,8 @@ bool edge_review_track(const edge_tracker *tracker, const edge_tracker_frame *fr
         /* The vehicle's own track has made the crossings up to here. */
         memcpy(track->first_box, box, sizeof track->first_box);
     }
-    if (track->candidate || track->weak_hits < tracker->confirm - track->hits) {
+    int64_t earlier_hits = track->weak_hits > 0; /* weak ones replace one hit at most */
+    if (track->candidate || track->hits < tracker->confirm - earlier_hits) {
         return false;
     }
 

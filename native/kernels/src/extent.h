@@ -1,4 +1,4 @@
-/* extent.h - estimates an object's whole box from detections that may show only a part of it. */
+/* extent.h - follows an object's size and its place on the ground, and gives its whole box. */
 #ifndef EDGE_EXTENT_H
 #define EDGE_EXTENT_H
 
@@ -8,11 +8,6 @@
 
 /* Sets the extent and the whole box of a `track` of which only `box` is known. */
 void edge_extent_start(edge_track *track, const double box[4]);
-
-/* Stores the whole box of `track`, supposing that `detected` shows it in this frame. Returns
- * whether that is larger than `detected`. The track's filter must have predicted the frame. */
-bool edge_extent_complete(const edge_track *track, const edge_tracker_frame *frame,
-                          const double detected[4], double whole[4]);
 
 /* Updates the extent and the whole box of `track`. Call it before updating its other fields. */
 void edge_extent_update(edge_track *track, const edge_tracker_frame *frame,

@@ -56,6 +56,11 @@ bool edge_place_contains(const edge_place *place, const double box[4])
     return inside;
 }
 
+bool edge_place_is_parked_around(const edge_place *place, const double box[4])
+{
+    return edge_place_is_stationary(place) && edge_place_contains(place, box);
+}
+
 void edge_place_see(edge_place *place, const double box[4], int64_t now)
 {
     bool there = true;
@@ -67,8 +72,8 @@ void edge_place_see(edge_place *place, const double box[4], int64_t now)
         return;
     }
     /* A box shrinks within its place while something passes in front: that is not motion. */
-    bool covered = edge_place_is_stationary(place) && edge_place_contains(place, box) &&
-                   time_minus(now, place->until) <= LONGEST;
+    bool covered =
+        edge_place_is_parked_around(place, box) && time_minus(now, place->until) <= LONGEST;
     if (!covered) {
         *place = edge_place_start(box, now);
     }

@@ -31,6 +31,9 @@ void edge_place_skip(edge_place *place, int64_t gap, bool stayed);
 
 bool edge_place_contains(const edge_place *place, const double box[4]);
 
+/* Returns whether the track is stationary, and `box` is within its place. */
+bool edge_place_is_parked_around(const edge_place *place, const double box[4]);
+
 /* Returns how long the track may stay unseen, given the tracker's `lost`; 0 if it moves. */
 double edge_place_patience(const edge_place *place, double lost);
 

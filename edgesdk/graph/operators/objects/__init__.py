@@ -1,1 +1,1 @@
-"""Judges a tracked object over several frames: its class, what it rides, and its way in a zone."""
+"""Judges a tracked object over several frames: its class, what it rides, and its path."""

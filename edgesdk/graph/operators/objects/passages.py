@@ -14,9 +14,10 @@ from edgesdk.graph.operators.geometry import BORDER_PIXELS, Points, anchor_of, m
 from edgesdk.graph.operators.state import TrackMemory
 from edgesdk.graph.operators.track_context import Box, ObjectEstimate, TrackContext
 
-# Shares of the box's shorter side, which its jitter stays below.
+# Shares of the box's shorter side.
 _MIN_STEP = 0.15
 _SIDE_MARGIN = 0.05
+_FAST_STEP = 1.0
 
 _MIN_STRAIGHTNESS = 0.9  # the distance that two steps cover, over their length
 
@@ -57,8 +58,12 @@ class Passages:
                 path.append(self._waypoint(first_box, self._frame_count - 1, info))
             path.append(self._waypoint(estimate.box, self._frame_count, info))
 
-    def has_passed(self, estimate: ObjectEstimate, info: FrameInfo) -> bool:
-        """Returns whether an object of the last frame has just been in the polygon."""
+    def has_passed(self, estimate: ObjectEstimate, info: FrameInfo, *, is_inside: bool) -> bool:
+        """Returns whether an object of the last frame has just been in the polygon.
+
+        One that still *is_inside* waits for the next frame, unless it is so fast that it may be out
+        of view by then.
+        """
         path = self._memory[estimate.track]
         if len(path) < 3 or not self._is_near(path[0], path[2], info):
             return False
@@ -68,7 +73,8 @@ class Passages:
         side = max(min(x2 - x1, y2 - y1), 1)
         steps = math.dist(first, middle), math.dist(middle, last)
         length = math.dist(first, last)
-        if not (min(steps) > _MIN_STEP * side and length > _MIN_STRAIGHTNESS * sum(steps)):
+        min_step = _FAST_STEP if is_inside else _MIN_STEP
+        if not (min(steps) > min_step * side and length > _MIN_STRAIGHTNESS * sum(steps)):
             return False
 
         # The durations of the two steps differ if the object was missed.

@@ -46,12 +46,14 @@ typedef struct edge_cut {
 
 /* What a track knows of its object's size. Pairs are for the horizontal and the vertical axis. */
 typedef struct edge_extent {
-    double detected[4];  /* the last detection */
-    double completed[4]; /* the same, with the parts that it lacks */
-    double uncovered;    /* how far its bottom moved because more of the object showed than ever */
-    double size[2];      /* the recent mean */
-    double wobble[2];    /* the mean change of a side between frames, as a share of the size */
-    double oversized[2]; /* the seconds for which the detections have exceeded the size */
+    double detected[4];   /* the last detection */
+    double completed[4];  /* the same, with the parts that it lacks */
+    double uncovered;     /* how far its bottom moved because more of the object showed than ever */
+    double size[2];       /* the recent mean */
+    double wobble[2];     /* the mean change of a side between frames, as a share of the size */
+    double oversized[2];  /* the seconds for which the detections have exceeded the size */
+    double recent_height; /* of the detections, over a fraction of a second */
+    double bottom_steps[2];         /* the last two moves of the completed bottom */
     double ground, ground_velocity; /* the smoothed bottom, and its pixels per second */
     edge_cut cuts[2];
 } edge_extent;
