@@ -1,6 +1,6 @@
 """Counts a tracker's wrong crossings, zone entries, events and classes in generated scenes.
 
-usage: python benchmarks/generated_counts.py [--tracker supervision] [--first-seed 0] [--seeds 20]
+usage: python benchmarks/generated_counts.py [--tracker supervision] [--first-seed 0] [--seeds 12]
 
 Each seed gives one scene per family, view and frame rate. Tune on seeds below 1000, and report the
 default ones. No model runs, so the figures do not depend on the machine. To measure another
@@ -36,7 +36,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--tracker", choices=TRACKERS, default="edgesdk")
     parser.add_argument("--first-seed", type=int, default=1000)
-    parser.add_argument("--seeds", type=int, default=20, help="the number of seeds")
+    parser.add_argument("--seeds", type=int, default=12, help="the number of seeds")
     parser.add_argument("--rates", type=int, nargs="+", default=RATES, metavar="FPS")
     parser.add_argument("--only", nargs="+", choices=FAMILIES, metavar="FAMILY")
     arguments = parser.parse_args()

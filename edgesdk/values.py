@@ -202,7 +202,7 @@ class Detections:
                 "box": boxes[i],
                 "score": score,
                 "label_id": int(label_ids[i]),
-                "label": self.labels[i],
+                "label": self.labels[i] if i < len(self.labels) else "",
                 "track_id": None if track_ids is None else int(track_ids[i]),
             }
             for i, score in enumerate(scores)

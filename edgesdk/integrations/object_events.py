@@ -21,16 +21,16 @@ _MAX_REMEMBERED = 10_000
 
 TrackKey = tuple[Hashable, int]
 """A tracker, and one of its ids."""
+_Candidate = tuple[Hashable, int, dict[str, Any]]
 
 
 class ObjectEvent(NamedTuple):
     """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
-    is visible. *other_classes* are those of its riders, and its own in this frame."""
+    is visible."""
 
     attributes: dict[str, Any]
     box: list[float] | None
     track: TrackKey
-    other_classes: tuple[str, ...] = ()
 
 
 class NodeObjectEvents:
@@ -88,14 +88,13 @@ class ObjectEvents:
             rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
             candidates = _candidates(output, operators[index], value, outputs, rows)
             context = origin.contexts.get(tracked[-1], NO_CONTEXT)
-            for place, track, details in candidates:
+            for place, track, details in candidates + _of_riders(candidates, tracks, context):
                 # What a pan or a restart brings into view has not arrived.
                 was_there = origin.view_moves or are_known or track in context.resting_ids
                 is_crossing = details["event_type"] == "crossed"
                 is_suspended = was_there and not is_crossing
                 if self._is_new((tracker, place, track)) and not is_suspended:
-                    event = _event(app, tracks, (tracker, track), rows.get(track), details)
-                    events.append(_with_other_classes(event, tracks, context))
+                    events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
         return events
 
     def _is_new(self, key: Hashable) -> bool:
@@ -112,12 +111,12 @@ def _candidates(
     value: Any,
     outputs: Mapping[str, Any],
     tracks: Iterable[int],
-) -> list[tuple[Hashable, int, dict[str, Any]]]:
+) -> list[_Candidate]:
     """Returns the events that one output shows, whether or not they have been reported.
 
     Each is a key of where it happens, the track id, and the event's attributes.
     """
-    candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
+    candidates: list[_Candidate] = []
     for track in tracks:
         candidates.append((None, track, {"event_type": "appeared"}))
 
@@ -140,6 +139,23 @@ def _candidates(
             }
             candidates.append(((*totals, direction), crossing["track_id"], details))
     return candidates
+
+
+def _of_riders(
+    candidates: list[_Candidate], tracks: Detections, context: TrackContext
+) -> list[_Candidate]:
+    """Repeats the *candidates* of vehicles for their riders. Counters leave those out, but an alarm
+    about people must not."""
+    if not context.vehicles:
+        return []
+
+    repeated = []
+    for rider in context.estimates_of(tracks):
+        vehicle = context.vehicles.get(rider.track)
+        for place, track, details in candidates:
+            if vehicle is not None and track == vehicle.track:
+                repeated.append((place, rider.track, details | {"class": rider.label}))
+    return repeated
 
 
 def _identity(tracker: Stage) -> Hashable:
@@ -202,18 +218,3 @@ def _event(
     }
     box = None if row is None else tracks.boxes[row].tolist()
     return ObjectEvent(attributes | details, box, track)
-
-
-def _with_other_classes(
-    event: ObjectEvent, tracks: Detections, context: TrackContext
-) -> ObjectEvent:
-    """A counter reports a cyclist as a bicycle, which must still raise an alarm about people."""
-    if event.attributes["event_type"] == "appeared":  # a rider appears with a track of their own
-        return event
-
-    _, track = event.track
-    classes = []
-    for estimate in context.objects_to_count(tracks, {track}):
-        if track in (estimate.track, estimate.rides):
-            classes.append(estimate.row_label)
-    return event._replace(other_classes=tuple(classes))

@@ -103,12 +103,15 @@ def test_a_visitor_behind_someone_seated_gets_a_track():
     assert tracks_and_crossings(script) == (2, 0)
 
 
-@pytest.mark.parametrize("step", [0, 60])
-def test_a_near_blurred_visitor_gets_a_track_within_a_second(step):
-    scores = 0.4, 0.7, 0.4, 0.4
+@pytest.mark.parametrize(
+    ("step", "scores", "tracks"),
+    [(60, [0.4, 0.7, 0.3, 0.3], 1), (0, [0.7, 0.4, 0.4, 0.4], 1), (0, [0.4, 0.65, 0.46, 0.3], 0)],
+    ids=["passes", "looks in", "was there before its lucky score"],
+)
+def test_a_near_blurred_visitor_gets_a_track_within_a_second(step, scores, tracks):
     boxes = [(100 + step * number, 80, 340 + step * number, 700) for number in range(4)]
     script = [[("person", box, score)] for box, score in zip(boxes, scores, strict=True)]
-    assert tracks_and_crossings(script) == (1, 0)
+    assert tracks_and_crossings(script) == (tracks, 0)
 
 
 @pytest.mark.parametrize("shrinking", [0.96, 0.8])

@@ -94,6 +94,22 @@ def test_an_operator_moved_between_two_frames_gives_unchanged_results(at: int) -
     assert len(ids) > 5, "the scene has people"
 
 
+@pytest.mark.parametrize("at", [37, 90])
+def test_counters_of_whole_boxes_reach_the_same_totals_after_a_move(at: int) -> None:
+    totals = []
+    for move_at in None, at:
+        chain = Chain()
+        for t, found in crowd(120):
+            if t == move_at:
+                chain = chain.moved(0)
+            tracks = chain.track.step(found, info(t / 30))
+            counters = [chain.behind[name] for name in ("count", "zone", "line")]
+            for counter in counters:
+                counter.step(tracks, info(t / 30), chain.track.context)
+        totals.append([counter.totals for counter in counters])
+    assert totals[0] == totals[1]
+
+
 def test_a_track_unseen_for_longer_than_it_is_remembered_gets_another_id() -> None:
     one = np.ones(1, np.float32)
     box = Detections(np.array([[9, 9, 60, 200]], np.float32), one, np.ones(1, np.int32), ("p",))

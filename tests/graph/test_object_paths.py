@@ -137,3 +137,19 @@ def test_a_lasting_change_between_unrelated_classes_is_believed_and_keeps_the_tr
     script = [[car(x, label="standing" if x < 480 else "fallen")] for x in range(160, 1360, 20)]
     assert counted(line_at(x=640), script) == ["fallen"]
     assert play(TrackCount(), script)[-1].fields["total"] == 1
+
+
+def test_two_cyclists_side_by_side_are_two():
+    script = []
+    for x in range(100, 900, 40):
+        second_bicycle = [bicycle(x + 75)] * (x > 300)
+        script.append([bicycle(x), *[rider(x)] * (x > 300), rider(x + 75), *second_bicycle])
+    assert play(TrackCount(), script)[-1].fields["total"] == 2
+
+
+def test_tracks_without_labels_are_counted_and_recorded():
+    def unlabelled(tracks):
+        return replace(tracks, labels=())
+
+    assert counted(zone_at(*YARD), [[car(800)]] * 3, between=unlabelled) == [""]
+    assert unlabelled(detected([car(800)])).to_json()["items"][0]["label"] == ""

@@ -109,3 +109,14 @@ def test_a_pan_counts_nothing_and_is_reported(caplog):
 def test_the_same_boxes_count_before_a_still_background_or_with_a_moving_camera():
     assert totals(play(PARKED)) == (8, 0, 4)
     assert totals(play(PARKED, map(draw, PARKED, OFFSETS), moving_camera=True)) == (8, 0, 4)
+
+
+def test_speed_gets_the_whole_box_of_a_covered_car_through_a_filter():
+    @edge.app
+    def street(camera: edge.Camera):
+        return camera.detect("any").track().filter(classes=["car"]).speed(scale=0.05)
+
+    script = [[("car", (100, 60, 220, bottom))] for bottom in [130] * 8 + [100] * 4]
+    app = ScriptedDetector(script).replace_in(street)
+    *_, last = edge.run(app, map(draw, script), fps=5, progress=False)
+    assert last["output"].attributes["speed"] == (0,)

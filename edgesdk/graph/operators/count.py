@@ -98,6 +98,13 @@ class _CountState(StateV1, frozen=True):
     tracks: Annotated[list[_LastSighting], _TrackListLimit]
 
 
+@dataclass(slots=True)
+class _Counted:
+    """Holds the *vehicle* that was counted in place of a track, or 0. It is not exported."""
+
+    vehicle: int = 0
+
+
 class TrackCount:
     """Counts tracks: ``now`` in this frame and their ``total``. ``new`` lists the ids that
     it has counted in this frame.
@@ -109,7 +116,7 @@ class TrackCount:
     def __init__(self) -> None:
         self.totals = {"total": 0}
         self.counted_before = CountedBefore()
-        self._memory: TrackMemory[None] = TrackMemory(lambda: None)
+        self._memory: TrackMemory[_Counted] = TrackMemory(_Counted)
         # The tracks that a pan brought into view, with their boxes when the view last moved.
         self._deferred: dict[int, Box] = {}
 
@@ -119,7 +126,7 @@ class TrackCount:
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _CountState)
-        self._memory.restore([(*track, None) for track in imported.tracks], ahead_ns)
+        self._memory.restore([(*track, _Counted()) for track in imported.tracks], ahead_ns)
         self.totals = {"total": imported.total}
         self.counted_before.expect_none()
 
@@ -127,14 +134,7 @@ class TrackCount:
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
         objects = context.decided_objects(tracks, self._memory)
-        # A vehicle that is detected later than its rider has been counted as the rider.
-        counted_ids = {each.rides for each in objects if each.track in self._memory}
-        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
-        new_ids = []
-        for sighting, estimate in zip(sightings, objects, strict=True):
-            if sighting.is_new and not estimate.rides and estimate.track not in counted_ids:
-                new_ids.append(estimate.track)
-
+        new_ids = self._new_objects(objects, info.capture_mono_ns)
         new_ids = self.counted_before.remove_from(new_ids, info, context)
         if context.is_pan or self._deferred:
             new_ids = self._defer(new_ids, objects, is_panning=context.is_pan)
@@ -142,6 +142,21 @@ class TrackCount:
         self.totals["total"] += len(new_ids)
         present = sum(not estimate.rides for estimate in objects)
         return Measurement("count", {"now": present, **self.totals, "new": new_ids})
+
+    def _new_objects(self, objects: list[ObjectEstimate], now_ns: int) -> list[int]:
+        """Returns the new tracks, with a rider and the vehicle as one."""
+        ids = [estimate.track for estimate in objects]
+        new_ids = []
+        counted_vehicles = set()
+        for sighting, estimate in zip(self._memory.observe(ids, now_ns), objects, strict=True):
+            if sighting.is_new and estimate.rides:
+                sighting.entry.vehicle = estimate.rides
+            elif sighting.is_new:
+                new_ids.append(estimate.track)
+            elif estimate.rides and sighting.entry.vehicle not in ids:
+                # It was counted as its rider, or under an earlier id.
+                counted_vehicles.add(estimate.rides)
+        return [track for track in new_ids if track not in counted_vehicles]
 
     def _defer(
         self, new_ids: list[int], objects: list[ObjectEstimate], *, is_panning: bool

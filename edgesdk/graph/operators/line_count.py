@@ -227,7 +227,8 @@ class LineCount:
         itself. It is then on the rider's side."""
         sides = self._memory[rider.track].sides
         vehicle_path = self._memory[rider.rides]
-        if vehicle_path.has_crossed or vehicle_path.sides.side == -sides.side:
+        is_behind = (vehicle_path.sides.side or vehicle_path.sides.next_side) == -sides.side
+        if vehicle_path.has_crossed or is_behind:
             return None
         vehicle_path.sides.confirm(sides.side, sides.x, sides.y)
         vehicle_path.has_crossed = True

@@ -82,8 +82,8 @@ class Speed:
     The speed is null until a quarter of that time is covered. *scale* is metres per pixel, or a
     homography from (x, y, 1) in [0, 1] of the frame to the ground.
 
-    While the frame cuts a box off, its opposite edge gives the motion. Where that cannot, the speed
-    is null.
+    While the frame cuts off a box of the built-in tracker, its opposite edge gives the motion.
+    Where that cannot, the speed is null.
     """
 
     def __init__(
@@ -124,7 +124,8 @@ class Speed:
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         speeds = []
         for sighting, estimate, (x, y) in zip(sightings, objects, ground_points, strict=True):
-            self._revise(sighting.entry, estimate, info)
+            if estimate.track in context.estimates:
+                self._revise(sighting.entry, estimate, info)
             history = sighting.entry.history
             self._record(history, info.capture_mono_ns, x, y)
             covered_ns = history[-1].time_ns - history[0].time_ns

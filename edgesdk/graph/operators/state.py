@@ -94,7 +94,7 @@ class TrackMemory(Generic[E]):
         self._entries: dict[int, tuple[E, int, int]] = {}
         self._steps = 0
 
-    def __contains__(self, track: int) -> bool:
+    def __contains__(self, track: object) -> bool:
         return track in self._entries
 
     def __getitem__(self, track: int) -> E:

@@ -55,7 +55,7 @@ class TrackContext(NamedTuple):
         is_searching: Whether the detector has yet to search parts of the frame.
         estimates: The objects in the tracker's output, by id.
         vehicles: What each rider among them rides, by the rider's id.
-        undecided: The ids of each person and vehicle that may turn out to be a rider and theirs.
+        undecided: Pairs of a person's id and that of a vehicle which they may turn out to ride.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -79,15 +79,15 @@ class TrackContext(NamedTuple):
             if estimate is None or estimate.row_box != box:
                 estimate = ObjectEstimate(track, box, label, box, label)
             elif estimate.row_label != label:
-                estimate = estimate._replace(label=label, row_label=label)
+                estimate = estimate._replace(label=label)
             estimates.append(estimate)
         return estimates
 
     def objects_to_count(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
         """Returns :meth:`estimates_of`, for a counter that has seen the *known* tracks before.
 
-        A rider is marked only if the vehicle reaches this counter too. If it is missing in this
-        frame only, it is added.
+        A rider is marked only if the vehicle reaches this counter too. A known vehicle that
+        the detector has missed is added at the end.
         """
         objects = self.estimates_of(tracks)
         if not self.vehicles:
@@ -98,7 +98,8 @@ class TrackContext(NamedTuple):
             vehicle = self.vehicles.get(rider.track)
             if vehicle is None:
                 continue
-            if vehicle.track in known and vehicle.track not in present_ids:
+            is_missed = vehicle.track not in self.estimates and vehicle.track not in present_ids
+            if is_missed and vehicle.track in known:
                 objects.append(vehicle)
                 present_ids.add(vehicle.track)
             if vehicle.track in present_ids:

@@ -24,13 +24,10 @@ _FORGET_NS = 60 * SECOND  # longer than a tracker keeps a hidden track
 _JITTER_NS = SECOND // 20  # of capture times, so that five frames at 5 FPS make a second
 
 
-def selects(
-    rule: NotificationConfig, attributes: Mapping[str, Any], other_classes: Sequence[str] = ()
-) -> bool:
+def selects(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
     """Returns whether *rule* is about an object's event with these *attributes*."""
-    selected = {name.casefold() for name in rule.classes}
-    classes = {name.casefold() for name in (attributes["class"] or "", *other_classes)}
-    if rule.problems or (selected and selected.isdisjoint(classes)):
+    classes = [name.casefold() for name in rule.classes]
+    if rule.problems or (classes and (attributes["class"] or "").casefold() not in classes):
         return False
 
     is_about_lines = bool(rule.lines or rule.directions)
@@ -103,7 +100,7 @@ class EventDelay:
         for event in events:
             track = self._tracks.setdefault(event.track, _Track(capture_ns))
             for name, rule in rules.items():
-                if selects(rule, event.attributes, event.other_classes):
+                if selects(rule, event.attributes):
                     track.waiting.append((name, event))
 
         due = []

@@ -1,5 +1,6 @@
 #include "confirmation.h"
 
+#include "edges.h"
 #include "filter.h"
 #include "place.h"
 #include "similarity.h"
@@ -14,12 +15,13 @@
 /* Whatever lingers in one place has some lucky scores. After `confirm` and these hits, its scores
  * from `high` to `start` are weak evidence, and lower ones are none. */
 #define SPARE_HITS 3
-#define DOUBTFUL_SCORE 0.9 /* times `high`; a lower one counts against it, by at least DOUBT */
+#define SPARE_TIME (SECOND / 2) /* at least, for fast cameras */
+#define DOUBTFUL_SCORE 0.9      /* times `high`; a lower one counts against it, by at least DOUBT */
 #define DOUBT 0.25
-#define LINGERING_DEPTH 0.2 /* heights by which its bottom may move; things sway sideways */
+#define LINGERING_DEPTH 0.2 /* heights by which its bottom may move */
+#define LINGERING_SWAY 1.0  /* widths */
 
-/* A visitor is near from this share of the frame's height, and passes by this share of their width.
- */
+/* A near visitor has this share of the frame's height, and moves by this share of their width. */
 #define NEAR_HEIGHT 0.3
 #define NEAR_TRAVEL 0.75
 /* A very near one needs less travel, or else a little evidence beyond one strong score. */
@@ -55,11 +57,19 @@ static bool is_larger(const double a[4], const double b[4])
     return box_side(a, 0) * box_side(a, 1) > box_side(b, 0) * box_side(b, 1);
 }
 
+static bool is_lingering(const edge_tracker *tracker, const edge_track *track)
+{
+    const double *box = track->whole_box;
+    double depth = fabs(box[BOTTOM] - track->first_box[BOTTOM]) / box_side(box, VERTICAL);
+    double sway = fabs(common_move(track->first_box, box, HORIZONTAL)) / box_side(box, HORIZONTAL);
+    bool is_new = track->hits - tracker->confirm <= SPARE_HITS - track->weak_hits ||
+                  time_minus(track->matched, track->first_seen) < SPARE_TIME;
+    return !is_new && depth < LINGERING_DEPTH && sway < LINGERING_SWAY;
+}
+
 static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
-    double depth = fabs(track->whole_box[BOTTOM] - track->first_box[BOTTOM]);
-    bool lingers = track->hits - tracker->confirm > SPARE_HITS - track->weak_hits &&
-                   depth < LINGERING_DEPTH * box_side(track->whole_box, VERTICAL);
+    bool lingers = is_lingering(tracker, track);
     if (score >= tracker->high) {
         return lingers && score < tracker->start ? WEAK_WEIGHT : 1;
     }
@@ -164,7 +174,8 @@ static bool is_near_visitor(const edge_tracker *tracker, const edge_tracker_fram
     double side = fmin(box_side(box, HORIZONTAL), box_side(box, VERTICAL));
     double travel = distance_between(track->first_box, box) / side;
     if (height > VERY_NEAR_HEIGHT) {
-        return travel > VERY_NEAR_TRAVEL || track->evidence > VERY_NEAR_EVIDENCE;
+        bool has_come = track->weak_hits == 0 || travel > VERY_NEAR_TRAVEL / 2;
+        return travel > VERY_NEAR_TRAVEL || (has_come && track->evidence > VERY_NEAR_EVIDENCE);
     }
     return height > NEAR_HEIGHT && travel > NEAR_TRAVEL;
 }

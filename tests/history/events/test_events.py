@@ -125,6 +125,16 @@ def test_events_and_sql_list_the_recorded_crossings(
     assert ResultTables(tmp_path).query(sql).rows == expected + [(7, None, None)] * has_earlier
 
 
+def test_a_crossing_keeps_its_class_and_box_if_its_frame_has_another_class(tmp_path: Path) -> None:
+    crossings = [{"track_id": 1, "label": "person", "direction": "in"}]
+    line = {"type": "line_count", "in": 1, "out": 0, "crossed": [1], "crossings": crossings}
+    frames = [(TOP, {1: "person"}), (TOP + SECOND, {1: "dog"})]
+    store_tracks(tmp_path / "door", frames, extra={TOP + SECOND: {"gate": line}})
+    (crossing,) = HistoryPage(tmp_path, lambda: None).call("events", {"kind": "crossing"})["events"]
+    assert crossing.label == "person"
+    assert crossing.box is not None
+
+
 @pytest.mark.parametrize("seconds", [60.0, -1.0])
 def test_pages_list_each_event_once_also_if_the_search_runs_out_of_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seconds: float

@@ -89,6 +89,15 @@ def test_each_object_has_one_event_of_each_type(watched, apps):
     assert events_of(run) == []
 
 
+def test_a_rider_enters_and_crosses_with_the_bicycle_so_that_no_alarm_is_lost(watched):
+    script = []
+    for x in range(220, 20, -10):
+        script.append([("bicycle", (x, 125, x + 85, 180)), ("person", (x + 20, 80, x + 62, 166))])
+    events = events_of(watched(script, porch, gate), "class", "event_type", "track_id")
+    of_rider = sorted(event[1:] for event in events if event[0] == "person")
+    assert of_rider == [("appeared", 2), ("crossed", 2), ("entered", 2)]
+
+
 def test_each_crossing_has_its_direction(watched):
     there = [[("person", (x, 40, x + 60, 140))] for x in range(60, 220, 5)]
     run = watched(there + there[::-1], gate)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import anchor_of, displacement, free_edge_moves, is_cut_off
+from edgesdk.graph.operators.objects.classes import PEOPLE
 from edgesdk.graph.operators.track_context import Box, ObjectEstimate
 from edgesdk.support.time_units import SECOND
 
@@ -50,7 +51,8 @@ class TrueSteps:
         is_off_ground = lacks_bottom and has_top_moved and not self._is_flat
         if spans_frame or is_off_ground or estimate.uncovered:
             return None
-        if x_moves and self._is_emerging():
+        is_rigid = estimate.label.lower() not in PEOPLE  # a stride also widens a box to one side
+        if x_moves and is_rigid and self._is_emerging():
             x_moves = [max(x_moves, key=abs)]
 
         x, y = anchor_of(before, "bottom", info)
