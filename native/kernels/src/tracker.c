@@ -134,7 +134,7 @@ static void continue_track(edge_track *track, const edge_tracker_frame *frame,
                            const double detected[4], bool is_strong)
 {
     edge_extent_update(track, frame, detected);
-    const double *box = track->whole_box;
+    const double *box = track->extent.completed; /* the filter does its own smoothing */
     edge_filter_update(&track->filter, box);
     edge_place_see(&track->place, box, frame->now);
     track->matched = frame->now;
