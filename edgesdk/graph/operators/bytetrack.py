@@ -177,10 +177,9 @@ class ByteTrack:
         arrivals = self._arrivals(tracks, previous_last_id)
         estimates = self._estimates(tracks, classes)
         vehicles = self._riders.step(estimates, arrivals, info)
-        # A gate may hold the frames after the first for long.
-        undecided = (
-            self._riders.undecided_pairs(info.capture_mono_ns) if self._frame_count > 1 else []
-        )
+        undecided = []
+        if self._frame_count > 1:  # a gate may hold the frames after the first for long
+            undecided = self._riders.undecided_pairs(info.capture_mono_ns)
         self.context = TrackContext(
             ids, arrivals, estimates=estimates, vehicles=vehicles, undecided=undecided
         )

@@ -146,9 +146,9 @@ class Speed:
         if start is None or start == previous:
             return
 
-        shift_x, shift_y = (
-            self._on_ground(np.array([start]), info)[0] - way.history[-1][1:]
-        ).tolist()
+        ((start_x, start_y),) = self._on_ground(np.array([start]), info).tolist()
+        shift_x = start_x - way.history[-1].x
+        shift_y = start_y - way.history[-1].y
         shifted = [_Position(time_ns, x + shift_x, y + shift_y) for time_ns, x, y in way.history]
         way.history = deque(shifted, _MAX_POSITIONS)
 
