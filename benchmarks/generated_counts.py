@@ -10,17 +10,12 @@ release, run this file in its environment. The peer needs the packages supervisi
 from __future__ import annotations
 
 import argparse
-import sys
 from collections import Counter
-from pathlib import Path
 
-# Last, so that edgesdk is the installed one.
-sys.path.append(str(Path(__file__).resolve().parents[1]))
-
-from benchmarks.generated_scenes.families import FAMILIES
-from benchmarks.generated_scenes.measure import RATES, measure
-from benchmarks.generated_scenes.trackers import TRACKERS
-from benchmarks.generated_scenes.truth import MISTAKES
+from generated_scenes.families import FAMILIES
+from generated_scenes.measure import RATES, measure
+from generated_scenes.trackers import TRACKERS
+from generated_scenes.truth import MISTAKES
 
 
 def print_row(name: str, *cells: object) -> None:

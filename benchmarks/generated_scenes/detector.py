@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.generated_scenes.world import Appearance, Array, Scene, appearances, clipped
+from .world import Appearance, Array, Scene, appearances, clipped
 
 # Standard deviations of an edge, as shares of the box's side. Some boxes are much worse.
 JITTER = 0.026

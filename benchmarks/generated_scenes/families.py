@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from benchmarks.generated_scenes.world import Body, Camera, Points, Pose, Scene
+from .world import Body, Camera, Points, Pose, Scene
 
 SIZES = {
     "person": (0.45, 0.45, 1.72),

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterable
 from random import Random
 
-from benchmarks.generated_scenes.detector import detect
-from benchmarks.generated_scenes.families import FAMILIES
-from benchmarks.generated_scenes.trackers import TRACKERS
-from benchmarks.generated_scenes.truth import mistakes, true_tallies
-from benchmarks.generated_scenes.world import PITCH_DEGREES
+from .detector import detect
+from .families import FAMILIES
+from .trackers import TRACKERS
+from .truth import mistakes, true_tallies
+from .world import PITCH_DEGREES
 
 RATES = 2, 5, 10
 

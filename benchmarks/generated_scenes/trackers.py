@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.generated_scenes.detector import DetectedBox
-from benchmarks.generated_scenes.families import SIZES
-from benchmarks.generated_scenes.truth import Tally
-from benchmarks.generated_scenes.world import FRAME_SIZE, Scene
+from .detector import DetectedBox
+from .families import SIZES
+from .truth import Tally
+from .world import FRAME_SIZE, Scene
 
 LABELS = list(SIZES)
 

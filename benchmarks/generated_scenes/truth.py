@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 import cv2
 import numpy as np
 
-from benchmarks.generated_scenes.detector import MIN_VISIBLE_SHARE
-from benchmarks.generated_scenes.world import FRAME_SIZE, Array, Motion, Points, Scene, clipped
+from .detector import MIN_VISIBLE_SHARE
+from .world import FRAME_SIZE, Array, Motion, Points, Scene, clipped
 
 RATE = 30
 # The distance from a boundary within which either side is right: a share of the frame's height, or
