@@ -162,8 +162,7 @@ static bool has_travelled(const double first[4], const double box[4])
 }
 
 /* Someone close to the camera is blurred, and gone before travelling their own height. */
-static bool is_near_visitor(const edge_tracker *tracker, const edge_tracker_frame *frame,
-                            const edge_track *track)
+static bool is_near_visitor(const edge_tracker_frame *frame, const edge_track *track)
 {
     if (frame->height <= 0 || time_minus(frame->now, track->first_seen) > BRIEF_VISIT) {
         return false;
@@ -221,5 +220,5 @@ bool edge_review_track(const edge_tracker *tracker, const edge_tracker_frame *fr
         bool travels_clearly = travels && clear_time > 0 && track->evidence > needed;
         return travels_clearly || track->evidence >= PART_EVIDENCE * needed;
     }
-    return travels || track->evidence >= needed || is_near_visitor(tracker, frame, track);
+    return travels || track->evidence >= needed || is_near_visitor(frame, track);
 }
