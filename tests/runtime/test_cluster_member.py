@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import pytest
 
 import edgesdk as edge
@@ -21,6 +22,8 @@ from edgesdk.config import (
     NodeConfig,
 )
 from edgesdk.errors import GraphError, PeerFailed
+from edgesdk.graph.operators.bytetrack import ByteTrack
+from edgesdk.graph.operators.count import TrackCount
 from edgesdk.runtime import Node
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.node_spec import resolve
@@ -77,6 +80,16 @@ def run(app: Any, uri: str = LIVE, **options: Any) -> tuple[Node, dict[int, Any]
 
 def keeping(found: dict[int, Any]) -> Callable[[dict[str, Any]], None]:
     return lambda record: found.__setitem__(record["sequence"], record)
+
+
+def detections_in(record: dict[str, Any]) -> edge.Detections:
+    items = record["outputs"]["coloured"]["items"]
+    return edge.Detections(
+        np.float32([item["box"] for item in items]).reshape(-1, 4),
+        np.float32([item["score"] for item in items]),
+        np.int32([item["label_id"] for item in items]),
+        tuple(item["label"] for item in items),
+    )
 
 
 def frames_of(node: Node) -> Any:
@@ -179,8 +192,14 @@ def test_the_second_result_of_a_request_is_a_duplicate_and_is_discarded(
     placed = node.summary().placed
     assert placed.duplicates == placed.offloaded == len(twice.requests)
     assert frames.duplicate == placed.duplicates
-    if len(there) == 30:
-        assert there[30]["outputs"]["bright"] == here[30]["outputs"]["bright"]
+
+    # A stall changes the live capture times, and so the tracks. The reference needs the same times.
+    tracker = ByteTrack(high=0.2, low=0.1, start=0.2, overlap=0.2, lost_ns=2 * 10**9, confirm=2)
+    counter = TrackCount()
+    for sequence, record in sorted(there.items()):
+        info = edge.FrameInfo(sequence, 1, record["captured"]["mono_ns"], 0, 128, 96)
+        tracks = tracker.step(detections_in(here[sequence]), info)
+        assert record["outputs"]["bright"] == counter.step(tracks, info).to_json()
 
 
 @pytest.mark.slow
