@@ -18,7 +18,14 @@ import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
-from edgesdk.graph.operators.geometry import Points, anchor_of, displacement, inside, within_frame
+from edgesdk.graph.operators.geometry import (
+    MAX_JITTER,
+    Points,
+    anchor_of,
+    displacement,
+    inside,
+    within_frame,
+)
 from edgesdk.graph.operators.objects.passages import Passages
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
@@ -41,9 +48,7 @@ _LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it w
 # After a restart, objects that were counted before reappear within this time or these frames.
 _REAPPEARANCE_NS = 2 * SECOND
 _REAPPEARANCE_FRAMES = 4  # behind a gate, frames may be far apart
-# In heights of a box: its jitter between two frames, and a move that no jitter explains.
-_MAX_JITTER = 0.1
-_MIN_REAL_MOVE = 1.0
+_MIN_REAL_MOVE = 1.0  # in heights of a box; no jitter explains it
 
 
 class CountedBefore:
@@ -85,7 +90,7 @@ class CountedBefore:
         tracks_to_count = []
         for track in tracks:
             arrival = context.arrivals.get(track)
-            is_standing = arrival is not None and displacement(*arrival) <= _MAX_JITTER
+            is_standing = arrival is not None and displacement(*arrival) <= MAX_JITTER
             if self._exemptions_left and (self._frame_count == 1 or is_standing):
                 self._exemptions_left -= 1
             else:
@@ -242,7 +247,7 @@ class _Zone:
             box = estimate.box
             previous = self._occupants.get(track)
             previous_box = context.earlier_box(estimate) if previous is None else previous.box
-            is_still = previous_box is None or displacement(previous_box, box) <= _MAX_JITTER
+            is_still = previous_box is None or displacement(previous_box, box) <= MAX_JITTER
             occupants[track] = _Occupant(box, is_still)
         self._occupants = occupants
         return hidden_ids

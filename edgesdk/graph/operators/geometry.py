@@ -13,6 +13,10 @@ from edgesdk.values import Detections
 
 Points = Sequence[Sequence[float]]
 
+# Limits of a displacement: by jitter between two frames, and of an object that stays in its place.
+MAX_JITTER = 0.1
+MAX_RESTING_MOVE = 0.25
+
 BORDER_PIXELS = 1.5  # see within_frame
 _CUT_OFF_SHARE = 0.01  # of the frame; a box that is this close to its border may be cut off
 _OVERSHOOT = 0.05  # the fraction of its height by which a box may extend below an ignored polygon

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.count import CountedBefore
-from edgesdk.graph.operators.geometry import displacement
+from edgesdk.graph.operators.geometry import MAX_RESTING_MOVE, displacement
 from edgesdk.graph.operators.state import track_ids
 from edgesdk.graph.operators.track_context import Box, TrackContext
 from edgesdk.values import Detections
-
-# In heights of a box. An object that has moved this far can enter a zone like any other.
-_MAX_RESTING_MOVE = 0.25
 
 
 class PresentBefore:
@@ -40,6 +37,6 @@ class PresentBefore:
         for track, box in boxes.items():
             if track not in arrivals:
                 first_box = self._first_boxes.setdefault(track, box)
-                if displacement(first_box, box) > _MAX_RESTING_MOVE:
+                if displacement(first_box, box) > MAX_RESTING_MOVE:
                     del self._first_boxes[track]
         return frozenset(self._first_boxes)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import anchor_of, displacement, free_edge_moves, is_cut_off
+from edgesdk.graph.operators.geometry import (
+    MAX_JITTER,
+    MAX_RESTING_MOVE,
+    anchor_of,
+    displacement,
+    free_edge_moves,
+    is_cut_off,
+)
 from edgesdk.graph.operators.objects.classes import PEOPLE
 from edgesdk.graph.operators.track_context import Box, ObjectEstimate
 from edgesdk.support.time_units import SECOND
-
-# Shares of the height of a box.
-_MAX_JITTER = 0.1
-_MAX_RESTING_MOVE = 0.25
 
 _RESTING_NS = SECOND
 
@@ -42,7 +45,7 @@ class TrueSteps:
             return anchor_of(before, "bottom", info)
 
         lacks_bottom = is_cut_off(before[3], info.height) or is_cut_off(box[3], info.height)
-        has_top_moved = abs(box[1] - self._known_top) > _MAX_JITTER * (box[3] - box[1])
+        has_top_moved = abs(box[1] - self._known_top) > MAX_JITTER * (box[3] - box[1])
         if has_top_moved or not lacks_bottom:
             self._known_top = box[1]
 
@@ -64,14 +67,14 @@ class TrueSteps:
         return x, y
 
     def _is_resting(self, info: FrameInfo) -> bool:
-        if displacement(self._resting_box, self.box) > _MAX_RESTING_MOVE:
+        if displacement(self._resting_box, self.box) > MAX_RESTING_MOVE:
             self._resting_box = self.box
             self._moved_ns = info.capture_mono_ns
         return info.capture_mono_ns - self._moved_ns > _RESTING_NS
 
     def _is_emerging(self) -> bool:
         """Returns whether the box has only grown to one side, as from behind a wall."""
-        jitter = _MAX_JITTER * (self.box[3] - self.box[1])
+        jitter = MAX_JITTER * (self.box[3] - self.box[1])
         left, top, right, bottom = (self.box[k] - self._first_box[k] for k in range(4))
         has_still_side = min(abs(left), abs(right)) < jitter
         return has_still_side and right - left > 2 * jitter and abs(bottom - top) < jitter
