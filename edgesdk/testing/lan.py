@@ -1,13 +1,14 @@
 """Emulates a LAN with one network namespace per host, joined by a bridge in another namespace.
 
-Requires root and iproute2, and does not affect the machine's own network. Links can be throttled or
-cut. A cut link drops packets silently, like a failed switch.
+Requires root and iproute2, and does not affect the machine's own network. Links can be throttled,
+cut, or joined into one shared cell. A cut link drops packets silently, like a failed switch.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import json
 import os
 import shutil
 import subprocess
@@ -21,6 +22,7 @@ _PREFIX = "edget"
 _NEWNET = 0x40000000
 _PORT_DISABLED = "0"  # states of a bridge port, as in bridge(8)
 _PORT_FORWARDING = "3"
+_CELL_DEVICE = "cell"
 _numbers = count(1)
 
 
@@ -52,6 +54,7 @@ class Lan:
         self._net = f"10.99.{number % 250}"
         self.hosts = hosts
         self._rate = rate
+        self._is_shared = False
 
     def __enter__(self) -> Lan:
         try:
@@ -121,10 +124,35 @@ class Lan:
 
     def limit(self, host: int, megabits: float) -> None:
         """Sets the rate of *host*'s link, both ways."""
-        burst = max(4000, int(megabits * 1e6 / 8 * 0.005))  # bytes: 5 ms at this rate
-        shape = ("root", "tbf", "rate", f"{megabits}mbit", "burst", str(burst), "latency", "200ms")
+        shape = _shaper(megabits, queue_ms=200)
         for namespace, device in ((self._namespace(host), "eth0"), (self._switch, f"p{host}")):
             _run("tc", "-n", namespace, "qdisc", "replace", "dev", device, *shape)
+
+    def share(self, megabits: float, *, queue_ms: int = 100) -> None:
+        """Makes all traffic that the hosts send share *megabits* per second, as in a radio cell.
+
+        Packets wait in one queue of *queue_ms*, and are dropped when it is full. The cell adds no
+        other delay or loss. Call it before the hosts connect, and again to change the rate.
+
+        Raises:
+            subprocess.CalledProcessError: The kernel lacks ``ifb`` devices or ``mirred`` actions.
+        """
+        if not self._is_shared:
+            _run("ip", "-n", self._switch, "link", "add", _CELL_DEVICE, "up", "type", "ifb")
+            for host in range(1, self.hosts + 1):
+                self._join_cell(host)
+            self._is_shared = True
+
+        shape = _shaper(megabits, queue_ms)
+        _run("tc", "-n", self._switch, "qdisc", "replace", "dev", _CELL_DEVICE, *shape)
+
+    def shared_bytes(self) -> int:
+        """Returns the bytes, with their headers, that have crossed the cell of :meth:`share`."""
+        if not self._is_shared:
+            return 0
+        output = _run("ip", "-n", self._switch, "-json", "-stats", "link", "show", _CELL_DEVICE)
+        (device,) = json.loads(output)
+        return int(device["stats64"]["tx"]["bytes"])
 
     @property
     def _switch(self) -> str:
@@ -151,6 +179,20 @@ class Lan:
         _run("ip", "-n", namespace, "route", "add", "default", "dev", "eth0")
         if self._rate is not None:
             self.limit(host, self._rate)
+        if self._is_shared:
+            self._join_cell(host)
+
+    def _join_cell(self, host: int) -> None:
+        port = ("dev", f"p{host}")
+        every_packet = ("u32", "match", "u32", "0", "0")
+        redirect = ("action", "mirred", "egress", "redirect", "dev", _CELL_DEVICE)
+        _run("tc", "-n", self._switch, "qdisc", "add", *port, "ingress")
+        _run("tc", "-n", self._switch, "filter", "add", *port, "ingress", *every_packet, *redirect)
+
+        # A radio carries single packets, and boards use CUBIC whatever this machine's default is.
+        ip = ("ip", "-n", self._namespace(host))
+        _run(*ip, "link", "set", "eth0", "gso_max_segs", "1")
+        _run(*ip, "route", "replace", f"{self._net}.0/24", "dev", "eth0", "congctl", "cubic")
 
     def _port_state(self, host: int, state: str) -> None:
         _run("bridge", "-n", self._switch, "link", "set", "dev", f"p{host}", "state", state)
@@ -161,5 +203,12 @@ class Lan:
                 subprocess.run(["ip", "netns", "del", namespace], capture_output=True)
 
 
-def _run(*command: str) -> None:
-    subprocess.run(command, check=True, capture_output=True)
+def _shaper(megabits: float, queue_ms: int) -> tuple[str, ...]:
+    """Returns the arguments of tc(8) for a link of that rate and queue."""
+    burst = max(4000, int(megabits * 1e6 / 8 * 0.005))  # bytes: 5 ms at this rate
+    rate = f"{megabits}mbit"
+    return "root", "tbf", "rate", rate, "burst", str(burst), "latency", f"{queue_ms}ms"
+
+
+def _run(*command: str) -> bytes:
+    return subprocess.run(command, check=True, capture_output=True).stdout
