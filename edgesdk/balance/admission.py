@@ -9,7 +9,7 @@ data, and must not use the time that :mod:`edgesdk.balance.router_candidates` ke
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.balance.congestion import IncomingData, IngressQueue
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
 
+_MAX_EXPIRED_GRANTS = 256
 _MAX_LOWERED_ALLOWANCES = 1024
 """The maximum number of senders for which a lowered allowance is stored."""
 _MIN_TRUSTED_ALLOWANCE = 8
@@ -62,6 +63,7 @@ class PeerReservation:
     token: bytes
     incoming: IncomingData
     expires_ns: int
+    deadline_ns: int
 
 
 class AdmissionControl:
@@ -69,7 +71,7 @@ class AdmissionControl:
 
     Every acceptance creates a reservation that expires. Its token can be used once, and only by the
     peer that received it. A peer's "allowance" is the number of reservations that it may hold at
-    one time.
+    one time. Data that arrives after the expiry gets a new reservation if it still fits.
     """
 
     def __init__(self, context: BalancerContext, local_execution: LocalExecution) -> None:
@@ -79,6 +81,8 @@ class AdmissionControl:
         self._grants_by_offer: dict[tuple[int, int], PeerReservation] = {}
         """The open reservations, by (sender, offer number)."""
         self._grants_by_token: dict[bytes, PeerReservation] = {}
+        self._expired_grants: dict[bytes, PeerReservation] = {}
+        """The latest reservations that have expired, by token. Their data may still arrive."""
         self._lowered_allowances: dict[int, int] = {}  # by sender
         self.ingress = IngressQueue(context.settings)
         self.accepted_count = 0
@@ -98,11 +102,19 @@ class AdmissionControl:
 
     def claim(self, sender: int, token: bytes, now_ns: int) -> Reservation | None:
         """Returns the reservation granted to *sender* with *token*, or None if it is not valid."""
+        if not self.has_reservation(sender, token):
+            return None
         grant = self._grants_by_token.get(token)
-        if grant is None or grant.sender != sender or grant.expires_ns < now_ns:
+        if grant is not None and grant.expires_ns < now_ns:
+            self._expire(grant, now_ns)
+
+        if token in self._expired_grants:
+            grant = self._renew(self._expired_grants.pop(token), now_ns)
+        elif grant is not None:
+            self._forget(grant)
+        if grant is None:
             return None
 
-        self._forget(grant)
         self.ingress.record_arrival(now_ns)
         self._record_outcome(sender, now_ns, on_time=True)
         self.claimed_count += 1
@@ -111,8 +123,8 @@ class AdmissionControl:
         return grant.reservation
 
     def has_reservation(self, sender: int, token: bytes) -> bool:
-        """Returns whether :meth:`claim` could succeed. Thread-safe: it is a single dict lookup."""
-        grant = self._grants_by_token.get(token)
+        """Returns whether :meth:`claim` could succeed. Thread-safe: it only looks up keys."""
+        grant = self._grants_by_token.get(token) or self._expired_grants.get(token)
         return grant is not None and grant.sender == sender
 
     def cancel(self, sender: int, number: int) -> None:
@@ -126,6 +138,9 @@ class AdmissionControl:
         grants = [grant for grant in self._grants_by_offer.values() if grant.sender == sender]
         for grant in grants:
             self._release(grant)
+        self._expired_grants = {
+            token: grant for token, grant in self._expired_grants.items() if grant.sender != sender
+        }
 
     def _decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
         local = self._context.local
@@ -175,7 +190,7 @@ class AdmissionControl:
         if reservation is None:
             return AdmissionDecision(BUSY, cost_ns=cost_ns)
 
-        token = self._grant(sender, offer, reservation, incoming)
+        token = self._grant(sender, offer, reservation, incoming, now_ns + offer.left_ns)
         self._context.group_rate.add(1, now_ns)
         return AdmissionDecision(
             ACCEPT,
@@ -209,13 +224,20 @@ class AdmissionControl:
         return deadline_ns - int(slack_ns * self._context.settings.end_tightening)
 
     def _grant(
-        self, sender: int, offer: Offer, reservation: Reservation, incoming: IncomingData
+        self,
+        sender: int,
+        offer: Offer,
+        reservation: Reservation,
+        incoming: IncomingData,
+        deadline_ns: int,
     ) -> bytes:
         """Holds *reservation* for *sender* until it expires, and returns the token for it."""
         context = self._context
         token = context.rng.getrandbits(8 * TOKEN_BYTES).to_bytes(TOKEN_BYTES, "big")
         expires_ns = incoming.arrival_ns + context.settings.grace_ns
-        grant = PeerReservation(sender, offer, reservation, token, incoming, expires_ns)
+        grant = PeerReservation(
+            sender, offer, reservation, token, incoming, expires_ns, deadline_ns
+        )
 
         if self._allowance(sender) >= _MIN_TRUSTED_ALLOWANCE:
             self.ingress.add(incoming)
@@ -239,7 +261,35 @@ class AdmissionControl:
 
     def _expire(self, grant: PeerReservation, now_ns: int) -> None:
         self._record_outcome(grant.sender, now_ns, on_time=False)
+        if len(self._expired_grants) >= _MAX_EXPIRED_GRANTS:
+            oldest_token = next(iter(self._expired_grants))
+            del self._expired_grants[oldest_token]
+        self._expired_grants[grant.token] = grant
         self._release(grant)
+
+    def _renew(self, grant: PeerReservation, now_ns: int) -> PeerReservation | None:
+        """Reserves time again for an expired *grant*. Returns None if its group does not fit.
+
+        The data has crossed the link by now, so a refusal would waste the scarcer resource.
+        """
+        local = self._context.local
+        offer = grant.offer._replace(left_ns=grant.deadline_ns - now_ns)
+        cost_ns = local.cost_ns(offer.model, offer.items)
+        if not cost_ns or (offer.variant and local.variant(offer.model) != offer.variant):
+            return None
+        end_ns = self._promised_end_ns(offer, now_ns, cost_ns, now_ns)
+        if end_ns is None:
+            return None
+        reservation = local.reserve(
+            offer.model, offer.items, release_ns=now_ns, deadline_ns=end_ns, now_ns=now_ns
+        )
+        if reservation is None:
+            return None
+
+        # The sender has not wasted the reservation after all.
+        if grant.sender in self._lowered_allowances:
+            self._lowered_allowances[grant.sender] *= 2
+        return replace(grant, reservation=reservation)
 
     def _record_outcome(self, sender: int, now_ns: int, *, on_time: bool) -> None:
         """Records whether *sender* claimed a reservation *on_time*, and adjusts its allowance.

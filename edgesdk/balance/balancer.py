@@ -13,7 +13,7 @@ takes the caller's monotonic ``now_ns``. After each call, the caller executes th
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from edgesdk.balance.admission import AdmissionControl
@@ -68,15 +68,26 @@ class Balancer:
         service_class: int,
         local: LocalScheduler,
         rng: random.Random,
+        delivered_share: Callable[[int], float] | None = None,
     ) -> None:
         """Creates the balancer for *node* (the u32 in its certificate) at *site* (a u16).
 
         Nodes with the same *service_class* (0 to 255) are assumed to be equally fast until they
         report otherwise. *rng* also generates the tokens that peers must present with their data,
         so a real node passes :class:`random.SystemRandom` and the simulator a seeded generator.
+
+        *delivered_share* returns the share of a sent group's bytes, 0 to 1, that has reached the
+        peer's machine. It takes the group's id, and must not block. Without it, a slow link is
+        noticed only from the results.
         """
         context = BalancerContext(
-            settings, node=node, site=site, service_class=service_class, local=local, rng=rng
+            settings,
+            node=node,
+            site=site,
+            service_class=service_class,
+            local=local,
+            rng=rng,
+            delivered_share=delivered_share,
         )
         self._context = context
         self.pressure: Pressure | None = None
@@ -270,7 +281,8 @@ class Balancer:
         """Returns the reservation for which *sender* was given *token*. A token is valid once.
 
         The caller then claims the reservation in the scheduler with the received data. Returns None
-        if the token is unknown, expired, already used, or belongs to another node.
+        if the token is unknown, already used, or belongs to another node, or if the reservation has
+        expired and the group does not fit any more.
         """
         return self._admission.claim(sender, token, now_ns)
 

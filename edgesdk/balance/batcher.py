@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from edgesdk.balance.interface import GROUP_MAX, group_size
 from edgesdk.support.time_units import MILLISECOND
 
-_WORTHWHILE_COST_RATIO = 0.85
+WORTHWHILE_COST_RATIO = 0.85
 """Waiting for a batch is worthwhile if it reduces the cost per item to this fraction or less."""
 _REFERENCE_BATCH_ITEMS = 4
 """The batch size at which that is tested."""
@@ -171,7 +171,7 @@ class FrameBatcher(Generic[Frame]):
         if not unbatched_cost_ns:
             return False
         batch_cost_ns = self._cost_ns(frame, _REFERENCE_BATCH_ITEMS)
-        return batch_cost_ns <= unbatched_cost_ns * _WORTHWHILE_COST_RATIO
+        return batch_cost_ns <= unbatched_cost_ns * WORTHWHILE_COST_RATIO
 
     def _stream(self, key: Hashable) -> _Stream[Frame]:
         """Returns the state of the stream *key*, which is created on first use."""

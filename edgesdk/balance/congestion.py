@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+from edgesdk.balance.quality import LinkQuality
 from edgesdk.balance.settings import Settings
 from edgesdk.support.time_units import SECOND
 
@@ -21,13 +22,15 @@ CROSS_SITE = 1
 
 # The half-lives of the excess of an unused link class.
 _PRESUMED_HALF_LIFE_NS = SECOND
-_MEASURED_HALF_LIFE_NS = 30 * SECOND
+_MEASURED_HALF_LIFE_NS = 3 * SECOND
 _MAX_HALVINGS = 64
 
 _SLOW_LINK_NS = 18 * SECOND
 """If two peers are overdue within this time, their link class counts as slow for as long."""
 _RECENT_NS = 30 * SECOND
 """Older observations do not count in :meth:`CongestionControl.is_constrained`."""
+_CONGESTED_NS = 2 * SECOND
+"""How long after it has shrunk a full window is blamed on the link."""
 
 _MIN_ARRIVED_SHARE = 0.3
 """The inbound link is constrained if less than this fraction of peers' data arrives in time."""
@@ -52,6 +55,9 @@ class LinkClass:
         with different weights compete for the links."""
         self.next_send_ns = 0
         """When a window below 1 lets the next group pass."""
+        self.last_congested_ns = -_RECENT_NS
+        """When a delivery last made the window shrink."""
+        self.quality = LinkQuality()
 
         self.excess_ns = 0
         """The moving average of the deliveries' excess."""
@@ -121,6 +127,18 @@ class CongestionControl:
             return outstanding_groups < link_class.window
         return outstanding_groups == 0 and now_ns >= link_class.next_send_ns
 
+    def record_blocked(self, now_ns: int) -> None:
+        """Records that a group is delayed or dropped. Links that are full get a lower quality."""
+        # Offers to distant peers can book the whole transmit queue while it is empty.
+        is_interface_full = (
+            self.is_full(now_ns) and self.queue_ns(now_ns) > self.offered_transmit_ns
+        )
+        for link, link_class in enumerate(self.link_classes):
+            # A window also fills with the groups that wait at busy peers.
+            is_congested = now_ns - link_class.last_congested_ns < _CONGESTED_NS
+            if is_interface_full or (is_congested and not self.is_open(link, now_ns)):
+                link_class.quality.record_blocked(now_ns)
+
     def record_arrival(self, sender: int, now_ns: int, *, on_time: bool) -> None:
         """Records whether data that *sender* had a reservation for arrived in time.
 
@@ -157,14 +175,11 @@ class CongestionControl:
         """Halves the excess of link classes without recent deliveries, and reopens their windows.
 
         Otherwise a link that seems too slow to use could never show that it is fast again. Measured
-        delays decay more slowly than presumed ones. None decay while several peers are overdue, or
-        every node of a crowded radio cell would try it each second (a goodput of 0.37 instead of
-        0.47).
+        delays decay more slowly than presumed ones. So do those of several overdue peers, or every
+        node of a crowded radio cell would try it each second.
         """
         for link_class in self.link_classes:
-            if link_class.is_slow(now_ns):
-                continue
-            is_presumed = link_class.is_excess_presumed
+            is_presumed = link_class.is_excess_presumed and not link_class.is_slow(now_ns)
             half_life_ns = _PRESUMED_HALF_LIFE_NS if is_presumed else _MEASURED_HALF_LIFE_NS
             while link_class.excess_ns and now_ns - link_class.excess_updated_ns > half_life_ns:
                 link_class.excess_updated_ns = max(
@@ -231,6 +246,7 @@ class CongestionControl:
         link_class.excess_ns = max(0, link_class.excess_ns)
 
         if excess_ns > allowed_ns:
+            link_class.last_congested_ns = now_ns
             link_class.window = max(settings.window_min, link_class.window * settings.shrink)
         else:
             growth = settings.grow * min(1.0, link_class.window)

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.balance.congestion import CongestionControl
-from edgesdk.balance.interface import Action, LocalScheduler, SendMessage, key_of
+from edgesdk.balance.interface import Action, FrameGroup, LocalScheduler, SendMessage, key_of
+from edgesdk.balance.quality import quality_within
 from edgesdk.balance.settings import Settings
 from edgesdk.support.time_units import SECOND
 
@@ -209,10 +210,12 @@ class BalancerContext:
         service_class: int,
         local: LocalScheduler,
         rng: random.Random,
+        delivered_share: Callable[[int], float] | None = None,
     ) -> None:
         self.settings = settings
         self.local = local
         self.rng = rng
+        self.delivered_share = delivered_share or (lambda group_id: 1.0)
         self.node = node
         self.site = site
         self.service_class = service_class
@@ -291,6 +294,19 @@ class BalancerContext:
         share += (sample - share) * min(1.0, items / _OFFLOAD_AVERAGING_FRAMES)
         if share > _NEGLIGIBLE_OFFLOADED_SHARE and len(self.offloaded_shares) < _MAX_MODELS:
             self.offloaded_shares[model] = share
+
+    def max_transfer_ns(self, group: FrameGroup, peer: PeerRecord) -> int:
+        """Returns how long the data of *group* may take to *peer*, in view of its deadline."""
+        cost_ns = self.costs.estimate_ns(peer, (group.model, group.items))
+        slack_ns = group.deadline_ns - group.captured_ns - cost_ns
+        return max(self.settings.least_excess_ns, int(slack_ns * self.settings.transfer_share))
+
+    def quality_for(self, group: FrameGroup, peer: PeerRecord, now_ns: int) -> int:
+        """Returns the JPEG quality at which to offer *group* to *peer*."""
+        quality = self.congestion.link_classes[peer.link].quality.current(peer.number, now_ns)
+        if transmit_ns := self.congestion.transmit_ns(group.payload_bytes):
+            quality = min(quality, quality_within(self.max_transfer_ns(group, peer) / transmit_ns))
+        return max(quality, group.min_quality)
 
     def budget_used(self, now_ns: int) -> float:
         """Returns the recent control traffic as a share of its budget, which it may exceed."""

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from edgesdk.balance.quality import FULL_QUALITY, relative_size
+
 if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
@@ -34,7 +36,7 @@ class FrameGroup:
     deadline_ns: int
     """When the results are due, on the same clock."""
     payload_bytes: int
-    """Bytes that offloading the group would send."""
+    """Bytes that offloading the group would send at the full JPEG quality."""
     app: int
     """Identifies the application, for fair sharing."""
     weight: float
@@ -51,6 +53,14 @@ class FrameGroup:
     """How long the camera can hold the pixels, if they are needed after the results; otherwise 0.
     Slower results make the camera lose frames, so a group that would take longer here is offered to
     peers first."""
+    min_quality: int = FULL_QUALITY
+    """The lowest JPEG quality that its images may have. The default also suits raw images."""
+
+    def bytes_at(self, quality: int) -> int:
+        """Returns the expected size of the group at the JPEG *quality*."""
+        if quality == FULL_QUALITY:
+            return self.payload_bytes
+        return int(self.payload_bytes * relative_size(quality))
 
 
 class LocalScheduler(Protocol):
@@ -175,6 +185,8 @@ class SendGroup:
     """After this instant the reservation may have expired."""
     ends_ns: int
     """When the peer's reservation ends, on this node's clock."""
+    quality: int = FULL_QUALITY
+    """The JPEG quality to encode the images with."""
 
 
 @dataclass(slots=True)

@@ -13,6 +13,8 @@ NEVER_NS = -(1 << 62)
 """The time of an event that has not happened. It is earlier than any real time."""
 
 _RTT_HALVING_INTERVAL_NS = SECOND
+_MIN_RTT_SAMPLES = 256
+"""The shortest round-trip time follows a path that has become longer within this many samples."""
 _INITIAL_REPLY_TIMEOUT_NS = 250 * MILLISECOND
 """The reply timeout for a peer whose round-trip time has not been measured."""
 _BACKLOG_FADE_NS = SECOND
@@ -58,6 +60,8 @@ class PeerRecord:
     srtt_ns: int = 0
     """The smoothed round-trip time, or 0 before the first measurement."""
     rtt_var_ns: int = 0
+    min_rtt_ns: int = 0
+    """The shortest round-trip time, which is free of queueing; 0 before the first measurement."""
     rtt_halved_ns: int = NEVER_NS
     """When :meth:`halve_rtt` last took effect."""
 
@@ -182,6 +186,10 @@ class PeerRecord:
 
     def record_rtt(self, elapsed_ns: int) -> None:
         """Updates the round-trip estimate, as RFC 6298 does."""
+        if not self.min_rtt_ns or elapsed_ns < self.min_rtt_ns:
+            self.min_rtt_ns = elapsed_ns
+        self.min_rtt_ns += (elapsed_ns - self.min_rtt_ns) // _MIN_RTT_SAMPLES
+
         if not self.srtt_ns:
             self.srtt_ns = elapsed_ns
             self.rtt_var_ns = elapsed_ns // 2

@@ -240,7 +240,7 @@ class OverloadQueue:
         # The first of this node's groups is half done, on average.
         own_groups_ahead = max(0.0, peer.calls - 0.5)
         backlog_ns = other_work_ns + int(own_groups_ahead * cost_ns * peer.cost_ratio)
-        transmit_ns = context.congestion.transmit_ns(group.payload_bytes)
+        transmit_ns = context.congestion.transmit_ns(group.bytes_at(group.min_quality))
         network_ns = _ONE_WAY_TRIPS * peer.latency_ns + transmit_ns
         if backlog_ns > max_backlog_ns + network_ns:
             return None

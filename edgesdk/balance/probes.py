@@ -33,6 +33,8 @@ class _ProbeIntervals(NamedTuple):
 # go to random peers, and an estimate matters only if it rules a peer out.
 _INTERACTIVE_INTERVALS = _ProbeIntervals(50 * MILLISECOND, 250 * MILLISECOND)
 _DEFAULT_INTERVALS = _ProbeIntervals(SECOND, 10 * SECOND)
+# A queue in the network inflates the round trip, and is gone soon after the link has recovered.
+_ROUND_TRIP_INTERVALS = _ProbeIntervals(SECOND, 2 * SECOND)
 
 _MAX_BUDGET_USED = 0.6
 """Above this share of the control traffic budget, only interactive groups cause speed probes."""
@@ -91,7 +93,7 @@ class SpeedProbes:
         That estimate is inflated if either node stalls (does not run for a while), and the peer
         then gets no offer that would correct it. Call it for every group that is not interactive.
         """
-        intervals = _DEFAULT_INTERVALS
+        intervals = _ROUND_TRIP_INTERVALS
         is_too_soon = now_ns - self._last_rtt_check_ns < intervals.between_probes_ns
         if is_too_soon or group.reach == "node":
             return

@@ -59,6 +59,7 @@ class OffloadRouter:
     The options are tried in this order: run locally with "headroom" (time to spare for later
     groups), offer to peers for up to four rounds, run locally without headroom, defer and retry,
     drop. After a drop, the model's frames first wait for capacity in the :class:`OverloadQueue`.
+    While the local queue stands, a group first goes to a peer that would finish it earlier.
 
     An interactive group runs where it is expected to finish first. The origin tracks the work that
     it sent to each peer and offers the group to the one that should be free first, because random
@@ -117,13 +118,60 @@ class OffloadRouter:
     # The first choice: here or elsewhere.
 
     def _route(self, group: FrameGroup, skipped_peers: list[int], now_ns: int) -> None:
-        local_only = self._congestion.is_constrained(now_ns) or self._selector.is_local_only(group)
         pending = PendingGroup(group, tried_peers=skipped_peers)
         if group.interactive:
             self._route_interactive(pending, now_ns)
-        elif not self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
+        elif not self._try_drain(pending, now_ns):
+            self._run_or_offer(pending, now_ns)
+
+    def _run_or_offer(self, pending: PendingGroup, now_ns: int) -> None:
+        group = pending.group
+        local_only = self._congestion.is_constrained(now_ns) or self._selector.is_local_only(group)
+        if not self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
             self._pending[group.id] = pending
             self._start_round(pending, now_ns)
+
+    def _try_drain(self, pending: PendingGroup, now_ns: int) -> bool:
+        """Offers a group that would join a standing queue, and returns whether it did.
+
+        That only makes results earlier, so it uses only idle peers, links and control budget.
+        """
+        group = pending.group
+        local_end_ns = self._local_execution.end_behind_standing_queue(group, now_ns)
+        if (
+            local_end_ns is None
+            or self.overload.is_overloaded(group.model, now_ns)
+            or self._context.budget_used(now_ns) > _BUDGET_FOR_ONE_PEER
+            or self._congestion.is_constrained(now_ns)
+            or self._must_queue(pending, False, now_ns)
+            or self.in_flight.is_link_busy(now_ns)
+        ):
+            return False
+
+        def result_time_ns(peer: PeerRecord) -> int:
+            # Assume no new work since the peer's last report. Its reply will correct that.
+            backlog_ns = peer.backlog_ns - (now_ns - peer.last_message_ns)
+            return self._result_time_ns(group, peer, backlog_ns, now_ns)
+
+        peer = min(self._selector.candidates(group, now_ns), key=result_time_ns, default=None)
+        if peer is None or result_time_ns(peer) + 2 * peer.latency_ns >= local_end_ns:
+            return False
+
+        self._pending[group.id] = pending
+        pending.local_end_ns = local_end_ns
+        self._send_queue.charge(pending)
+        self._send_offers(pending, [peer], now_ns)
+        return True
+
+    def _result_time_ns(
+        self, group: FrameGroup, peer: PeerRecord, backlog_ns: int, now_ns: int
+    ) -> int:
+        """Estimates when the results of *group* would be back, if it were sent to *peer* now."""
+        congestion = self._congestion
+        transfer_ns = congestion.departure_delay_ns(group.payload_bytes, now_ns)
+        transfer_ns += congestion.link_classes[peer.link].excess_ns + peer.latency_ns
+        cost_ns = self._context.costs.estimate_ns(peer, (group.model, group.items))
+        return now_ns + max(transfer_ns, backlog_ns) + cost_ns + peer.latency_ns
 
     def _route_interactive(self, pending: PendingGroup, now_ns: int) -> None:
         group = pending.group
@@ -310,7 +358,9 @@ class OffloadRouter:
         congestion = self._congestion
         group = pending.group
 
-        pending.offered_transmit_ns = congestion.transmit_ns(group.payload_bytes)
+        self.in_flight.check_overlap(now_ns)
+        qualities = [self._context.quality_for(group, peer, now_ns) for peer in peers]
+        pending.offered_transmit_ns = congestion.transmit_ns(group.bytes_at(max(qualities)))
         congestion.offered_transmit_ns += pending.offered_transmit_ns
         self._send_queue.reserve_window(pending, congestion.link_classes[peers[0].link])
 
@@ -319,21 +369,25 @@ class OffloadRouter:
         )
         # Limited, or one long delay would rule out the offers that could correct the estimate.
         encode_ns = min(congestion.encode_ns, (group.deadline_ns - now_ns) // 4)
-        for peer in peers:
-            self._send_offer(pending, peer, encode_ns, departure_delay_ns, now_ns)
+        for peer, quality in zip(peers, qualities, strict=True):
+            self._send_offer(pending, peer, quality, encode_ns, departure_delay_ns, now_ns)
 
         timeout_ns = max(peer.reply_timeout_ns(settings.silence_ns) for peer in peers)
+        # The offer and its reply may each wait behind frames, even if the last ones did not.
+        network_queue_ns = max(congestion.link_classes[peer.link].excess_ns for peer in peers)
+        timeout_ns += min(2 * network_queue_ns, (group.deadline_ns - now_ns) // 4)
         pending.call_at(self._context, now_ns + timeout_ns, self._on_reply_timeout)
 
     def _send_offer(
         self,
         pending: PendingGroup,
         peer: PeerRecord,
+        quality: int,
         encode_ns: int,
         departure_delay_ns: int,
         now_ns: int,
     ) -> None:
-        """Offers the group to *peer*.
+        """Offers the group to *peer* at the JPEG *quality*.
 
         The offer allows *encode_ns* to encode the data after an acceptance, and then
         *departure_delay_ns* until its last byte has left this node.
@@ -349,6 +403,7 @@ class OffloadRouter:
             stall_count=context.stall_count,
             departure_delay_ns=departure_delay_ns,
             data_ready_ns=now_ns + round_trip_ns + encode_ns + context.settings.margin_ns,
+            quality=quality,
         )
         peer.last_offer_ns = now_ns
         peer.add_call(group.payload_bytes)
@@ -364,7 +419,7 @@ class OffloadRouter:
             group.items,
             left_ns=group.deadline_ns - now_ns - round_trip_ns,
             arrive_ns=encode_ns + departure_delay_ns + round_trip_ns + network_queue_ns,
-            payload_bytes=group.payload_bytes,
+            payload_bytes=offer.payload_bytes,
             served=context.demand.served_share(group.model, now_ns),
         )
         context.send_message(peer.number, message.pack(), now_ns)
@@ -489,6 +544,10 @@ class OffloadRouter:
         pending.offered_transmit_ns = 0
         self._send_queue.release_window(pending)
 
+        if pending.local_end_ns is not None:
+            self._finish_draining_round(pending, pending.local_end_ns, now_ns)
+            return
+
         best_offer = pending.best_offer
         if best_offer is not None and self._try_second_peer(pending, best_offer, now_ns):
             return
@@ -499,6 +558,27 @@ class OffloadRouter:
             self._start_round(pending, now_ns)
         else:
             self._use_reservation(pending, best_offer, now_ns)
+
+    def _finish_draining_round(self, pending: PendingGroup, local_end_ns: int, now_ns: int) -> None:
+        """Sends the group if the reply confirms an earlier result, or else routes it as usual."""
+        group = pending.group
+        offer = pending.best_offer
+        pending.local_end_ns = None
+        pending.best_offer = None
+        pending.close_offers()
+
+        if offer is not None:
+            result_ns = self._result_time_ns(group, offer.peer, offer.backlog_ahead_ns, now_ns)
+            if result_ns < local_end_ns:
+                self._use_reservation(pending, offer, now_ns)
+                return
+            self._cancel_reservation(offer.peer, offer.number, now_ns)
+
+        pending.generation += 1
+        pending.tried_peers = []
+        self._send_queue.refund(pending)
+        del self._pending[group.id]
+        self._run_or_offer(pending, now_ns)
 
     def _try_second_peer(self, pending: PendingGroup, best_offer: SentOffer, now_ns: int) -> bool:
         """Sends one more offer if the best peer has a long backlog; returns whether it did."""
@@ -535,7 +615,10 @@ class OffloadRouter:
         reservation is cancelled and another round starts.
         """
         group = pending.group
-        departure_delay_ns = self._congestion.departure_delay_ns(group.payload_bytes, now_ns)
+        self.in_flight.check_overlap(now_ns)
+        offer.quality = min(offer.quality, self._context.quality_for(group, offer.peer, now_ns))
+
+        departure_delay_ns = self._congestion.departure_delay_ns(offer.payload_bytes, now_ns)
         extra_delay_ns = departure_delay_ns - offer.departure_delay_ns
         result_ns = offer.reservation_ends_ns + extra_delay_ns + offer.peer.latency_ns
         if extra_delay_ns > self._context.settings.margin_ns and result_ns > group.deadline_ns:
@@ -572,6 +655,7 @@ class OffloadRouter:
         """Drops a group in the send queue that has expired, or runs it here if it fits by now."""
         if not pending.is_queued:
             return
+        self._congestion.record_blocked(now_ns)
         if pending.group.deadline_ns <= now_ns:
             pending.is_queued = False
             self._drop(pending, now_ns)
@@ -638,6 +722,7 @@ class OffloadRouter:
 
     def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
         self.overload.record_drop(group, now_ns)
+        self._congestion.record_blocked(now_ns)
         self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
         self._context.actions.append(DropGroup(group, reason))
 

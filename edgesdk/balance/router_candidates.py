@@ -24,6 +24,7 @@ from edgesdk.balance.interface import FrameGroup, Reach, RunLocally, fits_buffer
 from edgesdk.balance.membership import STALE_DIGEST_PERIODS, Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.settings import Settings
+from edgesdk.balance.standing_queue import StandingQueue
 from edgesdk.support.time_units import SECOND
 
 _BUSY_UTILISATION = 0.8
@@ -53,10 +54,28 @@ class LocalExecution:
             partial(LocalReserve, context.settings)
         )
         """The time kept free for groups that cannot be offloaded, by executor number."""
+        self._queues: dict[int, StandingQueue] = defaultdict(partial(StandingQueue, context.local))
         self.group_count = 0
         """How many of this node's groups were run locally."""
         self._last_refused_group: FrameGroup | None = None
         self._last_refusal_ns = 0
+
+    def end_behind_standing_queue(self, group: FrameGroup, now_ns: int) -> int | None:
+        """Returns when a new *group* would end here, if it should help to drain the queue."""
+        local = self._context.local
+        cost_ns = local.cost_ns(group.model, group.items)
+        if not cost_ns:
+            return None
+        end_ns = local.quote(
+            group.model,
+            group.items,
+            release_ns=now_ns,
+            deadline_ns=group.deadline_ns,
+            now_ns=now_ns,
+        )
+        wait_ns = (end_ns or group.deadline_ns) - cost_ns - now_ns
+        queue = self._queues[local.executor_number(group.model)]
+        return end_ns if queue.should_drain(group, wait_ns) else None
 
     def try_with_headroom(
         self, group: FrameGroup, now_ns: int, *, local_only: bool = False
@@ -408,7 +427,8 @@ class PeerSelector:
         buffer_bytes = self._context.settings.buffer_bytes
         cost_key = (group.model, group.items)
         remaining_ns = group.deadline_ns - now_ns
-        departure_delay_ns = congestion.departure_delay_ns(group.payload_bytes, now_ns)
+        min_bytes = group.bytes_at(group.min_quality)
+        departure_delay_ns = congestion.departure_delay_ns(min_bytes, now_ns)
         is_open = (congestion.is_open(SAME_SITE, now_ns), congestion.is_open(CROSS_SITE, now_ns))
 
         peers: list[PeerRecord] = []

@@ -4,11 +4,16 @@ A peer that accepts an offer reserves device time, and promises when that reserv
 that have not arrived shortly afterwards are *overdue*. The cause may be the peer, which is then
 avoided; the link, whose congestion window then shrinks; or this node, if it sent the data late or
 *stalled* (did not run for a while, so that the results may be waiting in its socket).
+
+Results show a slow link only after several more groups have been sent. So the transport is also
+asked how much of a group's data has arrived, which is known sooner and does not depend on the
+peer's CPU. Data that is *in transit* for too long lowers the JPEG quality.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import CancelGroup, FrameGroup, SendGroup
@@ -29,6 +34,13 @@ _MIN_RELIABILITY_TO_BLAME_LINK = 0.6
 _MIN_RESULT_TOLERANCE_NS = 20 * MILLISECOND
 _RESULT_TOLERANCE_ROUND_TRIPS = 3
 _AVOID_OVERDUE_PEER_NS = SECOND
+_MAX_QUEUEING_NS = 180 * MILLISECOND
+"""The window shrinks if a delivery is this much slower than on an idle link. With less, it shrinks
+on a link that just suffices; with more, a full link wastes bytes."""
+_SLOW_START_ROUND_TRIPS = 3
+"""What TCP needs for a typical frame after a pause, however fast the link is."""
+_MIN_EXTRAPOLATED_SHARE = 0.4
+"""A transfer that has come less far may only have waited for the one before it."""
 
 
 class InFlightGroups:
@@ -52,6 +64,8 @@ class InFlightGroups:
         self._on_link_freed = on_link_freed
         self._try_run_locally = try_run_locally
         self._pending: dict[int, PendingGroup] = {}  # by group id
+        self._in_transit: dict[PendingGroup, None] = {}
+        """The groups whose data was sent and is not known to have arrived, oldest first."""
         self.sent_count = 0
         self.served_count = 0
         self.overdue_count = 0
@@ -69,8 +83,9 @@ class InFlightGroups:
         self._add(pending, offer, now_ns)
 
         send_ns = context.congestion.start_delivery(
-            peer.link, group.payload_bytes, now_ns, context.rng
+            peer.link, offer.payload_bytes, now_ns, context.rng
         )
+        pending.departure_delay_ns = send_ns
         # A delay that the peer announced must not count as link congestion.
         pending.expected_wire_ns = send_ns + 2 * peer.latency_ns + offer.ingress_wait_ns
         network_delay_ns = peer.latency_ns + context.congestion.link_classes[peer.link].excess_ns
@@ -84,7 +99,14 @@ class InFlightGroups:
         self.sent_count += 1
         context.record_destination(group.model, group.items, offloaded=True)
         context.actions.append(
-            SendGroup(group, peer.number, offer.token, arrival_ns, offer.reservation_ends_ns)
+            SendGroup(
+                group,
+                peer.number,
+                offer.token,
+                arrival_ns,
+                offer.reservation_ends_ns,
+                offer.quality,
+            )
         )
         self._set_result_timers(pending, offer)
 
@@ -110,7 +132,24 @@ class InFlightGroups:
             self._withdraw(pending, now_ns)
             return False
         pending.sent_ns = now_ns
+        self._in_transit[pending] = None
+
+        peer = pending.accepted_offer.peer
+        limit_ns = self._context.max_transfer_ns(pending.group, peer) + peer.min_rtt_ns
+        pending.call_at(
+            self._context, now_ns + limit_ns + 1, partial(self._check_transfer, limit_ns)
+        )
         return True
+
+    def check_overlap(self, now_ns: int) -> None:
+        """Lowers the quality if earlier groups are slow to arrive. Call it before each offer."""
+        for pending, limit_ns in self._older_transfers(self._context.settings.overlap_ns, now_ns):
+            self._check_transfer(limit_ns, pending, now_ns)
+
+    def is_link_busy(self, now_ns: int) -> bool:
+        """Returns whether a new group would wait notably behind the data of earlier ones."""
+        transfers = self._older_transfers(self._context.settings.queue_ns, now_ns)
+        return any(self._delivered_share(pending) < 1.0 for pending, _ in transfers)
 
     def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
         """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
@@ -141,7 +180,7 @@ class InFlightGroups:
             return
         if own_fault:
             self._cancel_reservation(pending, now_ns)
-        elif self._was_punctual(pending):
+        elif self._was_punctual(pending) and pending.found_slow_ns is None:
             pending.peer.record_failure(now_ns)
         self._remove(pending, None, now_ns)
         self._reroute(pending, now_ns)
@@ -153,6 +192,45 @@ class InFlightGroups:
             self._context.actions.append(CancelGroup(pending.group, peer.number, "left"))
             self._remove(pending, None, now_ns)
             self._reroute(pending, now_ns)
+
+    def _older_transfers(self, delay_ns: int, now_ns: int) -> list[tuple[PendingGroup, int]]:
+        """Returns the groups that are over *delay_ns* late if they are still in transit.
+
+        Each comes with the time after its sending at which it became that late.
+        """
+        transfers = []
+        for pending in self._in_transit:
+            assert pending.peer is not None
+            assert pending.sent_ns is not None
+            round_trips_ns = _SLOW_START_ROUND_TRIPS * pending.peer.min_rtt_ns
+            limit_ns = pending.departure_delay_ns + round_trips_ns + delay_ns
+            if now_ns - pending.sent_ns > limit_ns:
+                transfers.append((pending, limit_ns))
+        return transfers
+
+    def _delivered_share(self, pending: PendingGroup) -> float:
+        if pending not in self._in_transit:
+            return 1.0
+        share = self._context.delivered_share(pending.group.id)
+        if share >= 1.0:
+            del self._in_transit[pending]
+        return share
+
+    def _check_transfer(self, limit_ns: int, pending: PendingGroup, now_ns: int) -> None:
+        """Lowers the quality if the data, which was sent over *limit_ns* ago, has not arrived."""
+        offer = pending.accepted_offer
+        assert offer is not None
+        assert pending.sent_ns is not None
+        share = self._delivered_share(pending)
+        if share >= 1.0:
+            return
+
+        pending.found_slow_ns = pending.found_slow_ns or now_ns
+        duration_ns = (now_ns - pending.sent_ns) / max(share, _MIN_EXTRAPOLATED_SHARE)
+        quality = self._context.congestion.link_classes[offer.peer.link].quality
+        quality.record_slow_transfer(
+            offer.peer.number, offer.quality, duration_ns / limit_ns, now_ns
+        )
 
     def _set_result_timers(self, pending: PendingGroup, offer: SentOffer) -> None:
         peer = offer.peer
@@ -201,8 +279,30 @@ class InFlightGroups:
             # This node has stalled since the acceptance, so wait for the results once more.
             pending.stall_count = STALL_FORGIVEN
             pending.call_at(context, now_ns + _result_tolerance_ns(peer.srtt_ns), self._on_overdue)
+        elif self._is_delayed_by_link(pending, peer, now_ns):
+            pending.call_at(context, pending.group.deadline_ns, self._on_overdue)
         else:
             self._abandon(pending, peer, now_ns)
+
+    def _is_delayed_by_link(self, pending: PendingGroup, peer: PeerRecord, now_ns: int) -> bool:
+        """Returns whether a slow transfer explains overdue results, which may still be in time.
+
+        Sending the group again would then only add to the link's load.
+        """
+        assert pending.sent_ns is not None
+        group = pending.group
+        if pending.found_slow_ns is None or now_ns >= group.deadline_ns:
+            return False
+        share = self._delivered_share(pending)
+        if share >= 1.0:
+            return True
+
+        # A peer that is frozen or unplugged has taken a part of the data too.
+        if not share or peer.last_message_ns < pending.found_slow_ns:
+            return False
+        arrival_ns = pending.sent_ns + (now_ns - pending.sent_ns) / share
+        cost_ns = self._context.costs.estimate_ns(peer, (group.model, group.items))
+        return arrival_ns + cost_ns < group.deadline_ns
 
     def _abandon(self, pending: PendingGroup, peer: PeerRecord, now_ns: int) -> None:
         """Penalizes *peer* for overdue results, and reroutes the group."""
@@ -224,6 +324,21 @@ class InFlightGroups:
         self._context.actions.append(CancelGroup(group, peer.number))
         self._reroute(pending, now_ns)
 
+    def _allowed_excess_ns(self, group: FrameGroup, peer: PeerRecord) -> int:
+        """Returns how much longer than expected a delivery may take before the window shrinks.
+
+        That is no less than the delay that lowers the quality. An idle link that is slower than its
+        interface would otherwise seem congested.
+        """
+        settings = self._context.settings
+        allowed_ns = max(
+            int((group.deadline_ns - group.captured_ns) * settings.excess),
+            min(settings.overlap_ns, self._context.max_transfer_ns(group, peer)),
+        )
+        # A queue that also delays the offers is part of the expected time, and would go unnoticed.
+        queueing_ns = max(0, peer.srtt_ns - peer.min_rtt_ns)
+        return min(allowed_ns, max(allowed_ns, _MAX_QUEUEING_NS) - queueing_ns)
+
     def _add(self, pending: PendingGroup, offer: SentOffer, now_ns: int) -> None:
         self._pending[pending.group.id] = pending
         pending.generation += 1
@@ -231,6 +346,7 @@ class InFlightGroups:
         pending.accepted_offer = offer
         pending.accepted_ns = now_ns
         pending.sent_ns = None
+        pending.found_slow_ns = None
         pending.stall_count = self._context.stall_count
         offer.peer.in_flight += 1
         offer.peer.add_call(pending.group.payload_bytes)
@@ -253,21 +369,24 @@ class InFlightGroups:
         group = pending.group
         peer = pending.peer
         assert peer is not None
+        assert pending.accepted_offer is not None
+        if pending.accepted_offer.quality > self._context.quality_for(group, peer, now_ns):
+            adjusts_window = False  # the quality has fallen meanwhile, which answers this delay
+
         del self._pending[group.id]
+        self._in_transit.pop(pending, None)
         pending.generation += 1
         pending.peer = None
         pending.accepted_offer = None
         peer.in_flight -= 1
         peer.remove_call(group.payload_bytes)
 
-        settings = self._context.settings
         congestion = self._context.congestion
         if adjusts_window:
-            allowed_ns = int((group.deadline_ns - group.captured_ns) * settings.excess)
             congestion.finish_delivery(
                 peer.link,
                 excess_ns=excess_ns,
-                allowed_ns=max(allowed_ns, settings.least_excess_ns),
+                allowed_ns=self._allowed_excess_ns(group, peer),
                 now_ns=now_ns,
                 presumed=is_presumed,
             )

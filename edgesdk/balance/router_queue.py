@@ -33,6 +33,8 @@ class SentOffer:
     """The time that the offer allowed for the data to pass this node's transmit queue."""
     data_ready_ns: int
     """When this node must have the data encoded, to keep the arrival time in the offer."""
+    quality: int
+    """The group's JPEG quality. It may still fall until the data is sent."""
     is_answered: bool = False
     """Whether the reply has arrived, or is no longer awaited."""
 
@@ -43,6 +45,10 @@ class SentOffer:
     token: bytes = b""
     ingress_wait_ns: int = 0
     """How long the data will wait behind other senders' data on the peer's interface."""
+
+    @property
+    def payload_bytes(self) -> int:
+        return self.pending.group.bytes_at(self.quality)
 
 
 @dataclass(eq=False, slots=True)
@@ -63,6 +69,8 @@ class PendingGroup:
     """The offers of the current round."""
     best_offer: SentOffer | None = None
     """The best of those that were accepted."""
+    local_end_ns: int | None = None
+    """When it would end here, if it is offered only to drain the queue. A peer must be earlier."""
     has_sought_second_peer: bool = False
     """Whether a better peer was sought after an acceptance, which happens at most once."""
     offered_transmit_ns: int = 0
@@ -82,6 +90,10 @@ class PendingGroup:
     """The estimated cost of this node's groups at the peer on acceptance, including this one."""
     sent_ns: int | None = None
     """When its data was handed to the transport."""
+    departure_delay_ns: int = 0
+    """The time that its data should need to pass this node's transmit queue."""
+    found_slow_ns: int | None = None
+    """When its data was first found to be in transit for too long."""
     expected_end_ns: int = 0
     """When the peer should finish it, given the backlog in the reply."""
     expected_wire_ns: int = 0

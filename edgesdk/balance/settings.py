@@ -104,9 +104,15 @@ class Settings:
     """The groups that a timely delivery adds to the window; less for a window below 1."""
     excess: float = 0.05
     """A delivery is congested if it takes longer than expected by more than this share of the time
-    from capture to deadline."""
+    from capture to deadline, and by enough to lower the JPEG quality."""
     least_excess_ns: int = 20 * MILLISECOND
     """The delay that never counts as congestion, however short the deadline."""
+    transfer_share: float = field(default=1 / 3, kw_only=True)
+    """The JPEG quality falls if a transfer takes more than this share of the time that inference
+    leaves of a group's deadline."""
+    overlap_ns: int = field(default=150 * MILLISECOND, kw_only=True)
+    """It also falls if a transfer is this much later than expected when the next group is offered,
+    because the groups then queue up in the network."""
     queue_ns: int = 60 * MILLISECOND
     """If this node's transmit queue is longer than this, groups wait for their application's
     turn."""

@@ -22,6 +22,7 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.batcher import FrameBatcher
+from edgesdk.balance.quality import LOWEST_QUALITY
 from edgesdk.core.sched import Reservation
 from edgesdk.errors import EdgeError, MessageError
 from edgesdk.sim.accelerator import INDEX, AcceleratorView
@@ -51,6 +52,10 @@ class _Visit:
     wire_ns: int = 0
     """When the transfer began; once the group has arrived, its time on the network."""
     transfer: Transfer | None = None
+
+    @property
+    def payload_bytes(self) -> int:
+        return self.action.group.bytes_at(self.action.quality)
 
 
 class _Member:
@@ -105,6 +110,8 @@ class BalancerPolicy(DispatchPolicy):
         """Messages that a balancer did not understand."""
         self.failures: Counter[str] = Counter()
         """Accepted groups that came back without results, by reason."""
+        self.qualities: Counter[int] = Counter()
+        """The frames that peers have answered, by JPEG quality."""
 
     def start(self) -> None:
         views = draw_views(self.simulation, seeded(self.simulation.parameters.seed, "policy"))
@@ -170,6 +177,7 @@ class BalancerPolicy(DispatchPolicy):
                 weight=1.0,
                 reach="cluster",
                 stream=arrival.app + 1,
+                min_quality=LOWEST_QUALITY,
             ),
         )
 
@@ -224,12 +232,17 @@ class BalancerPolicy(DispatchPolicy):
             service_class=spec.kind,
             local=local,
             rng=seeded(simulation.parameters.seed, "balancer", node, self._lives[node]),
+            delivered_share=partial(self._delivered_share, node),
         )
         interrupt_inference = (
             local.accelerator.interrupt if simulation.parameters.cpu_inference else None
         )
         host = SimulatedHost(simulation.engine, interrupt_inference)
         return _Member(balancer, local, host, CallSlots(simulation.parameters.calls))
+
+    def _delivered_share(self, node: int, group: int) -> float:
+        transfer = self._members[node].deliveries[group].transfer
+        return 1.0 if transfer is None else transfer.delivered_share(self.simulation.engine.now)
 
     def _drive(self, node: int) -> None:
         """Executes the balancer's actions and schedules its next timer."""
@@ -320,9 +333,8 @@ class BalancerPolicy(DispatchPolicy):
     def _transmit(self, visit: _Visit) -> bool:
         if not self._is_expected(visit):
             return False
-        size = visit.action.group.payload_bytes
         visit.transfer = self.simulation.send(
-            visit.origin, visit.peer, size, self._on_arrived, visit
+            visit.origin, visit.peer, visit.payload_bytes, self._on_arrived, visit
         )
         return True
 
@@ -342,7 +354,7 @@ class BalancerPolicy(DispatchPolicy):
         visit.wire_ns = now - visit.wire_ns + simulation.network.latency_ns
         member = self._members[node]
         reservation = member.balancer.claim(visit.origin + 1, visit.action.token, now)
-        member.local.received[visit.origin + 1] += group.payload_bytes
+        member.local.received[visit.origin + 1] += visit.payload_bytes
 
         if reservation is None or not self._claim(node, member, visit, reservation):
             self._answer(member, visit, "token")
@@ -351,7 +363,7 @@ class BalancerPolicy(DispatchPolicy):
         self._drive(node)
 
     def _answer(self, member: _Member, visit: _Visit, failure: str = "") -> None:
-        member.local.received[visit.origin + 1] -= visit.action.group.payload_bytes
+        member.local.received[visit.origin + 1] -= visit.payload_bytes
         size = _REFUSAL_BYTES if failure else RESULT_BYTES
         network = self.simulation.network
         network.message(visit.peer, visit.origin, size, self._on_answered, visit, failure)
@@ -374,6 +386,7 @@ class BalancerPolicy(DispatchPolicy):
             self.failures[failure] += 1
             member.balancer.group_failed(group, now)
         else:
+            self.qualities[visit.action.quality] += visit.action.group.items
             simulation.returned(group)
             member.balancer.group_finished(group, now, wire_ns=visit.wire_ns)
         self._drive(visit.origin)

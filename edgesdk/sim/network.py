@@ -49,6 +49,14 @@ class Transfer:
         self.has_started = False
         self.cancelled = False
 
+    def delivered_share(self, now_ns: int) -> float:
+        """Returns the share of its bytes that has crossed the last link."""
+        if self.hop < len(self.route):
+            return 0.0
+        duration_ns = self.size * max(link.ns_per_byte for link in self.route)
+        remaining_ns = max(0, self.ends - now_ns)
+        return 1.0 - min(1.0, remaining_ns / max(1.0, duration_ns))
+
     def cancel(self) -> bool:
         """Takes it out of its first queue; False if bytes have already left."""
         if self.has_started or self.cancelled:

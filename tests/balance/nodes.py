@@ -129,6 +129,8 @@ class Net:
         """Whether data arrive by themselves, at the pace of the sender's interface."""
         self.into: Callable[[int, int], int] = lambda arrives, takes: arrives
         """When data that could arrive then, and take so long, are in."""
+        self.delivered_share = 1.0
+        """What the transport reports of every group that is in flight."""
         self._free: dict[int, int] = {}
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._serial = 0
@@ -141,6 +143,7 @@ class Net:
             service_class=1,
             local=machine,
             rng=random.Random(node * 1000 + seed),
+            delivered_share=lambda group: self.delivered_share,
         )
         for other, known in self.balancers.items():
             known.add_peer(node, site=site, now_ns=self.now)

@@ -156,7 +156,29 @@ def test_a_reservation_expires_after_the_promised_arrival():
     assert net.machines[2].reserved() == 1
     net.run(delivery.arrive_by_ns + 300 * MILLISECOND)
     assert net.machines[2].reserved() == 0
+    net.run(delivery.group.deadline_ns - FAST)
     assert net.balancers[2].claim(1, delivery.token, net.now) is None
+
+
+@pytest.mark.parametrize("obstacle", [None, "busy", "unloaded", "removed"])
+def test_late_data_gets_a_new_reservation_if_it_still_fits(obstacle):
+    net = a_net(peers=1)
+    net.place(1, later(net))
+    net.run(net.now + 300 * MILLISECOND)
+    (delivery,) = net.of(SendGroup, 1)
+    peer = net.balancers[2]
+    if obstacle == "busy":
+        times = {"release_ns": net.now, "deadline_ns": delivery.group.deadline_ns}
+        while net.machines[2].reserve(5, 1, now_ns=net.now, **times):
+            pass
+    elif obstacle == "unloaded":
+        del net.machines[2].slots_held[5]
+    elif obstacle == "removed":
+        peer.remove_peer(1, net.now)
+
+    assert peer.claim(99, delivery.token, net.now) is None, "another sender's token"
+    assert (peer.claim(1, delivery.token, net.now) is not None) == (obstacle is None)
+    assert not peer.has_reservation(1, delivery.token), "used"
 
 
 def test_of_two_places_the_better_is_kept_and_the_other_given_back():

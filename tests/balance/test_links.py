@@ -263,8 +263,10 @@ def test_a_link_estimate_from_one_silent_peer_fades():
 def test_late_promises_of_several_peers_are_the_links_and_do_not_fade_at_once():
     congestion = late_promises_of(2, 3, 4)
     learnt = congestion.link_classes[0].excess_ns
-    congestion.decay(15 * SECOND)
+    congestion.decay(4 * SECOND)
     assert congestion.link_classes[0].excess_ns == learnt > 300 * MILLISECOND
+    congestion.decay(10 * SECOND)
+    assert congestion.link_classes[0].excess_ns <= learnt / 4, "the link may have recovered"
     congestion.decay(120 * SECOND)
     assert congestion.link_classes[0].excess_ns < MILLISECOND
 
@@ -274,7 +276,7 @@ def test_a_link_estimate_confirmed_by_results_fades_slowly():
     congestion.start_delivery(0, 1000, 0, random.Random(1))
     congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
     learnt = congestion.link_classes[0].excess_ns
-    congestion.decay(20 * SECOND)
+    congestion.decay(2 * SECOND)
     assert congestion.link_classes[0].excess_ns == learnt > 0
     congestion.decay(600 * SECOND)
     assert congestion.link_classes[0].excess_ns < learnt / 100
