@@ -153,7 +153,7 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("from", "to", "address"):
         table.add_column(name, no_wrap=True)
-    for name in ("round trip", "wire", "sent", "failed"):
+    for name in ("round trip", "wire", "JPEG", "sent", "failed"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("state", no_wrap=True)
 
@@ -168,6 +168,7 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
                 link.address,
                 _ms(link.round_trip_ms),
                 _ms(link.wire_ms),
+                str(link.jpeg_quality or "-"),
                 str(link.sent),
                 str(link.failed),
                 _state(link),

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.cluster.administration import operator_of, status_collector
+from edgesdk.cluster.transport.requests import BulkClient, request
 from edgesdk.errors import ClusterError
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Replies, Reply
 
@@ -53,10 +54,12 @@ class ClusterNodes:
 
     def request(self, node: str, verb: str, body: Any, seconds: float = LONG_REQUEST_S) -> Any:
         """Queries one *node* that is not absent. Raises EdgeError."""
-        from edgesdk.cluster.transport.endpoint import request
-
         address = self._addresses[node]
         return request(self.credentials, address, verb, body, timeout=seconds, expected=node)
+
+    def connect_for_upload(self, node: str, seconds: float) -> BulkClient:
+        """Connects to a *node* that is present, allowing *seconds* per chunk. Raises EdgeError."""
+        return BulkClient(self.credentials, self._addresses[node], timeout=seconds, expected=node)
 
     def _read_registry(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:
         """Returns the nodes in the registry beside *bundle*, and the numbers of removed members."""

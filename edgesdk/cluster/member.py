@@ -68,6 +68,7 @@ from edgesdk.cluster.status import (
 from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.cluster.transport.limits import PeerBanList
+from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.cluster.transport.tls import SELF_REVOKED
 from edgesdk.errors import MessageError, UsageError
 from edgesdk.inference.host import helpers
@@ -155,7 +156,9 @@ class Member:
 
         They may raise MessageError.
         """
-        self.peer_requests = PeerRequests(self.peers, self._request, self._known_nodes)
+        self.peer_requests = PeerRequests(
+            self.peers, self._request, self._known_nodes, partial(BulkClient, credentials)
+        )
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
         self._refresh_ns = 0
@@ -229,6 +232,7 @@ class Member:
         self.model_sync = ModelSync(
             node.registry,
             self._request,
+            partial(BulkClient, self.credentials),
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
@@ -255,6 +259,7 @@ class Member:
             service_class=self._service_class,
             local=self.scheduler,
             rng=random.SystemRandom(),
+            delivered_share=lambda group_id: self.offload_client.delivered_share(group_id),
         )
         self.batcher: FrameBatcher[Request] = FrameBatcher(
             lambda request, items: self.scheduler.cost_ns(model_key(request.model.digest), items),
@@ -295,6 +300,7 @@ class Member:
             report=self._remote_models.report,
             peer=self._peers.get,
             submit_shortcut=node.executor_pool.submit_shortcut,
+            min_quality=self.config.min_jpeg_quality,
         )
         self._local_route = LocalRoute(
             self.balancer,
@@ -507,6 +513,7 @@ class Member:
                 refusals=refusals.get(peer.number, {}),
                 failures=failures,
                 passed_over="" if record is None else record.passed_over,
+                jpeg_quality=counts.jpeg_quality.get(peer.number),
             )
             links.append(link)
         return links

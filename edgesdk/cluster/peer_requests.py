@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from edgesdk.cluster.transport.endpoint import Peer
+from edgesdk.cluster.transport.pacing import BulkPacer
+from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.errors import UsageError
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
 
 _OFFLINE = "it is switched off or cannot be reached"
 _TOO_OLD = "its edgesdk is too old: upgrade it"
+_PACER_MEMORY_S = 30.0  # a download comes in parts, but the next one may find another link
 
 
 class PeerRequests:
@@ -19,6 +23,7 @@ class PeerRequests:
     peers: returns the connected peers.
     send: sends a verb and its body to a peer, with a timeout in seconds.
     members: returns the names of all nodes that belong to the cluster, connected or not.
+    connect: is :class:`BulkClient` with this node's credentials.
     """
 
     def __init__(
@@ -26,10 +31,13 @@ class PeerRequests:
         peers: Callable[[], Iterable[Peer]],
         send: Callable[[Peer, str, Any, float], Any],
         members: Callable[[], Iterable[str]],
+        connect: Callable[..., BulkClient],
     ) -> None:
         self._peers = peers
         self._send = send
         self._members = members
+        self._connect = connect
+        self._pacers: dict[str, tuple[BulkPacer, float]] = {}  # by peer, with when each expires
 
     def ask(self, node: str, request: NodeRequest[Body, Reply], body: Body) -> Reply:
         """Returns the reply of *node*. Raises EdgeError."""
@@ -48,13 +56,26 @@ class PeerRequests:
         absent |= replies.reasons(_TOO_OLD)
         return replies.answers, dict(sorted(absent.items()))
 
+    def connect_for_download(self, node: str, timeout_s: float) -> BulkClient:
+        """Connects to *node*, allowing *timeout_s* per chunk. Raises EdgeError."""
+        address = self._peer(node).address
+        now_s = time.monotonic()
+        pacer, expires_s = self._pacers.get(node, (None, 0.0))
+        if pacer is None or now_s > expires_s:
+            pacer = BulkPacer()
+        self._pacers[node] = pacer, now_s + _PACER_MEMORY_S
+        return self._connect(address, timeout=timeout_s, expected=node, pacer=pacer)
+
     def offline(self) -> dict[str, str]:
         """Returns the members that are not connected, each with that reason."""
         connected = {peer.node_id for peer in self._peers()}
         return dict.fromkeys(set(self._members()) - connected, _OFFLINE)
 
     def _send_by_name(self, node: str, verb: str, body: Any, timeout_s: float) -> Any:
+        return self._send(self._peer(node), verb, body, timeout_s)
+
+    def _peer(self, node: str) -> Peer:
         for peer in self._peers():
             if peer.node_id == node:
-                return self._send(peer, verb, body, timeout_s)
+                return peer
         raise UsageError(f"node {node[:80]!r}: {_OFFLINE}")

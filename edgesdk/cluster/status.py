@@ -64,7 +64,8 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *refusals* counts the offers that it did not accept, and *failures* the *failed* groups, both by
     reason. *passed_over* is the reason why the last group was not offered to it, if any.
-    docs/operation/cluster-status.md explains the reasons.
+    docs/operation/cluster-status.md explains the reasons. *jpeg_quality* is that of the last
+    compressed group that it was sent, or None.
     """
 
     node: str
@@ -84,6 +85,7 @@ class LinkStatus(msgspec.Struct, frozen=True, kw_only=True):
     refusals: dict[str, Count] = {}
     failures: dict[str, Count] = {}
     passed_over: str = ""
+    jpeg_quality: int | None = None
 
 
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):

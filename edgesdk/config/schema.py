@@ -370,6 +370,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
             library.
         authority: Folder of the cluster's certificate authority, if this node holds it. The node
             then renews certificates, and sends edits of shared cameras to the others.
+        min_jpeg_quality: The lowest JPEG quality of the frames that this node offloads over a weak
+            link, 50 to 95. With 95, it drops frames instead of lowering their quality.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
@@ -382,6 +384,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     discovery: Flag = True
     client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
     authority: Folder | None = None
+    min_jpeg_quality: Annotated[int, _integer_range(50, 95, "a JPEG quality of 50 to 95")] = 50
 
 
 FRIGATE_USER = 1000

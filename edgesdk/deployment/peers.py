@@ -20,15 +20,16 @@ from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.endpoint import request
+from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.deployment.documents import CameraQuestion
 from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecord, converted
 from edgesdk.deployment.store import DeploymentStore
-from edgesdk.errors import EdgeError, ProgramError
+from edgesdk.errors import Cancelled, EdgeError, ProgramError
 from edgesdk.history.sql.query import CameraRow
 from edgesdk.models.card import ModelCard
 from edgesdk.models.registry import ModelRegistry
-from edgesdk.runtime.programs import ProgramStore
+from edgesdk.runtime.programs import CHUNK_BYTES, ProgramStore
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
 from edgesdk.support.verbs import Verb
 
@@ -55,6 +56,7 @@ class _RecordsReply(msgspec.Struct, frozen=True):
 class _Chunk(msgspec.Struct, frozen=True):
     sha256: Digest
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+    length: Annotated[int, msgspec.Meta(ge=1)] = CHUNK_BYTES
 
 
 class _Member(NamedTuple):
@@ -73,7 +75,7 @@ class PeerExchange:
     """Serves and fetches deployments for the node with *credentials*. Thread-safe.
 
     *peers* returns the nodes that it is connected to. *has_runtime* is as for
-    :class:`PinnedModels`. *stopping* cancels a model's transfer.
+    :class:`PinnedModels`. *stopping* cancels a transfer.
     """
 
     def __init__(
@@ -91,7 +93,8 @@ class PeerExchange:
         self._store = store
         self._programs = programs
         self._last_rejection = ""  # it is not logged twice in a row
-        download = partial(ModelSync(registry, self._send).download, cancel=stopping)
+        self._connect = partial(BulkClient, credentials, cancel=stopping)
+        download = partial(ModelSync(registry, self._send, self._connect).download, cancel=stopping)
         self.models = PinnedModels(registry, download, has_runtime)
 
     def verbs(self) -> dict[str, Verb]:
@@ -127,6 +130,8 @@ class PeerExchange:
         for peer in self.peers():
             try:
                 data = self._download(peer, release)
+            except Cancelled:
+                raise
             except EdgeError as error:
                 log.debug("no program from %s: %s", peer.node_id, error)
                 continue
@@ -168,11 +173,13 @@ class PeerExchange:
 
     def _download(self, peer: Addressee, release: Release) -> bytes:
         data = bytearray()
-        while len(data) < release.size:
-            chunk = _PROGRAM.ask(self._send, peer, _Chunk(release.version, len(data)))
-            if not chunk:
-                break
-            data += chunk
+        with self._connect(peer.address, timeout=_TIMEOUT_S, expected=peer.node_id) as client:
+            while len(data) < release.size:
+                body = _Chunk(release.version, len(data), client.chunk_bytes())
+                chunk = _PROGRAM.read_reply(client.transfer(_PROGRAM.verb, body))
+                if not chunk:
+                    break
+                data += chunk
         if hashlib.sha256(data).hexdigest() != release.version:
             raise ProgramError("its copy does not match the SHA-256 in the record")
         return bytes(data)
@@ -191,7 +198,7 @@ class PeerExchange:
 
     def _chunk(self, body: Any) -> bytes:
         request = converted(body, _Chunk)
-        return self._programs.read(request.sha256, request.offset)
+        return self._programs.read(request.sha256, request.offset, request.length)
 
     def _send(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
         return request(

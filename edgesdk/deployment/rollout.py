@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.models.pinned import upload_model
 from edgesdk.cluster.models.stream import ModelStream
+from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.config import Name
 from edgesdk.deployment.camera_search import find_cameras, patterns_of
 from edgesdk.deployment.documents import (
@@ -452,15 +453,20 @@ class _Rollout:
         return replace(outcome, detail="; ".join(filter(None, details)))
 
     def _upload(self, node: str, uploads: _Uploads) -> None:
-        def put(verb: str, seconds: float, chunk: object) -> int:
-            return converted(self._cluster.request(node, verb, chunk, seconds), int)
+        def put(client: BulkClient, verb: str, chunk: object) -> int:
+            return converted(client.transfer(verb, chunk), int)
 
         if uploads.program.data:
-            upload_program(uploads.program, partial(put, "deploy.put", _REQUEST_S))
+            with self._cluster.connect_for_upload(node, _REQUEST_S) as client:
+                put_chunk = partial(put, client, "deploy.put")
+                upload_program(uploads.program, put_chunk, client.chunk_bytes)
+
         if self.survey.inventories[node].pins_models:
             for pin, stream in uploads.models.items():
                 report = partial(uploads.progress, f"uploading {stream.name} to {node}")
-                upload_model(pin, stream, partial(put, "deploy.model", _MODEL_CHUNK_S), report)
+                with self._cluster.connect_for_upload(node, _MODEL_CHUNK_S) as client:
+                    put_chunk = partial(put, client, "deploy.model")
+                    upload_model(pin, stream, put_chunk, report, client.chunk_bytes)
 
     def _stop_at_failure(
         self, record: DeploymentRecord, release: Release, failed_node: str, pending_nodes: list[str]

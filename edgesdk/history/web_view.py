@@ -39,6 +39,7 @@ _TIMEOUTS = {
     "timeline": 8.0,
 }
 _TIMEOUT_SECONDS = 30.0
+_CLIP_PART_S = 1.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
 _NO_MARKS = "its release cannot take marks from other nodes or learn from them; upgrade it"
@@ -48,6 +49,11 @@ _NO_ZONES = "its release cannot filter by zone; upgrade it"
 class _PeerRequest(msgspec.Struct):
     operation: str
     body: dict[str, Any]
+
+
+class _ClipChunk(msgspec.Struct):
+    size: int
+    data: bytes
 
 
 def _view_request(operation: str) -> NodeRequest[dict[str, Any], Any]:
@@ -139,8 +145,34 @@ class HistoryPage:
         from edgesdk.history.mark_operations import CHANGES
         from edgesdk.history.operation_body import checked_body
 
-        request = {"operation": operation, "body": checked_body(body, CHANGES.get(operation))}
+        arguments = checked_body(body, CHANGES.get(operation))
+        if operation == "read":
+            return self._read_clip(node, arguments)
+        request = {"operation": operation, "body": arguments}
         return self._peers.ask(node, _view_request(operation), request)
+
+    def _read_clip(self, node: str, arguments: dict[str, Any]) -> dict[str, Any] | None:
+        """Runs ``read`` on a peer, in chunks that yield to live frames.
+
+        Over a slow link it returns fewer bytes than requested, so that a player gets them soon.
+        """
+        from edgesdk.history.operation_body import converted
+
+        data = bytearray()
+        deadline_s = time.monotonic() + _CLIP_PART_S
+        with self._peers.connect_for_download(node, _TIMEOUT_SECONDS) as client:
+            while True:
+                length = min(client.chunk_bytes(), arguments["length"] - len(data))
+                body = {**arguments, "offset": arguments["offset"] + len(data), "length": length}
+                answer = client.transfer(_VERB, {"operation": "read", "body": body})
+                chunk = converted(answer, _ClipChunk | None)
+                if chunk is None:
+                    return None
+
+                data += chunk.data
+                is_complete = len(data) >= arguments["length"] or len(chunk.data) < length
+                if is_complete or time.monotonic() > deadline_s:
+                    return {"size": chunk.size, "data": bytes(data)}
 
     def answer_peer(self, caller: str, request: Any) -> Any:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""

@@ -16,8 +16,8 @@ import msgspec
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.connection import Address
 from edgesdk.cluster.transport.pacing import BulkPacer
-from edgesdk.cluster.transport.requests import NodeClient
-from edgesdk.errors import Cancelled, EdgeError, UsageError
+from edgesdk.cluster.transport.requests import BulkClient
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.replay.segment_messages import (
     REQUEST_FILE,
     SEGMENT_VERB,
@@ -37,12 +37,13 @@ class SegmentSender:
     """Sends the segments of all of a run's cameras to the peer *name*. Thread-safe."""
 
     def __init__(self, credentials: Credentials, name: str, address: Address) -> None:
-        self._connect = partial(NodeClient, credentials, address, expected=name)
         self._slots = threading.Semaphore(SEGMENTS_PER_NODE)
         self._uploading = threading.Lock()
-        self._pacer = BulkPacer()
         self._open_segments: set[str] = set()
         self._closed = threading.Event()
+        self._connect = partial(
+            BulkClient, credentials, address, expected=name, pacer=BulkPacer(), cancel=self._closed
+        )
 
     def process(self, request: Mapping[str, Any], check_permission: Callable[[], None]) -> Any:
         """Returns the untrusted answer to a FillRequest, whose ``files`` are paths.
@@ -92,20 +93,15 @@ class SegmentSender:
 
     def _upload(
         self,
-        client: NodeClient,
+        client: BulkClient,
         segment: str,
         check_permission: Callable[[], None],
         name: str,
         file: IO[bytes],
     ) -> None:
-        while data := file.read(self._pacer.chunk_bytes):
-            if self._closed.wait(self._pacer.pause_s):
-                raise Cancelled("the run has ended")
+        while data := file.read(client.chunk_bytes()):
             check_permission()
-
-            started_s = time.monotonic()
-            client.request(SEGMENT_VERB, SegmentStep(segment, "append", name, data))
-            self._pacer.observe(time.monotonic() - started_s, client.queueing_delay_s)
+            client.transfer(SEGMENT_VERB, SegmentStep(segment, "append", name, data))
 
     def _cancel(self, segment: str) -> None:
         # The segment expires on a peer that cannot be reached.

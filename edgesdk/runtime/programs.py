@@ -91,15 +91,20 @@ def pack_program(address: str, models: Collection[Path] = ()) -> PackedProgram |
     return PackedProgram(digest, data, f"{_PREFIX}{digest}/{file.name}:{name}", sizes, left_out)
 
 
-def upload_program(program: PackedProgram, put: Callable[[dict[str, Any]], int]) -> None:
+def upload_program(
+    program: PackedProgram,
+    put: Callable[[dict[str, Any]], int],
+    chunk_bytes: Callable[[], int] = lambda: CHUNK_BYTES,
+) -> None:
     """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`.
 
-    Raises ProgramError if the node takes nothing of a chunk.
+    *chunk_bytes* returns the size of the next chunk. Raises ProgramError if the node takes nothing
+    of a chunk.
     """
     piece = {"sha256": program.sha256, "size": len(program.data)}
     offset = put(piece)
     while offset < len(program.data):
-        data = program.data[offset : offset + CHUNK_BYTES]
+        data = program.data[offset : offset + min(CHUNK_BYTES, chunk_bytes())]
         received = put({**piece, "offset": offset, "data": data})
         if received == offset:
             raise ProgramError(f"the program's upload stalls at byte {offset}; see the node's log")
@@ -231,8 +236,8 @@ class ProgramStore:
             if not self.has_program(digest):
                 self._add(digest, data)
 
-    def read(self, digest: str, offset: int) -> bytes:
-        """Returns a chunk of the zip of a stored program.
+    def read(self, digest: str, offset: int, length: int = CHUNK_BYTES) -> bytes:
+        """Returns a chunk of up to *length* bytes of the zip of a stored program.
 
         Raises ProgramError, also if the program contains secrets.
         """
@@ -244,7 +249,7 @@ class ProgramStore:
                 )
             with self._archive(digest).open("rb") as file:
                 file.seek(offset)
-                return file.read(CHUNK_BYTES)
+                return file.read(min(length, CHUNK_BYTES))
         except OSError as error:
             raise ProgramError(f"the program {digest[:12]}: {error.strerror}") from None
 

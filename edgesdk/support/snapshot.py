@@ -233,6 +233,7 @@ class PeerView(msgspec.Struct, frozen=True, kw_only=True):
         refusals: The offers that it did not accept, by reason.
         failures: The accepted groups that came back without results, by reason.
         passed_over: Why the last group was not offered to it, if it was not.
+        jpeg_quality: The quality of the last compressed group that it was sent, if any.
     """
 
     node: str
@@ -240,6 +241,7 @@ class PeerView(msgspec.Struct, frozen=True, kw_only=True):
     refusals: Mapping[str, int] = {}
     failures: Mapping[str, int] = {}
     passed_over: str = ""
+    jpeg_quality: int | None = None
 
 
 class MembershipView(msgspec.Struct, frozen=True, kw_only=True):

@@ -154,6 +154,7 @@ class Cluster:
         discovery: bool = False,
         bundle: Path | None = None,
         card: str | None = None,
+        uri: str = "",
         more: str = "",
     ) -> Agent:
         """An agent that is not started yet; *seeds* are all that there were before it."""
@@ -170,6 +171,7 @@ class Cluster:
         )
         (folder / "bright.py").write_text(application)
         known = [f"{other.host}:{other.port}" for other in seeds]
+        uri = uri or f"synthetic:?width=320&height=240&fps={fps}"
         model = Path(card or self._card).stem
         (folder / "node.toml").write_text(
             f"""
@@ -186,7 +188,7 @@ seeds = {json.dumps(known)}
 site = "{site}"
 discovery = {json.dumps(discovery)}
 [cameras.{name}]
-uri = "synthetic:?width=320&height=240&fps={fps}"
+uri = "{uri}"
 frames = "{frames}"
 [apps.bright]
 app = "bright.py:bright"

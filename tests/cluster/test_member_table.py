@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console, RenderableType
 
-from edgesdk.cli.member_table import members_table
-from edgesdk.cluster.status import GroupCounts, MemberStatus, SilentMember, StreamStatus
+from edgesdk.cli.member_table import links_table, members_table
+from edgesdk.cluster.status import GroupCounts, LinkStatus, MemberStatus, SilentMember, StreamStatus
 from tests.node.web.conftest import SLOW
 
 REASON = (
@@ -78,3 +78,10 @@ def test_a_stream_that_is_less_exact_is_named_with_its_rung() -> None:
     text = shown(160, members_table([replace(member("hall"), streams=[exact, less])]))
     assert "people on yard: rung 2, accuracy 0.88" in " ".join(text.split())
     assert "people on door" not in text
+
+
+def test_a_link_shows_the_jpeg_quality_in_use():
+    peer = {"node": "yard", "number": 3, "address": "10.0.0.6:7440", "site": "", "version": ""}
+    link = LinkStatus(**peer, certificate_expires="", watched=True, suspect=False, jpeg_quality=70)
+    header, row = shown(80, links_table([replace(member("hall"), links=[link])])).splitlines()
+    assert row[header.index("JPEG") :].split()[0] == "70"

@@ -101,6 +101,7 @@ OTHER = {
     "cluster.site": "b",
     "cluster.discovery": False,
     "cluster.client_rate": 2,
+    "cluster.min_jpeg_quality": 85,
     "cluster.authority": "b",
     "serve.frigate": ["tcp://127.0.0.1:2"],
     "serve.http": "127.0.0.1:2",

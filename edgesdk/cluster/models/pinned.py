@@ -54,15 +54,17 @@ def upload_model(
     stream: ModelStream,
     put: Callable[[bytes], int],
     progress: Callable[[int, int], object],
+    chunk_bytes: Callable[[], int] = lambda: CHUNK_BYTES,
 ) -> None:
     """Sends what a node lacks of *stream* to *put*, which calls its :meth:`PinnedModels.put`.
 
-    *progress* receives the bytes sent so far and the total. Raises EdgeError.
+    *progress* receives the bytes sent so far and the total. *chunk_bytes* returns the size of the
+    next chunk. Raises EdgeError.
     """
     offset = put(encoded(_Upload(pin, ModelChunk(stream.id, stream.size))))
     while offset < stream.size:
         try:
-            data = stream.read(offset, CHUNK_BYTES)
+            data = stream.read(offset, min(CHUNK_BYTES, chunk_bytes()))
         except OSError as error:
             raise ModelNotFound(f"{error.filename}: {error.strerror}") from None
         received = put(encoded(_Upload(pin, ModelChunk(stream.id, stream.size, offset, data))))

@@ -67,7 +67,7 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for a chunk at *offset* of a model's *stream*.
+    """Asks for up to *length* bytes at *offset* of a model's *stream*.
 
     *reference* is the model's pin, or the beginning of its card's digest.
     """
@@ -75,6 +75,7 @@ class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
     reference: _Reference
     offset: _Size = 0
     stream: _StreamId = ""
+    length: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES)] = CHUNK_BYTES
 
 
 class ModelChunk(msgspec.Struct, frozen=True, array_like=True):

@@ -49,6 +49,7 @@ from edgesdk.models.registry import ModelRegistry, pin_of
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
+    from edgesdk.cluster.transport.requests import BulkClient
 
 
 log = logging.getLogger(__name__)
@@ -117,14 +118,15 @@ class ModelServer:
         if stream is None:
             raise ModelNotFound("this node does not have the model")
 
-        with self._lock:
-            must_wait = self._busy() or not self._rate.take(time.monotonic_ns())
-        if must_wait:
-            return encoded(ModelChunk(stream.id, stream.size))
-
         offset = request.offset if request.stream == stream.id else 0
+        if _begins_piece(offset, request.length):
+            with self._lock:
+                must_wait = self._busy() or not self._rate.take(time.monotonic_ns())
+            if must_wait:
+                return encoded(ModelChunk(stream.id, stream.size))
+
         try:
-            data = stream.read(offset, CHUNK_BYTES)
+            data = stream.read(offset, request.length)
         except OSError as error:
             raise ModelNotFound(f"this node cannot read the model: {error.strerror}") from None
         return encoded(ModelChunk(stream.id, stream.size, offset, data))
@@ -159,6 +161,7 @@ class ModelSync:
     """Fetches models with unmet demand on peers that this node could run. Thread-safe.
 
     ask: calls a peer.
+    connect: is :class:`BulkClient` with this node's credentials.
     peers: returns the reachable peers.
     runs: returns whether the named model could run here.
     has_runtime: returns whether this node could run a card; for None, any model at all.
@@ -170,6 +173,7 @@ class ModelSync:
         self,
         registry: ModelRegistry,
         ask: Ask,
+        connect: Callable[..., BulkClient],
         *,
         peers: Callable[[], Sequence[Addressee]] = tuple,
         runs: Callable[[str], bool] = lambda name: True,
@@ -182,6 +186,7 @@ class ModelSync:
         self._own_cards = own_cards
         self._registry = registry
         self._ask = ask
+        self._connect = connect
         self._peers = peers
         self._can_run = runs
         self._on_arrived = arrived
@@ -305,14 +310,18 @@ class ModelSync:
         stream_id = ""
         size = 0
         deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
-        with path.open("wb") as file:
+        client = self._connect(
+            holder.address, timeout=_PEER_TIMEOUT_S, expected=holder.node_id, cancel=cancel
+        )
+        with client, path.open("wb") as file:
             while True:
-                while self._is_busy():
+                length = client.chunk_bytes()
+                while _begins_piece(size, length) and self._is_busy():
                     _pause(cancel, _PAUSE_S)
                 _pause(cancel, 0)
 
-                request = encoded(ChunkRequest(reference, size, stream_id))
-                chunk = decoded(self._ask(holder, "model", request, _PEER_TIMEOUT_S), ModelChunk)
+                request = encoded(ChunkRequest(reference, size, stream_id, length))
+                chunk = decoded(client.transfer("model", request), ModelChunk)
                 if not chunk.data:
                     if time.monotonic() > deadline:
                         raise ModelNotFound("the peer is too busy to send the model")
@@ -450,6 +459,15 @@ def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
             if card.digest.startswith(reference):
                 return card
     return None
+
+
+def _begins_piece(offset: int, length: int) -> bool:
+    """Returns whether a chunk holds the first byte of a *piece*, which has CHUNK_BYTES.
+
+    CPU time is rationed by the piece, because the size of a chunk depends on the link.
+    """
+    bytes_before_next_piece = -offset % CHUNK_BYTES
+    return bytes_before_next_piece < length
 
 
 def _pause(cancel: threading.Event, seconds: float) -> None:

@@ -20,11 +20,12 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Protocol
 
 from edgesdk.balance import CancelGroup, DropGroup, FrameGroup, RunLocally, SendGroup
+from edgesdk.balance.quality import FULL_QUALITY, LOWEST_QUALITY, relative_size
 from edgesdk.cluster.offload.codec import execution_key, group_codec, model_key, unpack_outcomes
 from edgesdk.cluster.offload.node_scheduler import NodeScheduler
 from edgesdk.cluster.offload.priority_worker import Priority, PriorityWorker
 from edgesdk.cluster.transport.endpoint import CallFailure, GroupCall, Reply, Transport
-from edgesdk.cluster.transport.group_format import MAX_GROUP_BYTES
+from edgesdk.cluster.transport.group_format import MAX_GROUP_BYTES, MIN_FULL_COLOUR_QUALITY, RAW
 from edgesdk.errors import PeerFailed, WireError
 from edgesdk.runtime.execution.request import Outcome, Request
 
@@ -67,7 +68,7 @@ class _OutgoingGroup:
     exact: bool
     time_left_ns: int  # to its deadline, on arrival
     detached: list[Any] | None = None  # the images, once they are copied out of the ring
-    encoded: bool = False
+    encoded_quality: int | None = None  # set once it is encoded ahead
     was_offered: bool = False  # set only for a client's group
     current_send: SendGroup | None = None
     call: GroupCall | None = None
@@ -87,6 +88,8 @@ class OffloadCounts:
     failures: defaultdict[int, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     """Accepted groups that came back without results, by reason."""
     wire_ns: dict[int, int] = field(default_factory=dict)
+    jpeg_quality: dict[int, int] = field(default_factory=dict)
+    """The quality of the last group that was sent as JPEG."""
 
 
 class OffloadClient:
@@ -95,6 +98,7 @@ class OffloadClient:
     report: receives the outcomes (``node.report``).
     peer: returns the reachable peer with a given number, or None.
     submit_shortcut: runs a request at a smaller input size; see :class:`ExecutorPool`.
+    min_quality: the lowest JPEG quality that the balancer may choose.
 
     :meth:`apply` is called with the member's lock held, in decision order. The function that it
     returns is called after the lock is released, and does nothing if a later decision superseded
@@ -110,6 +114,7 @@ class OffloadClient:
         report: Callable[[Sequence[Outcome]], None],
         peer: Callable[[int], Peer | None],
         submit_shortcut: Callable[[Request], bool] = lambda request: False,
+        min_quality: int = LOWEST_QUALITY,
     ) -> None:
         self.counts = OffloadCounts()
         self._scheduler = scheduler
@@ -118,6 +123,8 @@ class OffloadClient:
         self._report = report
         self._peer = peer
         self._submit_shortcut = submit_shortcut
+        self._min_quality = min_quality
+        self._last_quality = FULL_QUALITY
         self._open_groups: dict[int, _OutgoingGroup] = {}
         self._numbers = count(1)
         self._worker = PriorityWorker("encode")
@@ -125,11 +132,17 @@ class OffloadClient:
         self._in_ring: dict[tuple[str, str], dict[Request, None]] = {}
         self._ring_lock = threading.Lock()
         self._accept_rate = 1.0  # the recent fraction of clients' offered groups that were sent
-        self._sizes: dict[tuple[int, bool], float] = {}  # recent encoded bytes per image
+        self._sizes: dict[tuple[int, bool], float] = {}  # recent bytes per image at full quality
         self._untransportable: set[int] = set()  # models whose data cannot be sent
 
     def open(self) -> int:
         return len(self._open_groups)
+
+    def delivered_share(self, group_id: int) -> float:
+        """Returns the share of a sent group's bytes that has reached the peer; 1 if unknown."""
+        outgoing = self._open_groups.get(group_id)
+        call = None if outgoing is None else outgoing.call
+        return 1.0 if call is None else call.delivered_share()
 
     def register(self, requests: Sequence[Request], hold_ns: int = 0) -> FrameGroup:
         """Creates and tracks a group of *requests*, which share one camera and operator.
@@ -143,9 +156,10 @@ class OffloadClient:
         key = model_key(first.model.digest)
         image_counts = [len(request.images) for request in requests]
         variant = self._scheduler.variant_of(first.model) if terms.exact else 0
+        codec = group_codec(first.model)
         size = self._sizes.get((key, terms.exact))
         if size is None:
-            size = group_codec(first.model).expected_bytes(first.images[0], exact=terms.exact)
+            size = codec.expected_bytes(first.images[0], exact=terms.exact)
         size *= sum(image_counts)
         must_stay = (
             # Exact results require a known local variant to request from peers.
@@ -154,6 +168,7 @@ class OffloadClient:
             or key in self._untransportable
             or size > MAX_GROUP_BYTES
         )
+        is_compressed = not must_stay and codec.is_compressed(first.images[0], exact=terms.exact)
 
         now = time.monotonic_ns()
         deadline_ns = min(request.deadline_ns for request in requests)
@@ -178,6 +193,7 @@ class OffloadClient:
             interactive=terms.interactive,
             stream=stream_id,
             hold_ns=hold_ns,
+            min_quality=self._min_quality if is_compressed else FULL_QUALITY,
         )
         remaining_ns = group.deadline_ns - now
         self._open_groups[group.id] = _OutgoingGroup(
@@ -224,8 +240,9 @@ class OffloadClient:
             self._accept_rate += (accepted - self._accept_rate) / _ACCEPT_RATE_WINDOW
         if isinstance(action, SendGroup):
             outgoing.current_send = action
-            if outgoing.encoded:
+            if outgoing.encoded_quality == action.quality:
                 return lambda: self._send(outgoing, action)
+            outgoing.encoded_quality = None
             return lambda: self._worker.submit(Priority.SEND, lambda: self._send(outgoing, action))
 
         self._forget(outgoing)
@@ -329,11 +346,12 @@ class OffloadClient:
         return outgoing.detached
 
     def _encode_ahead(self, outgoing: _OutgoingGroup) -> None:
-        if outgoing.group.id in self._open_groups:
+        if outgoing.group.id in self._open_groups and outgoing.current_send is None:
+            quality = max(self._last_quality, outgoing.group.min_quality)
             with suppress(WireError):  # it is reported when the group is sent
-                codec = group_codec(outgoing.requests[0].model)
+                codec = group_codec(outgoing.requests[0].model, quality)
                 codec.encode_ahead(self._detach(outgoing), exact=outgoing.exact)
-            outgoing.encoded = True
+            outgoing.encoded_quality = quality
 
     def _send(self, outgoing: _OutgoingGroup, action: SendGroup) -> None:
         group = outgoing.group
@@ -349,7 +367,7 @@ class OffloadClient:
             return
 
         try:
-            header, parts = group_codec(first.model).encode(
+            header, parts = group_codec(first.model, action.quality).encode(
                 group, self._detach(outgoing), first.options, exact=outgoing.exact
             )
         except WireError as error:
@@ -358,7 +376,7 @@ class OffloadClient:
             return
 
         size = sum(map(len, parts))
-        self._update_size_estimate(outgoing, size)
+        self._update_size_estimate(outgoing, size / relative_size(action.quality))
         if outgoing.current_send is not action or not self._events.ready(group.id):
             return
 
@@ -376,12 +394,15 @@ class OffloadClient:
         )
         self.counts.bytes += size
         self.counts.sent[action.peer] += 1
+        if header.codec != RAW:
+            self.counts.jpeg_quality[action.peer] = action.quality
+            self._last_quality = action.quality
         outgoing.call = call
         if outgoing.current_send is not action:
             call.cancel()
 
-    def _update_size_estimate(self, outgoing: _OutgoingGroup, size: int) -> None:
-        """Adds a group of *size* encoded bytes to the moving average of the bytes per image."""
+    def _update_size_estimate(self, outgoing: _OutgoingGroup, size: float) -> None:
+        """Adds a group of *size* bytes at full quality to the moving average per image."""
         bytes_per_item = size / outgoing.group.items
         key = outgoing.group.model, outgoing.exact
         self._sizes[key] = 0.8 * self._sizes.get(key, bytes_per_item) + 0.2 * bytes_per_item
@@ -392,7 +413,7 @@ class OffloadClient:
         is_current = outgoing.current_send is action
         if isinstance(outcome, Reply):
             try:
-                outcomes = _unpack(outgoing, outcome)
+                outcomes = _unpack(outgoing, outcome, action.quality)
             except WireError as error:
                 outcome = CallFailure("malformed", str(error), sent=True)
             else:
@@ -422,15 +443,16 @@ class OffloadClient:
         self._untransportable.add(outgoing.group.model)
 
 
-def _unpack(outgoing: _OutgoingGroup, reply: Reply) -> list[Outcome]:
+def _unpack(outgoing: _OutgoingGroup, reply: Reply, quality: int) -> list[Outcome]:
     """Decodes a peer's response. Raises WireError if it is malformed or from the wrong variant."""
+    is_video = any(getattr(image, "subsampled", False) for image in outgoing.detached or ())
     outcomes = unpack_outcomes(
         reply.body,
         reply.provenance,
         outgoing.requests,
         outgoing.items,
         wire_ns=reply.wire_ns,
-        subsampled=any(getattr(image, "subsampled", False) for image in outgoing.detached or ()),
+        subsampled=is_video or quality < MIN_FULL_COLOUR_QUALITY,
     )
     execution = outcomes[0].execution
     if outgoing.exact and execution and execution_key(execution) != outgoing.group.variant:

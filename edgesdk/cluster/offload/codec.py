@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.cluster.transport.group_format import (
     MAX_ARGUMENTS_BYTES,
     MAX_IMAGES,
@@ -70,8 +71,12 @@ class GroupCodec(ABC):
     """Encodes the inputs of one model or operator, and decodes them on the peer. Thread-safe."""
 
     @abstractmethod
+    def is_compressed(self, image: Any, *, exact: bool) -> bool:
+        """Returns whether *image* may be sent as JPEG."""
+
+    @abstractmethod
     def expected_bytes(self, image: Any, *, exact: bool) -> float:
-        """Estimates the encoded size of *image* in bytes before a similar one has been sent.
+        """Estimates the encoded bytes of *image* at full quality before a similar one is sent.
 
         Returns infinity if it is too large to send.
         """
@@ -131,11 +136,12 @@ class LazyImages(Sequence[Any]):
         return self._images[index]
 
 
-def group_codec(model: ModelRef) -> GroupCodec:
+def group_codec(model: ModelRef, quality: int = FULL_QUALITY) -> GroupCodec:
+    """Returns the codec of *model*, which encodes JPEG with *quality* and decodes any."""
     if isinstance(model, RemoteOperator):
-        return OperatorCallCodec(model)
+        return OperatorCallCodec(model, quality)
     assert isinstance(model, KnownModel)
-    return ModelGroupCodec(model)
+    return ModelGroupCodec(model, quality)
 
 
 class OutgoingImage(ResizedImage):
@@ -145,6 +151,7 @@ class OutgoingImage(ResizedImage):
     """
 
     encoded: tuple[EncodedImage, bytes] | None = None
+    quality = FULL_QUALITY
     subsampled = False
 
 
@@ -152,14 +159,19 @@ class OutgoingPlanes(ResizedPlanes):
     """Like :class:`OutgoingImage`, for a YUV frame that is encoded without converting it."""
 
     encoded: tuple[EncodedImage, bytes] | None = None
+    quality = FULL_QUALITY
     subsampled = True
 
 
 class ModelGroupCodec(GroupCodec):
     """Encodes a model's input images. Thread-safe."""
 
-    def __init__(self, model: KnownModel) -> None:
+    def __init__(self, model: KnownModel, quality: int = FULL_QUALITY) -> None:
         self._codec = model.codec
+        self._quality = quality
+
+    def is_compressed(self, image: Any, *, exact: bool) -> bool:
+        return choose_codec(self._codec.image_bytes, exact=exact) != RAW
 
     def expected_bytes(self, image: Any, *, exact: bool) -> float:
         return _expected_size(self._codec.image_bytes, exact=exact)
@@ -182,7 +194,9 @@ class ModelGroupCodec(GroupCodec):
         return resized
 
     def encode_ahead(self, detached: Sequence[OutgoingImage], *, exact: bool) -> None:
-        missing = [image for image in detached if image.encoded is None]
+        missing = [
+            image for image in detached if image.encoded is None or image.quality != self._quality
+        ]
         if missing:
             images = [outgoing.image for outgoing in missing]
             subsampled = any(outgoing.subsampled for outgoing in missing)
@@ -191,6 +205,7 @@ class ModelGroupCodec(GroupCodec):
             )
             for image, header, part in zip(missing, headers, parts, strict=True):
                 image.encoded = header, part
+                image.quality = self._quality
 
     def encode(
         self,
@@ -231,7 +246,12 @@ class ModelGroupCodec(GroupCodec):
         return LazyImages(range(len(parts)), decode), options
 
     def _image_codec(self, *, exact: bool) -> str:
-        return choose_codec(self._codec.image_bytes, exact=exact, colour=self._codec.input.colour)
+        return choose_codec(
+            self._codec.image_bytes,
+            exact=exact,
+            colour=self._codec.input.colour,
+            quality=self._quality,
+        )
 
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 14)]
@@ -281,6 +301,7 @@ class OutgoingCall(OperatorCall):
     """An operator call with a copy of its pixels, and its encoded bytes once they are available."""
 
     encoded: tuple[str, tuple[EncodedImage, ...], list[bytes]] | None = None
+    quality = FULL_QUALITY
 
 
 class OperatorCallCodec(GroupCodec):
@@ -290,8 +311,13 @@ class OperatorCallCodec(GroupCodec):
     arguments follow in one final part.
     """
 
-    def __init__(self, operator: RemoteOperator) -> None:
+    def __init__(self, operator: RemoteOperator, quality: int = FULL_QUALITY) -> None:
         self._operator = operator
+        self._quality = quality
+
+    def is_compressed(self, call: OperatorCall, *, exact: bool) -> bool:
+        # A small region is sent raw, but reading its size would convert the frame.
+        return not exact and any(isinstance(value, FrameView) for value in call.values)
 
     def expected_bytes(self, call: OperatorCall, *, exact: bool) -> float:
         frames = [value for value in call.values if isinstance(value, FrameView)]
@@ -309,13 +335,13 @@ class OperatorCallCodec(GroupCodec):
 
     def encode_ahead(self, detached: Sequence[OutgoingCall], *, exact: bool) -> None:
         for call in detached:
-            _encode_call(call, exact=exact)
+            _encode_call(call, self._quality, exact=exact)
 
     def encode(
         self, group: FrameGroup, detached: Sequence[OutgoingCall], options: Options, *, exact: bool
     ) -> tuple[GroupHeader, list[bytes]]:
         (call,) = detached
-        name, image_headers, parts = _encode_call(call, exact=exact)
+        name, image_headers, parts = _encode_call(call, self._quality, exact=exact)
         size = len(parts[-1])
         header = GroupHeader(
             group.id, group.model, group.variant, name, image_headers, arguments=size
@@ -362,10 +388,10 @@ class OperatorCallCodec(GroupCodec):
 
 
 def _encode_call(
-    call: OutgoingCall, *, exact: bool
+    call: OutgoingCall, quality: int, *, exact: bool
 ) -> tuple[str, tuple[EncodedImage, ...], list[bytes]]:
     """Returns the image codec, the image headers and the parts. Raises WireError."""
-    if call.encoded is not None:
+    if call.encoded is not None and call.quality == quality:
         return call.encoded
 
     views = {
@@ -377,7 +403,7 @@ def _encode_call(
     images = [view.pixels() for view in views.values()]
     largest_bytes = max((image.nbytes for image in images), default=0)
     colour = next(iter(views.values())).colour if views else "BGR"
-    codec = choose_codec(largest_bytes, exact=exact, colour=colour)
+    codec = choose_codec(largest_bytes, exact=exact, colour=colour, quality=quality)
 
     info = _Info(*(getattr(call.info, field) for field in _Info.__struct_fields__))
     frames = tuple(_describe_frame(position, view) for position, view in views.items())
@@ -392,6 +418,7 @@ def _encode_call(
     except ValueError as error:
         raise WireError(str(error)) from None
     call.encoded = codec, image_headers, [*parts, arguments]
+    call.quality = quality
     return call.encoded
 
 

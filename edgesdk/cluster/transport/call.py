@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from edgesdk.cluster.transport.framing import CallAnswer, CallHeader, pack_frame
 from edgesdk.cluster.transport.group_format import GroupHeader
+from edgesdk.cluster.transport.stream import CallStream
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +32,8 @@ Reason = Literal[
     "closed",  # this node, or the peer, is closing
 ]
 _PEERS_REASONS = {"busy", "token", "deadline", "failed", "unsendable", "malformed", "closed"}
+# TCP may delay the acknowledgement of the last two segments.
+_DELAYED_ACK_BYTES = 3000
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,8 @@ class GroupCall:
         self.has_ended = False
         self.sent = False
         self._was_held_up = False
+        self._stream: CallStream | None = None
+        self._end_offset = 0  # of its data in that stream
         self._parts: Sequence[bytes] = parts
         self._done: Callable[[Reply | CallFailure], None] | None = done
         self._cancelled = cancelled
@@ -116,6 +121,24 @@ class GroupCall:
             self.sent = True
         header = CallHeader("group", self.header)
         return pack_frame(self.deadline_ns - now_ns, self.token, header, parts)
+
+    def written_to(self, stream: CallStream) -> None:
+        """Notes that the call's frame is the last one that was written to *stream*."""
+        self._end_offset = stream.written_bytes
+        self._stream = stream
+
+    def delivered_share(self) -> float:
+        """Returns the share of the data that has reached the peer's machine.
+
+        A call that is not written yet gives 1: it waits for a connection, which says nothing about
+        the link's rate, or behind another call that shows the delay.
+        """
+        if self._stream is None:
+            return 1.0
+        missing_bytes = self._end_offset - self._stream.acknowledged_bytes()
+        if missing_bytes <= _DELAYED_ACK_BYTES:
+            return 1.0
+        return max(0.0, 1.0 - missing_bytes / self.payload_bytes)
 
     def answered(self, answer: CallAnswer, now_ns: int) -> None:
         """Ends the call with the peer's *answer*, which may be a refusal."""

@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.core.buffer_reuse import unused_array
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import WireError
@@ -40,10 +41,9 @@ MAX_IMAGES = 32
 MAX_SIDE = 1 << 14
 
 RAW = "raw"
-DEFAULT_CODEC = "jpeg-95"
-"""At this quality, 300 x 300 detectors have the same average precision as with raw images. At 90,
-one of two lost 0.010. Higher qualities add 50 % more bytes for no gain.
-"""
+DEFAULT_CODEC = f"jpeg-{FULL_QUALITY}"
+MIN_FULL_COLOUR_QUALITY = 90
+"""Below this JPEG quality, every image is sent as 4:2:0."""
 
 _MAX_RAW_IMAGE_BYTES = 32 << 10
 MAX_DECODED_BYTES = 64 << 20
@@ -133,7 +133,9 @@ def encodes_planes() -> bool:
     return hasattr(_simplejpeg(), "encode_jpeg_yuv_planes")
 
 
-def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
+def choose_codec(
+    raw_bytes: int, *, exact: bool, colour: str = "RGB", quality: int = FULL_QUALITY
+) -> str:
     """Returns the codec for images of *raw_bytes* each, with channel order *colour*.
 
     The codec is ``raw`` for *exact* results and for small images (classifier crops), where encoding
@@ -141,7 +143,7 @@ def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
     """
     if exact or raw_bytes <= _MAX_RAW_IMAGE_BYTES:
         return RAW
-    return f"{DEFAULT_CODEC}-bgr" if colour == "BGR" else DEFAULT_CODEC
+    return f"jpeg-{quality}-bgr" if colour == "BGR" else f"jpeg-{quality}"
 
 
 def encode_images(
@@ -231,7 +233,9 @@ def _jpeg_of(codec: str, subsampled: bool = False) -> _Jpeg:
         raise WireError(f"unknown codec {codec[:32]!r}; expected raw or jpeg-1 to jpeg-100")
     quality = int(match["quality"])
     order = "BGR" if match["bgr"] else "RGB"
-    return _Jpeg(quality, order, "420" if subsampled or quality < 90 else "444")
+    return _Jpeg(
+        quality, order, "420" if subsampled or quality < MIN_FULL_COLOUR_QUALITY else "444"
+    )
 
 
 def _parallel_map(call: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:

@@ -13,55 +13,68 @@ import struct
 MAX_CHUNK_BYTES = 512 << 10
 _MIN_CHUNK_BYTES = 2 << 10
 _GROWTH = 1.25
-_MIN_PAUSE_S = 0.01
+_PAUSE_FACTOR = 2.0  # a pause lasts this many times as long as the chunk before it was delayed
 _MAX_PAUSE_S = 2.0
 
-_MAX_DELAY_S = 0.004
+_MAX_DELAY_S = 0.008
+# A link with a long round trip has jitter too, and is idle for that long between two chunks.
+_DELAY_PER_ROUND_TRIP = 2.0
 # A request also waits for two CPUs, so TCP must confirm that a short delay is the network's. It
 # cannot do so behind the local end of a tunnel.
 _MIN_QUEUE_S = 0.002
 _MAX_UNCONFIRMED_DELAY_S = 0.05
-# A single chunk may wait behind a live frame on a link that is mostly idle.
-_DELAYS_IN_A_ROW = 3
+# Some chunks wait behind live frames even on a link with spare time. A longer run of delays shows
+# that the link has none, or that the chunks are too large.
+_MAX_DELAYED_S = 0.25
 
 _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of linux/tcp.h, in microseconds
 
 
 class BulkPacer:
-    """Holds the size of the next chunk, and the pause before it. Pure, and not thread-safe."""
+    """Holds the size of the next chunk, and the pause before it. Pure.
+
+    Transfers to one node may share it: a race loses at most one observation.
+    """
 
     def __init__(self) -> None:
         self.chunk_bytes = _MIN_CHUNK_BYTES
         self.pause_s = 0.0
         self._fastest_s = math.inf
-        self._delayed_chunks = 0
+        self._delayed_s = 0.0
 
-    def observe(self, request_s: float, queue_s: float) -> None:
-        """Adapts to a chunk that took *request_s* and met a :func:`queueing_delay` of *queue_s*."""
+    def observe(self, request_s: float, queue_s: float, round_trip_s: float = 0.0) -> None:
+        """Adapts to a chunk that took *request_s*. :func:`network_delays` gives the other times."""
         self._fastest_s = min(self._fastest_s, request_s)
-        max_delay_s = _MAX_DELAY_S if queue_s > _MIN_QUEUE_S else _MAX_UNCONFIRMED_DELAY_S
-        is_delayed = request_s - self._fastest_s > max_delay_s
-        self._delayed_chunks = self._delayed_chunks + 1 if is_delayed else 0
-        if 0 < self._delayed_chunks < _DELAYS_IN_A_ROW:
+        delay_s = request_s - self._fastest_s
+        max_delay_s = _MAX_UNCONFIRMED_DELAY_S
+        if queue_s > _MIN_QUEUE_S:
+            max_delay_s = min(max_delay_s, _MAX_DELAY_S + _DELAY_PER_ROUND_TRIP * round_trip_s)
+
+        self.pause_s = 0.0
+        if delay_s <= max_delay_s:
+            self._delayed_s = 0.0
+            self.chunk_bytes = min(MAX_CHUNK_BYTES, int(self.chunk_bytes * _GROWTH))
             return
 
-        if is_delayed and self.chunk_bytes > _MIN_CHUNK_BYTES:
+        self._delayed_s += request_s
+        if self._delayed_s < _MAX_DELAYED_S:
+            return
+        if self.chunk_bytes > _MIN_CHUNK_BYTES:
+            self._delayed_s = 0.0
             self.chunk_bytes = max(_MIN_CHUNK_BYTES, self.chunk_bytes // 2)
-        elif is_delayed:
-            self.pause_s = min(_MAX_PAUSE_S, max(_MIN_PAUSE_S, 2 * self.pause_s))
-        elif self.pause_s > _MIN_PAUSE_S:
-            self.pause_s /= 2
         else:
-            self.pause_s = 0.0
-            self.chunk_bytes = min(MAX_CHUNK_BYTES, int(self.chunk_bytes * _GROWTH))
+            self.pause_s = min(_MAX_PAUSE_S, _PAUSE_FACTOR * delay_s)
 
 
-def queueing_delay(sock: socket.socket) -> float:
-    """Returns by how many seconds the round-trip time of a TCP socket exceeds its minimum; 0 if the
-    kernel does not report that."""
+def network_delays(sock: socket.socket) -> tuple[float, float]:
+    """Returns the queueing delay of a TCP socket and its shortest round-trip time, in seconds.
+
+    Both are 0 if the kernel has not measured them.
+    """
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         smoothed_us, minimum_us = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
-        return 0.0
-    return float(max(0, smoothed_us - minimum_us) / 1e6)
+        return 0.0, 0.0
+    minimum_us = min(minimum_us, smoothed_us)
+    return (smoothed_us - minimum_us) / 1e6, minimum_us / 1e6

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -17,12 +18,14 @@ from edgesdk.cluster.transport.connection import (
     explained,
 )
 from edgesdk.cluster.transport.framing import NO_TOKEN, CallHeader, pack_frame, read_answer
-from edgesdk.cluster.transport.pacing import queueing_delay
+from edgesdk.cluster.transport.pacing import BulkPacer, network_delays
 from edgesdk.cluster.transport.tls import TlsContexts
-from edgesdk.errors import Cause, MalformedMessage, PeerError
+from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
 from edgesdk.support.node_requests import Send
 
 MAX_ANSWER_BYTES = 16 << 20
+
+_Client = TypeVar("_Client", bound="NodeClient")
 
 
 class NodeClient:
@@ -42,6 +45,7 @@ class NodeClient:
         expected: str | None = None,
     ) -> None:
         self._timeout = timeout
+        self._last_payload_bytes = 0  # of a request and its answer
         self._connection = SecureConnection.connect(
             TlsContexts(credentials),
             address,
@@ -58,11 +62,6 @@ class NodeClient:
     def version(self) -> str:
         return self._connection.hello.version
 
-    @property
-    def queueing_delay_s(self) -> float:
-        """Returns how long the connection's recent packets have waited in the network's queues."""
-        return queueing_delay(self._connection.sock)
-
     def request(self, verb: str, body: Any = None) -> Any:
         """Returns the node's response as msgpack-compatible values."""
         connection = self._connection
@@ -73,6 +72,7 @@ class NodeClient:
             for piece in pack_frame(time_left_ns, NO_TOKEN, CallHeader(verb), [data]):
                 connection.write(piece, deadline)
             _, header, answer = read_answer(connection, NO_TOKEN, MAX_ANSWER_BYTES, deadline)
+            self._last_payload_bytes = len(data) + len(answer)
             if header.reason:
                 cause: Cause = "role" if header.reason == "role" else "refused"
                 raise PeerError(header.message, cause=cause)
@@ -84,11 +84,52 @@ class NodeClient:
     def close(self) -> None:
         self._connection.close()
 
-    def __enter__(self) -> NodeClient:
+    def __enter__(self: _Client) -> _Client:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class BulkClient(NodeClient):
+    """Moves a file to or from a node in chunks that yield to live frames. Not thread-safe.
+
+    pacer: continues with what an earlier transfer has learnt about the link.
+    cancel: makes the next chunk raise Cancelled.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        address: Address,
+        *,
+        timeout: float,
+        expected: str | None = None,
+        pacer: BulkPacer | None = None,
+        cancel: threading.Event | None = None,
+    ) -> None:
+        super().__init__(credentials, address, timeout=timeout, expected=expected)
+        self._pacer = pacer or BulkPacer()
+        self._cancel = cancel or threading.Event()
+
+    def chunk_bytes(self) -> int:
+        """Returns how many bytes the next chunk should have."""
+        return self._pacer.chunk_bytes
+
+    def transfer(self, verb: str, body: Any) -> Any:
+        """Makes a request that sends or fetches one chunk, once the link has time for it."""
+        chunk_bytes = self.chunk_bytes()
+        if self._cancel.wait(self._pacer.pause_s):
+            raise Cancelled("the transfer was cancelled")
+
+        started_s = time.monotonic()
+        answer = self.request(verb, body)
+
+        # A file's last chunk is shorter, and nodes up to 0.7 ignore the size that was asked for.
+        if chunk_bytes // 2 <= self._last_payload_bytes <= 2 * chunk_bytes:
+            request_s = time.monotonic() - started_s
+            self._pacer.observe(request_s, *network_delays(self._connection.sock))
+        return answer
 
 
 def request(

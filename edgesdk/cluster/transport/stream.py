@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 import socket
 import ssl
+import struct
+import termios
 import threading
 import time
 from collections import deque
@@ -16,6 +19,7 @@ from edgesdk.cluster.transport.connection import RECORD_BYTES, SecureConnection
 # The kernel would accept megabytes for a slow link, which could then no longer be cancelled.
 _KERNEL_UNSENT_BYTES = 128 << 10
 _TCP_NOTSENT_LOWAT = 25  # conda-forge's Python lacks the constant
+_QUEUE_LENGTH = struct.Struct("i")  # the result of SIOCOUTQ, which equals TIOCOUTQ; see tcp(7)
 _WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -26,6 +30,7 @@ class CallStream:
 
     Attributes:
         unsent_bytes: The bytes that the socket has not accepted yet.
+        written_bytes: All bytes that were passed to :meth:`write`.
     """
 
     def __init__(self, connection: SecureConnection) -> None:
@@ -34,6 +39,7 @@ class CallStream:
         self.sock.setblocking(False)
         self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _KERNEL_UNSENT_BYTES)
         self.unsent_bytes = 0
+        self.written_bytes = 0
         self._unsent: deque[memoryview] = deque()
         self._is_open = True
         self._lock = threading.Lock()  # OpenSSL allows one thread at a time
@@ -48,12 +54,23 @@ class CallStream:
                 for piece in pieces:
                     self._unsent.append(memoryview(piece))
                     self.unsent_bytes += len(piece)
+                    self.written_bytes += len(piece)
             return self._push()
 
     def flush(self) -> bool:
         """Sends buffered data, and returns whether all of it was sent."""
         with self._lock:
             return self._push()
+
+    def acknowledged_bytes(self) -> int:
+        """Returns about how many of the written bytes the peer's kernel has acknowledged."""
+        with self._lock:
+            try:
+                packed = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(_QUEUE_LENGTH.size))
+            except (OSError, ValueError):  # it is closed, or a sandbox lacks the request
+                return self.written_bytes
+            queued_bytes: int = _QUEUE_LENGTH.unpack(packed)[0]
+            return self.written_bytes - self.unsent_bytes - queued_bytes
 
     def receive(self, buffer: memoryview) -> int:
         """Reads at most one TLS record into *buffer*, and returns its length: 0 if none is there.

@@ -308,6 +308,11 @@ def _membership(membership: MembershipView) -> Iterator[Metric]:
 
     sent = (((peer.node,), peer.sent) for peer in membership.peers)
     yield _counter("offloads_sent", "Frame groups sent to the peer.", ["peer"], sent)
+    qualities = (
+        ((peer.node,), peer.jpeg_quality) for peer in membership.peers if peer.jpeg_quality
+    )
+    help_text = "JPEG quality of the last compressed frame group sent to the peer."
+    yield _gauge("offload_jpeg_quality", help_text, ["peer"], qualities)
     labels = ["peer", "reason"]
     refused = (
         ((peer.node, reason), count)

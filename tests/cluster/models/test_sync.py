@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -67,7 +68,29 @@ class Node:
     def __post_init__(self) -> None:
         server = ModelServer(self.registry, busy=self.busy.is_set, pieces_a_second=1000)
         self.calls = server.calls()
-        self.sync = ModelSync(self.registry, ask)
+        self.sync = ModelSync(self.registry, ask, MockBulkClient)
+        NODES[self.node_id] = self
+
+
+NODES: dict[str, Node] = {}
+
+
+class MockBulkClient(AbstractContextManager):
+    """Calls the node that was last created with the name *expected*."""
+
+    size = CHUNK_BYTES
+
+    def __init__(self, address, *, timeout, expected, cancel):
+        self._holder = NODES[expected]
+
+    def chunk_bytes(self):
+        return self.size
+
+    def transfer(self, verb, body):
+        return ask(self._holder, verb, body, 0)
+
+    def __exit__(self, *_):
+        pass
 
 
 def ask(holder: Any, verb: str, body: Any, seconds: float) -> Any:
@@ -111,6 +134,17 @@ def test_a_missing_model_comes_from_a_peer_and_is_listed(node: Any, holder: Node
     pieces = holder.pieces
     assert here.sync.fetch(got.digest, [holder]).path == got.path
     assert holder.pieces == pieces, "what is here is not fetched again"
+
+
+def test_small_chunks_wait_for_a_busy_holder_no_more_often_than_large_ones(
+    node, holder, monkeypatch
+):
+    monkeypatch.setattr(MockBulkClient, "size", 10_000)
+    checks = []
+    holder.calls = ModelServer(holder.registry, busy=lambda: checks.append(1)).calls()
+    assert node("here").sync.fetch(digest_of(holder), [holder]).digest == digest_of(holder)
+    assert holder.pieces > SIZE // 10_000
+    assert len(checks) == SIZE // CHUNK_BYTES + 1
 
 
 def test_a_model_whose_card_pins_nothing_is_checked_by_its_digest(

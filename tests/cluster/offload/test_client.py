@@ -246,6 +246,31 @@ def settle(origin: Origin) -> None:
     assert settled.wait(PATIENCE)
 
 
+@pytest.mark.parametrize(("is_large", "min_quality"), [(True, 50), (False, 95)])
+def test_only_compressed_images_can_have_a_lower_quality(cards, is_large, min_quality):
+    origin = Origin()
+    model = KnownModel.of(load_card(cards.large_cells if is_large else cards.cells))
+    group, _ = origin.ask(model, ImageRegion(PIXELS, "BGR"))
+    assert group.min_quality == min_quality
+    origin.client.close()
+
+
+def test_an_image_that_was_encoded_ahead_is_encoded_again_for_another_quality(cards):
+    origin = Origin("deadline")
+    model = KnownModel.of(load_card(cards.large_cells))
+    noise = np.random.default_rng(1).integers(0, 256, PIXELS.shape, np.uint8)
+    group, request = origin.ask(model, ImageRegion(noise, "BGR"), interactive=True)
+    origin.client.prepare(group)
+    settle(origin)
+    _, full_quality_jpeg = request.images[0].encoded
+
+    origin.client.apply(SendGroup(group, 7, b"t" * 16, FAR, FAR, quality=70))()
+    settle(origin)
+    assert 0 < origin.client.counts.bytes < len(full_quality_jpeg) / 2
+    assert origin.client.counts.jpeg_quality == {7: 70}
+    origin.client.close()
+
+
 def test_a_clients_image_is_encoded_during_its_offer_unless_peers_have_no_room(cards: Any) -> None:
     origin, model = Origin(), KnownModel.of(load_card(cards.cells))
 

@@ -1,10 +1,11 @@
 """A bulk transfer fills an idle link, and leaves a congested one."""
 
+import random
 import socket
 
 import pytest
 
-from edgesdk.cluster.transport.pacing import MAX_CHUNK_BYTES, BulkPacer, queueing_delay
+from edgesdk.cluster.transport.pacing import MAX_CHUNK_BYTES, BulkPacer, network_delays
 
 
 def simulated_share(pacer, link_mbit, others_s=0.0, is_tunnel=False):
@@ -36,6 +37,27 @@ def test_it_yields_to_other_traffic_and_recovers(is_tunnel):
     assert min(shares[0], shares[2]) > 0.7
 
 
+def test_a_transfer_progresses_on_a_link_that_is_always_congested():
+    pacer = BulkPacer()
+    simulated_share(pacer, 10)
+    assert simulated_share(pacer, 10, others_s=0.1)[0] > 0.004
+
+
+@pytest.mark.parametrize(("shortest_s", "longest_s"), [(0.002, 0.02), (0.01, 0.07)])
+def test_jitter_is_not_taken_for_congestion(shortest_s, longest_s):
+    pacer = BulkPacer()
+    dice = random.Random(1)
+    busy_s = 0.0
+    elapsed_s = 0.0
+    for _ in range(2000):
+        sending_s = pacer.chunk_bytes * 8 / 20e6
+        round_trip_s = dice.triangular(shortest_s, longest_s)
+        busy_s += sending_s
+        elapsed_s += pacer.pause_s + sending_s + round_trip_s
+        pacer.observe(sending_s + round_trip_s, round_trip_s - shortest_s, shortest_s)
+    assert busy_s / elapsed_s > 0.15
+
+
 def test_a_socket_without_measurements_has_no_delay():
     with socket.socket() as unconnected, socket.socket(type=socket.SOCK_DGRAM) as udp:
-        assert queueing_delay(unconnected) == queueing_delay(udp) == 0
+        assert network_delays(unconnected) == network_delays(udp) == (0, 0)

@@ -88,7 +88,8 @@ function showOffers() {
   for (const { node, peers } of nodes) {
     for (const peer of peers) {
       const reasons = [byReason(peer.refusals), byReason(peer.failures), peer.passed_over];
-      if (reasons.some(Boolean)) rows.push([node, peer.node, number.format(peer.sent), ...reasons]);
+      const figures = [number.format(peer.sent), String(peer.jpeg_quality ?? "")];
+      if (peer.sent || reasons.some(Boolean)) rows.push([node, peer.node, ...figures, ...reasons]);
     }
   }
   showTable("offers", rows);
