@@ -21,6 +21,8 @@ _REFERENCE_BATCH_ITEMS = 4
 # The longest wait that only saves messages: as a share of the time to the deadline, and absolute.
 _MAX_OFFLOAD_WAIT_SHARE = 0.25
 _MAX_OFFLOAD_WAIT_NS = 250 * MILLISECOND
+_LOCAL_SPARE_SHARE = 0.55
+"""The share of the deadline that a local group leaves for its wait and the router's headroom."""
 _MAX_STREAMS = 1024
 
 RING_FRAMES = 3
@@ -66,7 +68,7 @@ class FrameBatcher(Generic[Frame]):
 
     Frames are not delayed if nothing is gained, or the deadline leaves no time.
 
-    cost_ns: returns the local cost of a number of items for a frame's model, or 0 if unknown.
+    cost_ns: returns the mean local cost of a number of items for a frame's model; 0 if unknown.
     offload_cost_ns: returns one item's cost on a peer, or 0 unless most such frames are offloaded.
     """
 
@@ -160,6 +162,14 @@ class FrameBatcher(Generic[Frame]):
         item_cost_ns = self._offload_cost_ns(frame)
         if not item_cost_ns:
             return 1
+
+        # If single frames fit the local device, so must groups. Otherwise it would idle, and the
+        # link would carry its share too.
+        local_cost_ns = partial(self._cost_ns, frame)
+        if 0 < local_cost_ns(1) <= remaining_ns * (1 - _LOCAL_SPARE_SHARE):
+            max_frames = largest_timely_size(
+                cost_ns=local_cost_ns, most=max_frames, spare=_LOCAL_SPARE_SHARE
+            )
 
         # A group that keeps a device for long would make the other cameras' frames late.
         max_frames = min(max_frames, max(1, max_wait_ns // (2 * item_cost_ns)))

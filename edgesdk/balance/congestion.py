@@ -22,7 +22,7 @@ CROSS_SITE = 1
 
 # The half-lives of the excess of an unused link class.
 _PRESUMED_HALF_LIFE_NS = SECOND
-_MEASURED_HALF_LIFE_NS = 3 * SECOND
+_MEASURED_HALF_LIFE_NS = 2 * SECOND
 _MAX_HALVINGS = 64
 
 _SLOW_LINK_NS = 18 * SECOND
@@ -91,6 +91,8 @@ class CongestionControl:
         """When this node's transmit queue will be empty."""
         self.offered_transmit_ns = 0
         """The transmission time of the groups being offered, which will queue if accepted."""
+        self.max_queue_ns = settings.queue_ns
+        """With a longer transmit queue, no group is offered."""
         self.link_classes = (LinkClass(settings.window), LinkClass(settings.window))
 
         # The peers' data for which this node has made reservations.
@@ -102,6 +104,11 @@ class CongestionControl:
         """Updates :attr:`encode_ns`, a moving average that rises quickly and falls slowly."""
         smoothing = 2 if elapsed_ns > self.encode_ns else 8
         self.encode_ns += (elapsed_ns - self.encode_ns) // smoothing
+
+    def record_round_trip(self, round_trip_ns: int) -> None:
+        """Lets the transmit queue last while an offer is under way, or the link would idle."""
+        queue_ns = self._settings.queue_ns
+        self.max_queue_ns = queue_ns + min(round_trip_ns, 2 * queue_ns)
 
     def queue_ns(self, now_ns: int) -> int:
         """Returns the time until this node's transmit queue is empty."""
@@ -117,7 +124,7 @@ class CongestionControl:
 
     def is_full(self, now_ns: int) -> bool:
         """Returns whether the transmit queue is too long to offer another group."""
-        return self.queue_empty_ns - now_ns + self.offered_transmit_ns > self._settings.queue_ns
+        return self.queue_empty_ns - now_ns + self.offered_transmit_ns > self.max_queue_ns
 
     def is_open(self, link: int, now_ns: int) -> bool:
         """Returns whether the window of *link* admits another group."""
@@ -127,12 +134,12 @@ class CongestionControl:
             return outstanding_groups < link_class.window
         return outstanding_groups == 0 and now_ns >= link_class.next_send_ns
 
-    def record_blocked(self, now_ns: int) -> None:
-        """Records that a group is delayed or dropped. Links that are full get a lower quality."""
-        # Offers to distant peers can book the whole transmit queue while it is empty.
-        is_interface_full = (
-            self.is_full(now_ns) and self.queue_ns(now_ns) > self.offered_transmit_ns
-        )
+    def record_blocked(self, now_ns: int, *, is_urgent: bool) -> None:
+        """Records that a group is delayed or dropped. Links that are full get a lower quality.
+
+        One large group fills the transmit queue, so that counts only if the group *is_urgent*.
+        """
+        is_interface_full = is_urgent and self.is_full(now_ns)
         for link, link_class in enumerate(self.link_classes):
             # A window also fills with the groups that wait at busy peers.
             is_congested = now_ns - link_class.last_congested_ns < _CONGESTED_NS
@@ -175,11 +182,10 @@ class CongestionControl:
         """Halves the excess of link classes without recent deliveries, and reopens their windows.
 
         Otherwise a link that seems too slow to use could never show that it is fast again. Measured
-        delays decay more slowly than presumed ones. So do those of several overdue peers, or every
-        node of a crowded radio cell would try it each second.
+        delays decay more slowly than presumed ones.
         """
         for link_class in self.link_classes:
-            is_presumed = link_class.is_excess_presumed and not link_class.is_slow(now_ns)
+            is_presumed = link_class.is_excess_presumed
             half_life_ns = _PRESUMED_HALF_LIFE_NS if is_presumed else _MEASURED_HALF_LIFE_NS
             while link_class.excess_ns and now_ns - link_class.excess_updated_ns > half_life_ns:
                 link_class.excess_updated_ns = max(

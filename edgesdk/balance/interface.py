@@ -90,6 +90,13 @@ class LocalScheduler(Protocol):
     def cost_ns(self, model: int, items: int) -> int:
         """Returns an upper estimate of the time of one batch; 0 if the model is not resident."""
 
+    def mean_cost_ns(self, model: int, items: int) -> int:
+        """Returns the mean time of one batch; 0 if the model is not resident.
+
+        Compare batch sizes by this. One slow run raises the upper estimate of its size for long.
+        """
+        return self.cost_ns(model, items)
+
     def measure(self, model: int, now_ns: int) -> None:
         """Starts to measure :meth:`cost_ns` again, if *model* has not run for a while."""
         return None

@@ -136,7 +136,7 @@ class Membership:
         """Applies a digest that *peer* has sent."""
         since_watch_ns = now_ns - peer.watch_sent_ns
         if not peer.srtt_ns and 0 < since_watch_ns < _MAX_WATCH_REPLY_NS:
-            peer.record_rtt(since_watch_ns)
+            peer.record_rtt(since_watch_ns, now_ns)
 
         previous_keys = peer.keys
         is_applied = peer.update(digest, now_ns)

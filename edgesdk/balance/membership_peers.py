@@ -13,8 +13,8 @@ NEVER_NS = -(1 << 62)
 """The time of an event that has not happened. It is earlier than any real time."""
 
 _RTT_HALVING_INTERVAL_NS = SECOND
-_MIN_RTT_SAMPLES = 256
-"""The shortest round-trip time follows a path that has become longer within this many samples."""
+_MIN_RTT_PERIOD_NS = 10 * SECOND
+"""The shortest round trip is that of the last two such periods, because a path can get longer."""
 _INITIAL_REPLY_TIMEOUT_NS = 250 * MILLISECOND
 """The reply timeout for a peer whose round-trip time has not been measured."""
 _BACKLOG_FADE_NS = SECOND
@@ -62,6 +62,8 @@ class PeerRecord:
     rtt_var_ns: int = 0
     min_rtt_ns: int = 0
     """The shortest round-trip time, which is free of queueing; 0 before the first measurement."""
+    period_min_rtt_ns: int = 0
+    rtt_period_start_ns: int = NEVER_NS
     rtt_halved_ns: int = NEVER_NS
     """When :meth:`halve_rtt` last took effect."""
 
@@ -184,11 +186,14 @@ class PeerRecord:
         elapsed_ns = now_ns - self.unreported_work_updated_ns
         return max(0, self.unreported_work_ns - elapsed_ns)
 
-    def record_rtt(self, elapsed_ns: int) -> None:
+    def record_rtt(self, elapsed_ns: int, now_ns: int) -> None:
         """Updates the round-trip estimate, as RFC 6298 does."""
-        if not self.min_rtt_ns or elapsed_ns < self.min_rtt_ns:
-            self.min_rtt_ns = elapsed_ns
-        self.min_rtt_ns += (elapsed_ns - self.min_rtt_ns) // _MIN_RTT_SAMPLES
+        if now_ns - self.rtt_period_start_ns > _MIN_RTT_PERIOD_NS:
+            self.rtt_period_start_ns = now_ns
+            self.min_rtt_ns = self.period_min_rtt_ns or elapsed_ns
+            self.period_min_rtt_ns = elapsed_ns
+        self.period_min_rtt_ns = min(self.period_min_rtt_ns, elapsed_ns)
+        self.min_rtt_ns = min(self.min_rtt_ns, elapsed_ns)
 
         if not self.srtt_ns:
             self.srtt_ns = elapsed_ns
@@ -198,11 +203,11 @@ class PeerRecord:
             self.srtt_ns += (elapsed_ns - self.srtt_ns) // 8
         self.latency_ns = self.srtt_ns // 2
 
-    def refresh_rtt(self, elapsed_ns: int) -> None:
+    def refresh_rtt(self, elapsed_ns: int, now_ns: int) -> None:
         """Updates an estimate that may be old. A faster round trip replaces it."""
         if elapsed_ns < self.srtt_ns:
             self.srtt_ns = elapsed_ns
-        self.record_rtt(elapsed_ns)
+        self.record_rtt(elapsed_ns, now_ns)
 
     def halve_rtt(self, now_ns: int) -> None:
         """Halves the round-trip estimate, at most once per second.

@@ -113,7 +113,7 @@ class SpeedProbes:
             return False
 
         del self._open_probes[reply.number]
-        peer.refresh_rtt(now_ns - probe.sent_ns)
+        peer.refresh_rtt(now_ns - probe.sent_ns, now_ns)
         if reply.cost_ns:
             self._context.costs.learn(peer, probe.group.model, probe.group.items, reply.cost_ns)
         return True

@@ -30,6 +30,7 @@ from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
 from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
+from edgesdk.balance.standing_queue import has_spare_time
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 # The used shares of the control traffic budget from which a group is offered to only one peer at a
@@ -148,13 +149,8 @@ class OffloadRouter:
         ):
             return False
 
-        def result_time_ns(peer: PeerRecord) -> int:
-            # Assume no new work since the peer's last report. Its reply will correct that.
-            backlog_ns = peer.backlog_ns - (now_ns - peer.last_message_ns)
-            return self._result_time_ns(group, peer, backlog_ns, now_ns)
-
-        peer = min(self._selector.candidates(group, now_ns), key=result_time_ns, default=None)
-        if peer is None or result_time_ns(peer) + 2 * peer.latency_ns >= local_end_ns:
+        peer = self._earlier_idle_peer(group, local_end_ns, now_ns)
+        if peer is None:
             return False
 
         self._pending[group.id] = pending
@@ -162,6 +158,23 @@ class OffloadRouter:
         self._send_queue.charge(pending)
         self._send_offers(pending, [peer], now_ns)
         return True
+
+    def _earlier_idle_peer(
+        self, group: FrameGroup, local_end_ns: int, now_ns: int
+    ) -> PeerRecord | None:
+        """Returns the least busy of the idle peers that should finish before *local_end_ns*."""
+        idle_peers = []
+        for peer in self._selector.candidates(group, now_ns):
+            # Assume no new work since the peer's last report. Its reply will correct that.
+            backlog_ns = peer.backlog_ns - (now_ns - peer.last_message_ns)
+            result_ns = self._result_time_ns(group, peer, backlog_ns, now_ns) + 2 * peer.latency_ns
+            if has_spare_time(peer, now_ns) and result_ns < local_end_ns:
+                idle_peers.append(peer)
+
+        def weight(peer: PeerRecord) -> float:
+            return peer.preference * peer.reliability / (1 + peer.calls)
+
+        return max(idle_peers, key=weight, default=None)
 
     def _result_time_ns(
         self, group: FrameGroup, peer: PeerRecord, backlog_ns: int, now_ns: int
@@ -463,7 +476,8 @@ class OffloadRouter:
     def _update_estimates(self, offer: SentOffer, reply: OfferReply, now_ns: int) -> None:
         """Learns the peer's round-trip time, unless this node stalled meanwhile, and its cost."""
         if offer.stall_count == self._context.stall_count:
-            offer.peer.record_rtt(now_ns - offer.sent_ns)
+            offer.peer.record_rtt(now_ns - offer.sent_ns, now_ns)
+            self._congestion.record_round_trip(offer.peer.srtt_ns)
         if reply.cost_ns:
             group = offer.pending.group
             self._context.costs.learn(offer.peer, group.model, group.items, reply.cost_ns)
@@ -569,7 +583,7 @@ class OffloadRouter:
 
         if offer is not None:
             result_ns = self._result_time_ns(group, offer.peer, offer.backlog_ahead_ns, now_ns)
-            if result_ns < local_end_ns:
+            if result_ns < local_end_ns and has_spare_time(offer.peer, now_ns):
                 self._use_reservation(pending, offer, now_ns)
                 return
             self._cancel_reservation(offer.peer, offer.number, now_ns)
@@ -655,8 +669,11 @@ class OffloadRouter:
         """Drops a group in the send queue that has expired, or runs it here if it fits by now."""
         if not pending.is_queued:
             return
-        self._congestion.record_blocked(now_ns)
-        if pending.group.deadline_ns <= now_ns:
+        group = pending.group
+        is_urgent = group.deadline_ns - now_ns < now_ns - group.captured_ns
+        self._congestion.record_blocked(now_ns, is_urgent=is_urgent)
+
+        if group.deadline_ns <= now_ns:
             pending.is_queued = False
             self._drop(pending, now_ns)
         elif self._try_run_pending_locally(pending, now_ns):
@@ -722,7 +739,7 @@ class OffloadRouter:
 
     def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
         self.overload.record_drop(group, now_ns)
-        self._congestion.record_blocked(now_ns)
+        self._congestion.record_blocked(now_ns, is_urgent=True)
         self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
         self._context.actions.append(DropGroup(group, reason))
 

@@ -73,9 +73,10 @@ class LocalExecution:
             deadline_ns=group.deadline_ns,
             now_ns=now_ns,
         )
-        wait_ns = (end_ns or group.deadline_ns) - cost_ns - now_ns
+        earliest_end_ns = end_ns or group.deadline_ns
+        wait_ns = earliest_end_ns - cost_ns - now_ns
         queue = self._queues[local.executor_number(group.model)]
-        return end_ns if queue.should_drain(group, wait_ns) else None
+        return end_ns if queue.should_drain(group, wait_ns, earliest_end_ns) else None
 
     def try_with_headroom(
         self, group: FrameGroup, now_ns: int, *, local_only: bool = False

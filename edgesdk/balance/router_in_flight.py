@@ -19,6 +19,7 @@ from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import CancelGroup, FrameGroup, SendGroup
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import CancelOffer
+from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.balance.router_queue import PendingGroup, SentOffer
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -34,12 +35,13 @@ _MIN_RELIABILITY_TO_BLAME_LINK = 0.6
 _MIN_RESULT_TOLERANCE_NS = 20 * MILLISECOND
 _RESULT_TOLERANCE_ROUND_TRIPS = 3
 _AVOID_OVERDUE_PEER_NS = SECOND
-_MAX_QUEUEING_NS = 180 * MILLISECOND
+_MAX_QUEUEING_NS = 160 * MILLISECOND
 """The window shrinks if a delivery is this much slower than on an idle link. With less, it shrinks
 on a link that just suffices; with more, a full link wastes bytes."""
+_FULL_LINK_QUEUEING_NS = 80 * MILLISECOND
 _SLOW_START_ROUND_TRIPS = 3
 """What TCP needs for a typical frame after a pause, however fast the link is."""
-_MIN_EXTRAPOLATED_SHARE = 0.4
+_MIN_EXTRAPOLATED_SHARE = 0.25
 """A transfer that has come less far may only have waited for the one before it."""
 
 
@@ -154,13 +156,16 @@ class InFlightGroups:
     def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
         """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
         pending = self._pending.get(group_id)
-        if pending is None or pending.peer is None:
+        if pending is None or pending.accepted_offer is None:
             return
         group = pending.group
-        peer = pending.peer
+        peer = pending.accepted_offer.peer
 
         self.served_count += 1
-        peer.record_success(now_ns)
+        if pending.found_slow_ns and group.min_quality == FULL_QUALITY:
+            peer.record_failure(now_ns)  # only a peer with a better link can help
+        else:
+            peer.record_success(now_ns)
         peer.record_cost_ratio(now_ns - pending.accepted_ns, pending.peer_work_ns)
         if group.interactive:
             peer.record_early(pending.expected_end_ns + peer.latency_ns - now_ns)
@@ -171,6 +176,7 @@ class InFlightGroups:
         # After a stall of this node, the results may have waited in its socket.
         if wire_ns is not None and pending.stall_count == self._context.stall_count:
             excess_ns = wire_ns - pending.expected_wire_ns
+            self._check_shared_queue(pending.accepted_offer, wire_ns, now_ns)
         self._remove(pending, excess_ns, now_ns)
 
     def group_failed(self, group_id: int, now_ns: int, own_fault: bool) -> None:
@@ -178,9 +184,10 @@ class InFlightGroups:
         pending = self._pending.get(group_id)
         if pending is None or pending.peer is None:
             return
+        has_lowered_quality = pending.found_slow_ns and pending.group.min_quality < FULL_QUALITY
         if own_fault:
             self._cancel_reservation(pending, now_ns)
-        elif self._was_punctual(pending) and pending.found_slow_ns is None:
+        elif self._was_punctual(pending) and not has_lowered_quality:
             pending.peer.record_failure(now_ns)
         self._remove(pending, None, now_ns)
         self._reroute(pending, now_ns)
@@ -231,6 +238,19 @@ class InFlightGroups:
         quality.record_slow_transfer(
             offer.peer.number, offer.quality, duration_ns / limit_ns, now_ns
         )
+
+    def _check_shared_queue(self, offer: SentOffer, wire_ns: int, now_ns: int) -> None:
+        """Keeps a lowered quality low while offers and results alike meet a queue.
+
+        On a full link, a node whose groups happen to be in time would otherwise raise its quality
+        at the cost of the other nodes' frames.
+        """
+        peer = offer.peer
+        queueing_ns = min(peer.srtt_ns, wire_ns) - peer.min_rtt_ns
+        if offer.quality < FULL_QUALITY and queueing_ns > _FULL_LINK_QUEUEING_NS:
+            overrun = queueing_ns / _FULL_LINK_QUEUEING_NS
+            quality = self._context.congestion.link_classes[peer.link].quality
+            quality.record_slow_transfer(peer.number, offer.quality, overrun, now_ns)
 
     def _set_result_timers(self, pending: PendingGroup, offer: SentOffer) -> None:
         peer = offer.peer
@@ -337,7 +357,8 @@ class InFlightGroups:
         )
         # A queue that also delays the offers is part of the expected time, and would go unnoticed.
         queueing_ns = max(0, peer.srtt_ns - peer.min_rtt_ns)
-        return min(allowed_ns, max(allowed_ns, _MAX_QUEUEING_NS) - queueing_ns)
+        unused_ns = max(allowed_ns, _MAX_QUEUEING_NS) - queueing_ns
+        return max(settings.least_excess_ns, min(allowed_ns, unused_ns))
 
     def _add(self, pending: PendingGroup, offer: SentOffer, now_ns: int) -> None:
         self._pending[pending.group.id] = pending

@@ -305,7 +305,7 @@ class SendQueue:
         congestion = self._context.congestion
         if congestion.is_full(now_ns):
             all_sent_ns = congestion.queue_empty_ns + congestion.offered_transmit_ns
-            due_ns = max(now_ns + MILLISECOND, all_sent_ns - settings.queue_ns)
+            due_ns = max(now_ns + MILLISECOND, all_sent_ns - congestion.max_queue_ns)
         else:
             due_ns = now_ns + settings.defer_ns // 4
 

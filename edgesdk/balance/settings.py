@@ -114,8 +114,8 @@ class Settings:
     """It also falls if a transfer is this much later than expected when the next group is offered,
     because the groups then queue up in the network."""
     queue_ns: int = 60 * MILLISECOND
-    """If this node's transmit queue is longer than this, groups wait for their application's
-    turn."""
+    """If this node's transmit queue is longer than this and an offer's round trip, groups wait
+    for their application's turn."""
     margin_ns: int = 3 * MILLISECOND
     """The safety margin on the arrival time that an offer states for its data."""
     grace_ns: int = 100 * MILLISECOND

@@ -148,27 +148,26 @@ def clients_table(clients_by_node: Mapping[str, Sequence[ClientView]]) -> list[R
 def links_table(members: Sequence[MemberStatus]) -> RenderableType:
     """Renders one row per connection between nodes, with its latency and state.
 
-    The reasons for refused and failed offloads follow below the table.
+    The JPEG quality and the reasons for refused and failed offloads follow below the table.
     """
     table = Table(box=None, header_style="bold", pad_edge=False)
     for name in ("from", "to", "address"):
         table.add_column(name, no_wrap=True)
-    for name in ("round trip", "wire", "JPEG", "sent", "failed"):
+    for name in ("round trip", "wire", "sent", "failed"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("state", no_wrap=True)
 
     explanations = []
     for member in members:
         for link in member.links:
-            if reasons := _reasons(link):
-                explanations.append(Text(f"{member.node} to {link.node}: {reasons}"))
+            if details := _offload_details(link):
+                explanations.append(Text(f"{member.node} to {link.node}: {details}"))
             table.add_row(
                 member.node,
                 link.node,
                 link.address,
                 _ms(link.round_trip_ms),
                 _ms(link.wire_ms),
-                str(link.jpeg_quality or "-"),
                 str(link.sent),
                 str(link.failed),
                 _state(link),
@@ -179,8 +178,8 @@ def links_table(members: Sequence[MemberStatus]) -> RenderableType:
     return Group(table, *explanations)
 
 
-def _reasons(link: LinkStatus) -> str:
-    parts = []
+def _offload_details(link: LinkStatus) -> str:
+    parts = [f"JPEG quality {link.jpeg_quality}"] if link.jpeg_quality else []
     for name, counts in (("refused", link.refusals), ("failed", link.failures)):
         if counts:
             breakdown = ", ".join(f"{reason} {n}" for reason, n in Counter(counts).most_common())

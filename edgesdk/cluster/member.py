@@ -262,7 +262,9 @@ class Member:
             delivered_share=lambda group_id: self.offload_client.delivered_share(group_id),
         )
         self.batcher: FrameBatcher[Request] = FrameBatcher(
-            lambda request, items: self.scheduler.cost_ns(model_key(request.model.digest), items),
+            lambda request, items: self.scheduler.mean_cost_ns(
+                model_key(request.model.digest), items
+            ),
             lambda request: self.balancer.offload_cost_ns(model_key(request.model.digest)),
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from copy import copy
 from typing import Any
 
 from edgesdk.cluster.transport.endpoint import Peer
@@ -60,9 +61,8 @@ class PeerRequests:
         """Connects to *node*, allowing *timeout_s* per chunk. Raises EdgeError."""
         address = self._peer(node).address
         now_s = time.monotonic()
-        pacer, expires_s = self._pacers.get(node, (None, 0.0))
-        if pacer is None or now_s > expires_s:
-            pacer = BulkPacer()
+        last_pacer, expires_s = self._pacers.get(node, (BulkPacer(), 0.0))
+        pacer = copy(last_pacer) if now_s < expires_s else BulkPacer()
         self._pacers[node] = pacer, now_s + _PACER_MEMORY_S
         return self._connect(address, timeout=timeout_s, expected=node, pacer=pacer)
 

@@ -457,9 +457,10 @@ class _Rollout:
             return converted(client.transfer(verb, chunk), int)
 
         if uploads.program.data:
+            report = partial(uploads.progress, f"uploading the program to {node}")
             with self._cluster.connect_for_upload(node, _REQUEST_S) as client:
                 put_chunk = partial(put, client, "deploy.put")
-                upload_program(uploads.program, put_chunk, client.chunk_bytes)
+                upload_program(uploads.program, put_chunk, client.chunk_bytes, report)
 
         if self.survey.inventories[node].pins_models:
             for pin, stream in uploads.models.items():

@@ -95,11 +95,12 @@ def upload_program(
     program: PackedProgram,
     put: Callable[[dict[str, Any]], int],
     chunk_bytes: Callable[[], int] = lambda: CHUNK_BYTES,
+    progress: Callable[[int, int], object] = lambda done, total: None,
 ) -> None:
     """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`.
 
-    *chunk_bytes* returns the size of the next chunk. Raises ProgramError if the node takes nothing
-    of a chunk.
+    *chunk_bytes* returns the size of the next chunk. For a large program, *progress* receives the
+    bytes sent so far and the total. Raises ProgramError if the node takes nothing of a chunk.
     """
     piece = {"sha256": program.sha256, "size": len(program.data)}
     offset = put(piece)
@@ -109,6 +110,8 @@ def upload_program(
         if received == offset:
             raise ProgramError(f"the program's upload stalls at byte {offset}; see the node's log")
         offset = received
+        if len(program.data) > CHUNK_BYTES:
+            progress(offset, len(program.data))
 
 
 def version_of_address(address: str) -> str:

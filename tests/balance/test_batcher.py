@@ -60,6 +60,12 @@ def test_frames_that_are_mostly_offloaded_share_an_offer(period_ms, peer_ms, opt
     assert max(group_sizes(batcher_of(no_gain, peer_ms), times_ms, **options)) == size
 
 
+@pytest.mark.parametrize(("local_ms", "size"), [(200, 1), (900, 3), (0, 3)])
+def test_groups_for_peers_stay_small_enough_for_a_local_device_that_helps(local_ms, size):
+    batcher = batcher_of(lambda frame, items: local_ms * MS * items, peer_ms=25)
+    assert max(group_sizes(batcher, range(0, 3000, 100))) == size
+
+
 @pytest.mark.parametrize("left_ms", [-50, 100, 150])
 def test_a_short_deadline_leaves_no_time_to_wait(left_ms):
     for batcher in (batcher_of(batch_gain), batcher_of(no_gain, 5)):

@@ -260,15 +260,15 @@ def test_a_link_estimate_from_one_silent_peer_fades():
     assert not congestion.link_classes[0].is_slow(3 * SECOND)
 
 
-def test_late_promises_of_several_peers_are_the_links_and_do_not_fade_at_once():
+def test_late_promises_of_several_peers_are_the_links_and_fade_so_that_it_is_tried_again():
     congestion = late_promises_of(2, 3, 4)
-    learnt = congestion.link_classes[0].excess_ns
-    congestion.decay(4 * SECOND)
-    assert congestion.link_classes[0].excess_ns == learnt > 300 * MILLISECOND
+    link = congestion.link_classes[0]
+    learnt = link.excess_ns
+    congestion.decay(3 * SECOND)
+    assert link.is_slow(3 * SECOND)
+    assert link.excess_ns == learnt > 300 * MILLISECOND
     congestion.decay(10 * SECOND)
-    assert congestion.link_classes[0].excess_ns <= learnt / 4, "the link may have recovered"
-    congestion.decay(120 * SECOND)
-    assert congestion.link_classes[0].excess_ns < MILLISECOND
+    assert link.excess_ns < 10 * MILLISECOND
 
 
 def test_a_link_estimate_confirmed_by_results_fades_slowly():

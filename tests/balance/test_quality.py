@@ -91,3 +91,23 @@ def test_overdue_results_are_awaited_after_a_slow_transfer_but_not_a_stuck_one(
 
     net.run(net.now + 200 * MILLISECOND)
     assert len(net.of(CancelGroup)) == 1, "the deadline ends the wait"
+
+
+@pytest.mark.parametrize(("min_quality", "reliability"), [(LOWEST_QUALITY, 1), (FULL_QUALITY, 0.5)])
+def test_a_slow_transfer_counts_against_the_peer_if_the_quality_is_fixed(min_quality, reliability):
+    net = a_net(peers=1)
+    net.delivered_share = 0.9
+    net.place(1, later(net, min_quality=min_quality))
+    net.run(net.now + 450 * MILLISECOND)
+    net.balancers[1].group_finished(1, net.now, wire_ns=400 * MILLISECOND)
+    assert net.balancers[1].peers()[2].reliability == reliability
+
+
+def test_a_path_that_has_become_longer_does_not_count_as_congested():
+    net = a_net(peers=1)
+    net.delivers = True
+    net.latency_ns = 150 * MILLISECOND
+    for number in range(150):
+        net.place(1, later(net, number, items=1, deadline_ns=net.now + 2 * SECOND))
+        net.run(net.now + 100 * MILLISECOND)
+    assert {sent.group.id for sent in net.of(SendGroup)} >= set(range(100, 140))

@@ -83,5 +83,5 @@ def test_a_stream_that_is_less_exact_is_named_with_its_rung() -> None:
 def test_a_link_shows_the_jpeg_quality_in_use():
     peer = {"node": "yard", "number": 3, "address": "10.0.0.6:7440", "site": "", "version": ""}
     link = LinkStatus(**peer, certificate_expires="", watched=True, suspect=False, jpeg_quality=70)
-    header, row = shown(80, links_table([replace(member("hall"), links=[link])])).splitlines()
-    assert row[header.index("JPEG") :].split()[0] == "70"
+    text = shown(80, links_table([replace(member("hall"), links=[link])]))
+    assert "hall to yard: JPEG quality 70" in text

@@ -8,10 +8,11 @@ from edgesdk.balance import SendGroup
 from edgesdk.balance.quality import relative_size
 from edgesdk.balance.standing_queue import StandingQueue
 from edgesdk.sim.balancer_policy import BalancerPolicy
-from edgesdk.sim.report import figures
+from edgesdk.sim.report import figures, run_balancer
 from edgesdk.sim.simulation import Simulation
 from edgesdk.sim.workload import GroupArrival, case, draw, service_times
-from edgesdk.support.time_units import SECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
+from tests.balance.nodes import Machine, a_group
 
 FRAME_BYTES = 50_000
 
@@ -61,7 +62,7 @@ def qualities(simulation, since_s=0):
 
 
 @pytest.mark.parametrize(
-    ("fps", "mbit", "deadline_ms"), [(25, 12, 400), (25, 8, 2000), (11, 2, 2000)]
+    ("fps", "mbit", "deadline_ms"), [(25, 12, 400), (25, 8, 2000), (12, 2, 2000)]
 )
 def test_a_link_that_suffices_carries_every_frame_at_full_quality(fps, mbit, deadline_ms):
     outcome, simulation = simulate(steady(fps, 8), {0: mbit}, deadline_ms=deadline_ms)
@@ -108,6 +109,30 @@ def test_idle_peers_make_a_burst_earlier_for_few_more_bytes(cameras, overlap, mo
 def test_a_drained_queue_stays_short():
     outcome, _ = simulate(steady(25, 8), {0: 12}, deadline_ms=2000, warm_up_s=4)
     assert outcome.latency_p99_ms < 400
+
+
+def test_a_burst_is_drained_also_if_it_begins_while_the_device_works_for_peers():
+    queue = StandingQueue(Machine({5: 100 * MILLISECOND}))
+
+    def should_drain(captured_ms, wait_ms):
+        captured_ns = captured_ms * MILLISECOND
+        group = a_group(items=1, captured_ns=captured_ns, deadline_ns=captured_ns + 2 * SECOND)
+        wait_ns = wait_ms * MILLISECOND
+        return queue.should_drain(group, wait_ns, captured_ns + wait_ns + 100 * MILLISECOND)
+
+    assert not any(should_drain(captured_ms, 300) for captured_ms in range(0, 5000, 1000))
+    for frame in range(25):
+        should_drain(5000 + 40 * frame, 300 + 40 * frame)
+    assert should_drain(6000, 300)
+
+
+def test_busy_cameras_do_not_drain_into_each_other(monkeypatch):
+    workload = draw(case("site", nodes=4, senders=3, cameras=1, device_ms=100, duration_s=20))
+    drained = run_balancer(workload)
+    monkeypatch.setattr(StandingQueue, "should_drain", lambda *_: False)
+    standing = run_balancer(workload)
+    assert drained.latency_p50_ms < 0.8 * standing.latency_p50_ms
+    assert drained.data_bytes <= 1.15 * standing.data_bytes
 
 
 @pytest.mark.parametrize(

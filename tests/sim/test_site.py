@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from edgesdk.balance.admission import AdmissionControl
 from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.errors import UsageError
 from edgesdk.sim.balancer_policy import BalancerPolicy
@@ -61,7 +62,10 @@ def test_every_node_adds_its_capacity(cell):
 
 
 @pytest.mark.slow
-def test_calls_that_wait_for_a_connection_outlive_their_reservations():
+def test_calls_that_wait_for_a_connection_outlive_their_reservations(monkeypatch):
+    assert not Site(UnannouncedLimit, load=1.3, calls=4).failures["token"], "they get new ones"
+
+    monkeypatch.setattr(AdmissionControl, "_renew", lambda *_: None)
     site = Site(UnannouncedLimit, load=1.3, calls=4)
     assert site.failures["token"] > 0.1 * site.calls
     assert site.used < Site(load=1.3, calls=4).used - 0.03

@@ -275,9 +275,11 @@ class ModelSync:
         """
         reference = reference.removeprefix("sha256:").lower()
         failures: list[str] = []
+        # Another transfer may take minutes, and may be of this very model.
+        if local_card := self._complete_card(reference):
+            return local_card
         with self._fetching:
-            local_card = _known_card(self._registry.cards(), reference)
-            if local_card is not None and all(map(local_card.is_present, local_card.variants)):
+            if local_card := self._complete_card(reference):
                 return local_card
             for holder in holders:
                 log.debug("requesting from %s the model %s", holder.node_id, reference)
@@ -288,6 +290,10 @@ class ModelSync:
                     failures.append(f"{holder.node_id}: {error}")
         reason = "; ".join(failures) or "no known peer has it"
         raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {reason}")
+
+    def _complete_card(self, reference: str) -> ModelCard | None:
+        card = _known_card(self._registry.cards(), reference)
+        return card if card is not None and all(map(card.is_present, card.variants)) else None
 
     def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
         peers_folder = self._registry.cache / "models" / "peers"
@@ -462,7 +468,7 @@ def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
 
 
 def _begins_piece(offset: int, length: int) -> bool:
-    """Returns whether a chunk holds the first byte of a *piece*, which has CHUNK_BYTES.
+    """Returns whether a chunk holds the first byte of a piece, which has CHUNK_BYTES.
 
     CPU time is rationed by the piece, because the size of a chunk depends on the link.
     """

@@ -376,7 +376,7 @@ class OffloadClient:
             return
 
         size = sum(map(len, parts))
-        self._update_size_estimate(outgoing, size / relative_size(action.quality))
+        self._update_size_estimate(outgoing, size, action.quality)
         if outgoing.current_send is not action or not self._events.ready(group.id):
             return
 
@@ -401,9 +401,11 @@ class OffloadClient:
         if outgoing.current_send is not action:
             call.cancel()
 
-    def _update_size_estimate(self, outgoing: _OutgoingGroup, size: float) -> None:
-        """Adds a group of *size* bytes at full quality to the moving average per image."""
-        bytes_per_item = size / outgoing.group.items
+    def _update_size_estimate(self, outgoing: _OutgoingGroup, size: int, quality: int) -> None:
+        """Adds a group of *size* bytes at *quality* to the moving average per image."""
+        # A mere extrapolation beyond the limit would stop the sends that could correct it.
+        full_size = max(size, min(size / relative_size(quality), MAX_GROUP_BYTES // 2))
+        bytes_per_item = full_size / outgoing.group.items
         key = outgoing.group.model, outgoing.exact
         self._sizes[key] = 0.8 * self._sizes.get(key, bytes_per_item) + 0.2 * bytes_per_item
 

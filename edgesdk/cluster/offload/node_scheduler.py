@@ -190,6 +190,10 @@ class NodeScheduler(LocalScheduler):
         entry = self._models.get(model)
         return 0 if entry is None else entry.executor.cost_ns(entry.model, items)
 
+    def mean_cost_ns(self, model: int, items: int) -> int:
+        entry = self._models.get(model)
+        return 0 if entry is None else entry.executor.mean_cost_ns(entry.model, items)
+
     def measure(self, model: int, now_ns: int) -> None:
         entry = self._models.get(model)
         if entry is not None:

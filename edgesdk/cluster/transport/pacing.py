@@ -18,7 +18,8 @@ _MAX_PAUSE_S = 2.0
 
 _MAX_DELAY_S = 0.008
 # A link with a long round trip has jitter too, and is idle for that long between two chunks.
-_DELAY_PER_ROUND_TRIP = 2.0
+_DELAY_PER_ROUND_TRIP = 3.5
+_FASTEST_DRIFT = 0.001  # seconds per second, so that a path that has become longer is accepted
 # A request also waits for two CPUs, so TCP must confirm that a short delay is the network's. It
 # cannot do so behind the local end of a tunnel.
 _MIN_QUEUE_S = 0.002
@@ -31,10 +32,7 @@ _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of linux/tcp.
 
 
 class BulkPacer:
-    """Holds the size of the next chunk, and the pause before it. Pure.
-
-    Transfers to one node may share it: a race loses at most one observation.
-    """
+    """Holds the size of the next chunk, and the pause before it. Pure, and not thread-safe."""
 
     def __init__(self) -> None:
         self.chunk_bytes = _MIN_CHUNK_BYTES
@@ -42,13 +40,14 @@ class BulkPacer:
         self._fastest_s = math.inf
         self._delayed_s = 0.0
 
-    def observe(self, request_s: float, queue_s: float, round_trip_s: float = 0.0) -> None:
-        """Adapts to a chunk that took *request_s*. :func:`network_delays` gives the other times."""
+    def observe(self, request_s: float, queue_s: float) -> None:
+        """Adapts to a chunk that took *request_s* and met a :func:`queueing_delay` of *queue_s*."""
         self._fastest_s = min(self._fastest_s, request_s)
         delay_s = request_s - self._fastest_s
         max_delay_s = _MAX_UNCONFIRMED_DELAY_S
         if queue_s > _MIN_QUEUE_S:
-            max_delay_s = min(max_delay_s, _MAX_DELAY_S + _DELAY_PER_ROUND_TRIP * round_trip_s)
+            jitter_s = _DELAY_PER_ROUND_TRIP * (self._fastest_s - _MIN_QUEUE_S)
+            max_delay_s = min(max_delay_s, max(_MAX_DELAY_S, jitter_s))
 
         self.pause_s = 0.0
         if delay_s <= max_delay_s:
@@ -64,17 +63,15 @@ class BulkPacer:
             self.chunk_bytes = max(_MIN_CHUNK_BYTES, self.chunk_bytes // 2)
         else:
             self.pause_s = min(_MAX_PAUSE_S, _PAUSE_FACTOR * delay_s)
+            self._fastest_s += request_s * _FASTEST_DRIFT
 
 
-def network_delays(sock: socket.socket) -> tuple[float, float]:
-    """Returns the queueing delay of a TCP socket and its shortest round-trip time, in seconds.
-
-    Both are 0 if the kernel has not measured them.
-    """
+def queueing_delay(sock: socket.socket) -> float:
+    """Returns by how many seconds the round-trip time of a TCP socket exceeds its minimum; 0 if the
+    kernel does not report that."""
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         smoothed_us, minimum_us = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
-        return 0.0, 0.0
-    minimum_us = min(minimum_us, smoothed_us)
-    return (smoothed_us - minimum_us) / 1e6, minimum_us / 1e6
+        return 0.0
+    return float(max(0, smoothed_us - minimum_us) / 1e6)

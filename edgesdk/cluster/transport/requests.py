@@ -18,7 +18,7 @@ from edgesdk.cluster.transport.connection import (
     explained,
 )
 from edgesdk.cluster.transport.framing import NO_TOKEN, CallHeader, pack_frame, read_answer
-from edgesdk.cluster.transport.pacing import BulkPacer, network_delays
+from edgesdk.cluster.transport.pacing import BulkPacer, queueing_delay
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
 from edgesdk.support.node_requests import Send
@@ -128,7 +128,7 @@ class BulkClient(NodeClient):
         # A file's last chunk is shorter, and nodes up to 0.7 ignore the size that was asked for.
         if chunk_bytes // 2 <= self._last_payload_bytes <= 2 * chunk_bytes:
             request_s = time.monotonic() - started_s
-            self._pacer.observe(request_s, *network_delays(self._connection.sock))
+            self._pacer.observe(request_s, queueing_delay(self._connection.sock))
         return answer
 
 

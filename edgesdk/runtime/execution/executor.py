@@ -347,6 +347,14 @@ class Executor:
             sizes = batch_sizes(items, model.max_batch)
             return sum(self._models.cost_upper(model, size) for size in sizes)
 
+    def mean_cost_ns(self, model: Runnable, items: int) -> int:
+        """Returns the mean time for *items* on an idle device; 0 for an unknown model."""
+        with self._lock:
+            if model not in self._models:
+                return 0
+            sizes = batch_sizes(items, model.max_batch)
+            return sum(self._models.cost_mean(model, size) for size in sizes)
+
     def rate(self, model: Runnable) -> float:
         """Returns the maximum throughput of *model* in images per second; 0 if it is unknown."""
         with self._lock:

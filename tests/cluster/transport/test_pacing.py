@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from edgesdk.cluster.transport.pacing import MAX_CHUNK_BYTES, BulkPacer, network_delays
+from edgesdk.cluster.transport.pacing import MAX_CHUNK_BYTES, BulkPacer, queueing_delay
 
 
 def simulated_share(pacer, link_mbit, others_s=0.0, is_tunnel=False):
@@ -54,10 +54,10 @@ def test_jitter_is_not_taken_for_congestion(shortest_s, longest_s):
         round_trip_s = dice.triangular(shortest_s, longest_s)
         busy_s += sending_s
         elapsed_s += pacer.pause_s + sending_s + round_trip_s
-        pacer.observe(sending_s + round_trip_s, round_trip_s - shortest_s, shortest_s)
+        pacer.observe(sending_s + round_trip_s, round_trip_s - shortest_s)
     assert busy_s / elapsed_s > 0.15
 
 
 def test_a_socket_without_measurements_has_no_delay():
     with socket.socket() as unconnected, socket.socket(type=socket.SOCK_DGRAM) as udp:
-        assert network_delays(unconnected) == network_delays(udp) == (0, 0)
+        assert queueing_delay(unconnected) == queueing_delay(udp) == 0
