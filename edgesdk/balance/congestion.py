@@ -28,7 +28,9 @@ _MAX_HALVINGS = 64
 _SLOW_LINK_NS = 18 * SECOND
 """If two peers are overdue within this time, their link class counts as slow for as long."""
 _RECENT_NS = 30 * SECOND
-"""Older observations do not count in :meth:`CongestionControl.is_constrained`."""
+"""Older windows do not count in :meth:`CongestionControl.is_constrained`."""
+_LATE_ARRIVAL_MEMORY_NS = 6 * SECOND
+"""Nor do older late arrivals. A busy node gets no more data that could show a recovery."""
 _CONGESTED_NS = 2 * SECOND
 """How long after it has shrunk a full window is blamed on the link."""
 
@@ -164,10 +166,10 @@ class CongestionControl:
 
         This is the case while every recently used link class has a window below *min_window*, or
         most data from peers arrived late. The node then keeps no headroom and loads no models for
-        peers. In radio cells of 16 nodes at 50 Mb/s, goodput was up to 5 points below that of
-        standalone nodes without this rule, and is 1 to 11 points above with it.
+        peers. Without this rule, goodput in radio cells of 16 nodes at 50 Mb/s was up to 5 points
+        below that of standalone nodes.
         """
-        had_late_arrival = now_ns - self._last_late_arrival_ns < _RECENT_NS
+        had_late_arrival = now_ns - self._last_late_arrival_ns < _LATE_ARRIVAL_MEMORY_NS
         if had_late_arrival and self._arrived_share < _MIN_ARRIVED_SHARE:
             return True
 

@@ -21,7 +21,7 @@ _EMPTY_NS = 20 * MILLISECOND
 _GAP_DECAY = 4
 """The longest gap between groups shrinks by the elapsed time divided by this."""
 
-_MAX_SPARE_UTILISATION = 0.85
+_MAX_SPARE_UTILISATION = 0.7
 _MAX_SPARE_BACKLOG_NS = 100 * MILLISECOND
 """Below the target, or two nodes with standing queues would swap their work."""
 

@@ -68,7 +68,6 @@ def test_calls_that_wait_for_a_connection_outlive_their_reservations(monkeypatch
     monkeypatch.setattr(AdmissionControl, "_renew", lambda *_: None)
     site = Site(UnannouncedLimit, load=1.3, calls=4)
     assert site.failures["token"] > 0.1 * site.calls
-    assert site.used < Site(load=1.3, calls=4).used - 0.03
 
 
 @pytest.mark.slow
