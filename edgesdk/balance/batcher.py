@@ -23,6 +23,7 @@ _MAX_OFFLOAD_WAIT_SHARE = 0.25
 _MAX_OFFLOAD_WAIT_NS = 250 * MILLISECOND
 _LOCAL_SPARE_SHARE = 0.55
 """The share of the deadline that a local group leaves for its wait and the router's headroom."""
+_NOTABLE_LOCAL_SHARE = 0.2
 _MAX_STREAMS = 1024
 
 RING_FRAMES = 3
@@ -163,10 +164,10 @@ class FrameBatcher(Generic[Frame]):
         if not item_cost_ns:
             return 1
 
-        # If single frames fit the local device, so must groups. Otherwise it would idle, and the
-        # link would carry its share too.
+        # If the local device helps with single frames, groups must fit it too. Otherwise it would
+        # idle, and the link would carry its share.
         local_cost_ns = partial(self._cost_ns, frame)
-        if 0 < local_cost_ns(1) <= remaining_ns * (1 - _LOCAL_SPARE_SHARE):
+        if self._helps_locally(local_cost_ns(1), remaining_ns):
             max_frames = largest_timely_size(
                 cost_ns=local_cost_ns, most=max_frames, spare=_LOCAL_SPARE_SHARE
             )
@@ -174,6 +175,14 @@ class FrameBatcher(Generic[Frame]):
         # A group that keeps a device for long would make the other cameras' frames late.
         max_frames = min(max_frames, max(1, max_wait_ns // (2 * item_cost_ns)))
         return largest_timely_size(cost_ns=lambda items: items * item_cost_ns, most=max_frames)
+
+    def _helps_locally(self, cost_ns: int, remaining_ns: int) -> bool:
+        """Returns whether a device of *cost_ns* per frame can run a notable share of all frames."""
+        if not 0 < cost_ns <= remaining_ns * (1 - _LOCAL_SPARE_SHARE):
+            return False
+        periods_ns = [stream.period_ns for stream in self._streams.values() if stream.period_ns]
+        load = sum(cost_ns / period_ns for period_ns in periods_ns)
+        return load <= 1 / _NOTABLE_LOCAL_SHARE
 
     def _gains_from_batches(self, frame: Frame) -> bool:
         """Returns whether batches make the frame's model notably cheaper on this node."""

@@ -162,8 +162,8 @@ class InFlightGroups:
         peer = pending.accepted_offer.peer
 
         self.served_count += 1
-        if pending.found_slow_ns and group.min_quality == FULL_QUALITY:
-            peer.record_failure(now_ns)  # only a peer with a better link can help
+        if self._needs_better_link(pending, peer, wire_ns):
+            peer.record_failure(now_ns)
         else:
             peer.record_success(now_ns)
         peer.record_cost_ratio(now_ns - pending.accepted_ns, pending.peer_work_ns)
@@ -238,6 +238,17 @@ class InFlightGroups:
         quality.record_slow_transfer(
             offer.peer.number, offer.quality, duration_ns / limit_ns, now_ns
         )
+
+    def _needs_better_link(
+        self, pending: PendingGroup, peer: PeerRecord, wire_ns: int | None
+    ) -> bool:
+        """Returns whether a group of fixed quality was so slow that it missed its reservation."""
+        is_fixed = pending.group.min_quality == FULL_QUALITY
+        if not is_fixed or pending.found_slow_ns is None or wire_ns is None:
+            return False
+        usual_excess_ns = self._context.congestion.link_classes[peer.link].excess_ns
+        delay_ns = wire_ns - pending.expected_wire_ns - usual_excess_ns
+        return delay_ns > self._context.settings.grace_ns
 
     def _check_shared_queue(self, offer: SentOffer, wire_ns: int, now_ns: int) -> None:
         """Keeps a lowered quality low while offers and results alike meet a queue.

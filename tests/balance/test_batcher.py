@@ -66,6 +66,11 @@ def test_groups_for_peers_stay_small_enough_for_a_local_device_that_helps(local_
     assert max(group_sizes(batcher, range(0, 3000, 100))) == size
 
 
+def test_a_local_device_that_hardly_helps_does_not_limit_the_groups():
+    batcher = batcher_of(lambda frame, items: 300 * MS * items, peer_ms=10)
+    assert max(group_sizes(batcher, range(0, 1000, 40))) == 3
+
+
 @pytest.mark.parametrize("left_ms", [-50, 100, 150])
 def test_a_short_deadline_leaves_no_time_to_wait(left_ms):
     for batcher in (batcher_of(batch_gain), batcher_of(no_gain, 5)):

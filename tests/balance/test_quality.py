@@ -93,9 +93,14 @@ def test_overdue_results_are_awaited_after_a_slow_transfer_but_not_a_stuck_one(
     assert len(net.of(CancelGroup)) == 1, "the deadline ends the wait"
 
 
-@pytest.mark.parametrize(("min_quality", "reliability"), [(LOWEST_QUALITY, 1), (FULL_QUALITY, 0.5)])
-def test_a_slow_transfer_counts_against_the_peer_if_the_quality_is_fixed(min_quality, reliability):
-    net = a_net(peers=1)
+@pytest.mark.parametrize(
+    ("min_quality", "nic_bps", "reliability"),
+    [(LOWEST_QUALITY, 1e8, 1), (FULL_QUALITY, 5e6, 1), (FULL_QUALITY, 1e8, 0.5)],
+)
+def test_an_unexpectedly_slow_transfer_of_fixed_quality_counts_against_the_peer(
+    min_quality, nic_bps, reliability
+):
+    net = a_net(peers=1, nic_bps=nic_bps)
     net.delivered_share = 0.9
     net.place(1, later(net, min_quality=min_quality))
     net.run(net.now + 450 * MILLISECOND)
