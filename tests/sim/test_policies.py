@@ -97,7 +97,7 @@ def test_every_group_ends_once_while_nodes_crash_and_return(name: str, chosen: s
 
 
 @pytest.mark.slow
-def test_the_balancer_recovers_the_groups_of_a_crashed_node(goodputs: dict[str, float]) -> None:
+def test_the_balancer_recovers_the_groups_of_a_crashed_node() -> None:
     workload = draw(case("crash10", nodes=30, seed=5, duration_s=20, crash_at_s=8))
     found = simulate(workload, "balancer")
     after = [moment.goodput for moment in found.timeline if moment.at_s >= 13]
