@@ -6,6 +6,8 @@ GT.TXT has the true boxes of vtest.avi, which is the sequence PETS09-S2L1 of MOT
 enlarged by --scale, and placed in a still frame. The plain loop uses supervision's slicer and the
 ByteTrack of trackers: pip install supervision trackers. Both programs run on one core, and their
 CPU time includes their start and the decoding.
+
+--jpeg replaces the plain loop by runs of watch whose images are compressed as for offloading.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ import sys
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import av
@@ -35,6 +38,7 @@ VIDEO_FPS = 7  # as in MOT15
 RATE = 5
 VERTICAL_LINES = 0.2, 0.35, 0.5, 0.65, 0.8  # in fractions of the video
 HORIZONTAL_LINES = 0.4, 0.5, 0.65
+AS_OFFLOADED = Path(__file__).with_name("as_offloaded.py")
 PLAIN_LOOP = Path(__file__).with_name("sliced_loop.py")
 
 
@@ -82,12 +86,13 @@ def run(*command: object) -> tuple[list[str], float]:
 
 
 def count_with_watch(
-    scene: Path, model: Path, sequence: Sequence, frames: list[int]
+    scene: Path, model: Path, sequence: Sequence, frames: list[int], quality: int = 0
 ) -> tuple[Crossings, float]:
     out = scene.with_suffix(".jsonl")
     lines = {f"line{number}": line for number, line in enumerate(sequence.lines)}
     parameters = [f"--param=lines.{name}={json.dumps(line)}" for name, line in lines.items()]
-    command = [EDGESDK, "run", "edgesdk.programs:watch", *parameters]
+    edgesdk = [sys.executable, AS_OFFLOADED, quality] if quality else [EDGESDK]
+    command = [*edgesdk, "run", "edgesdk.programs:watch", *parameters]
     camera = f"scene=file:{scene}?pace=fast"
     _, cpu_s = run(*command, f"--param=model={model}", "--camera", camera, "--out", out)
 
@@ -112,7 +117,14 @@ def main() -> None:
     for name in ("video", "labels", "model"):
         parser.add_argument(name, type=Path)
     parser.add_argument("--scale", type=float, default=1, help="at most 1.875")
+    parser.add_argument("--jpeg", type=int, nargs="+", metavar="QUALITY")
     arguments = parser.parse_args()
+
+    programs = {"watch": count_with_watch}
+    for quality in arguments.jpeg or ():
+        programs[f"watch, JPEG {quality}"] = partial(count_with_watch, quality=quality)
+    if not arguments.jpeg:
+        programs["plain loop"] = count_with_plain_loop
 
     sequence = placed_sequence(arguments.labels, arguments.scale)
     true = crossings_of(sequence, sorted(sequence.truth.items()))
@@ -123,7 +135,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         images = placed_images(arguments.video, frames, arguments.scale)
         scene = write(Path(folder) / "scene.mp4", images, RATE)
-        for name, count in (("watch", count_with_watch), ("plain loop", count_with_plain_loop)):
+        for name, count in programs.items():
             counted, cpu_s = count(scene, arguments.model.resolve(), sequence, frames)
             sums: Counter[str] = Counter()
             for key in true.keys() | counted.keys():

@@ -168,6 +168,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("clones", type=Path, nargs="?")
     parser.add_argument("--phases", type=int, default=1, help="the number of sampling phases")
     parser.add_argument("--only", nargs="+", default=[], metavar="SCENE")
+    parser.add_argument("--jpeg", type=int, metavar="QUALITY", help="compress as for offloading")
     arguments = parser.parse_args()
 
     if shutil.which("ffmpeg") is None:
@@ -187,6 +188,11 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     arguments = parse_arguments()
+    if arguments.jpeg:
+        from as_offloaded import compress_inputs
+
+        compress_inputs(arguments.jpeg)
+
     scenes = read_scenes(arguments.folder)
     model = arguments.model.resolve()
     totals: dict[str, Counter[str]] = defaultdict(Counter)
