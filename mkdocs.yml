@@ -76,6 +76,7 @@ nav:
           - operation/cluster-status.md
           - operation/certificates.md
           - operation/load-balancing.md
+          - operation/wifi.md
           - operation/cluster-failures.md
           - operation/shared-cameras.md
           - operation/replace-a-machine.md
