@@ -388,7 +388,10 @@ class OffloadRouter:
         timeout_ns = max(peer.reply_timeout_ns(settings.silence_ns) for peer in peers)
         # The offer and its reply may each wait behind frames, even if the last ones did not.
         network_queue_ns = max(congestion.link_classes[peer.link].excess_ns for peer in peers)
-        timeout_ns += min(2 * network_queue_ns, (group.deadline_ns - now_ns) // 4)
+        remaining_ns = group.deadline_ns - now_ns
+        timeout_ns += min(2 * network_queue_ns, remaining_ns // 4)
+        # After one slow reply the timeout can be seconds, for which later results would wait.
+        timeout_ns = min(timeout_ns, max(settings.silence_ns, remaining_ns))
         pending.call_at(self._context, now_ns + timeout_ns, self._on_reply_timeout)
 
     def _send_offer(

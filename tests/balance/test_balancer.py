@@ -191,6 +191,15 @@ def test_of_two_places_the_better_is_kept_and_the_other_given_back():
     assert net.machines[2].reserved() + net.machines[3].reserved() == 1
 
 
+def test_no_offer_is_awaited_beyond_its_groups_deadline():
+    net = a_net(peers=1)
+    net.balancers[1].peers()[2].rtt_var_ns = SECOND
+    net.frozen.add(2)
+    net.place(1, later(net))
+    net.run(net.now + SECOND)
+    assert net.of(DropGroup, 1)
+
+
 def test_a_silent_peer_is_given_up_and_another_asked():
     net = a_net(peers=2)
     net.frozen.add(2)

@@ -92,7 +92,8 @@ def test_a_partitioned_node_works_alone_and_rejoins(
 ) -> None:
     lan.cut(1)
     try:
-        wait_for(lambda: where(busy.records()[-45:]).keys() == {"busy"}, "busy is alone")
+        # Its peers have kept its queue short, so the first frames still find room there.
+        wait_for(lambda: where(busy.records()[-75:]).keys() == {"busy"}, "busy is alone")
         # The accelerator does half of what the camera sees.
         assert goodput(busy.records()[-45:]) < 0.8
     finally:
