@@ -58,6 +58,7 @@ _MAX_MODELS = 1024
 _CHUNKS_PER_SECOND = 8.0
 
 _PEER_TIMEOUT_S = 5.0
+_CHUNK_TIMEOUT_S = 15.0  # a brief outage of the Wi-Fi must not restart a transfer of minutes
 _PAUSE_S = 0.2
 _BUSY_HOLDER_WAIT_S = 60.0  # how long a holder may defer one chunk
 # The maximum age of the list of shared models: normally, and when a requested model is not in it.
@@ -317,7 +318,7 @@ class ModelSync:
         size = 0
         deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
         client = self._connect(
-            holder.address, timeout=_PEER_TIMEOUT_S, expected=holder.node_id, cancel=cancel
+            holder.address, timeout=_CHUNK_TIMEOUT_S, expected=holder.node_id, cancel=cancel
         )
         with client, path.open("wb") as file:
             while True:
