@@ -11,7 +11,6 @@ from typing import Any, Literal
 
 from edgesdk.cluster.transport.framing import CallAnswer, CallHeader, pack_frame
 from edgesdk.cluster.transport.group_format import GroupHeader
-from edgesdk.cluster.transport.stream import CallStream
 
 log = logging.getLogger(__name__)
 
@@ -86,8 +85,8 @@ class GroupCall:
         self.has_ended = False
         self.sent = False
         self._was_held_up = False
-        self._stream: CallStream | None = None
-        self._end_offset = 0  # of its data in that stream
+        self._end_offset = 0
+        self._acknowledged_bytes: Callable[[], int] | None = None
         self._parts: Sequence[bytes] = parts
         self._done: Callable[[Reply | CallFailure], None] | None = done
         self._cancelled = cancelled
@@ -122,10 +121,13 @@ class GroupCall:
         header = CallHeader("group", self.header)
         return pack_frame(self.deadline_ns - now_ns, self.token, header, parts)
 
-    def written_to(self, stream: CallStream) -> None:
-        """Notes that the call's frame is the last one that was written to *stream*."""
-        self._end_offset = stream.written_bytes
-        self._stream = stream
+    def written(self, end_offset: int, acknowledged_bytes: Callable[[], int]) -> None:
+        """Notes that the call's frame ends at *end_offset* of its connection's bytes.
+
+        *acknowledged_bytes* returns how many of those have reached the peer.
+        """
+        self._end_offset = end_offset
+        self._acknowledged_bytes = acknowledged_bytes
 
     def delivered_share(self) -> float:
         """Returns the share of the data that has reached the peer's machine.
@@ -133,9 +135,9 @@ class GroupCall:
         A call that is not written yet gives 1: it waits for a connection, which says nothing about
         the link's rate, or behind another call that shows the delay.
         """
-        if self._stream is None:
+        if self._acknowledged_bytes is None:
             return 1.0
-        missing_bytes = self._end_offset - self._stream.acknowledged_bytes()
+        missing_bytes = self._end_offset - self._acknowledged_bytes()
         if missing_bytes <= _DELAYED_ACK_BYTES:
             return 1.0
         return max(0.0, 1.0 - missing_bytes / self.payload_bytes)

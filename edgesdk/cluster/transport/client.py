@@ -304,7 +304,7 @@ class CallClient:
                     self._counts["bytes"] += call.payload_bytes
                     if not link.stream.write(frame):
                         self._loop.post(self._watch_writes, link)
-                    call.written_to(link.stream)
+                    call.written(link.stream.written_bytes, link.stream.acknowledged_bytes)
 
         is_serial = bool(peer.links) and peer.links[0].capacity == 1
         max_connections = _SERIAL_CONNECTIONS if is_serial else 1
