@@ -191,7 +191,9 @@ int offload_run(const struct offload *offload, struct capture *capture, unsigned
         fprintf(stderr, "camera: cannot submit a frame: %s; check the model's name and the size\n",
                 edge_strerror(error));
     edge_client_uplink uplink;
-    if (edge_client_get_uplink(client, &uplink) == 0 && uplink.unsent > 0)
+    /* A brief stall leaves a frame unsent even on a fast uplink. */
+    if (edge_client_get_uplink(client, &uplink) == 0 && uplink.unsent > 0 &&
+        uplink.frames_per_second < (float)rate)
         fprintf(stderr, "camera: the uplink sustains %.1f frames per second: lower -r or -s\n",
                 uplink.frames_per_second);
     printf("frames=%" PRIu64 " analysed=%" PRIu64 " skipped=%" PRIu64, number, analysed,
