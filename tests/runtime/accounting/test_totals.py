@@ -16,6 +16,7 @@ from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore, saved_totals
 from edgesdk.runtime.pipeline.operator_state import export_states, states_of
+from edgesdk.support.time_units import MILLISECOND
 from tests.waiting import PATIENCE, wait_for
 
 APPLICATION = """
@@ -78,24 +79,28 @@ class Yard:
         if self.node is not None:
             self.node.stop()
 
-    def show_unseen(self, *positions, fails=False):
+    def show_unseen(self, *positions, fails=False, captured=None):
         image = np.zeros((160, 256, 3), np.uint8)
         cars = [*self.parked, *positions]
         image[: len(cars), 0, 0] = cars
         image[0, 1, 0] = fails
-        now = time.monotonic_ns(), time.time_ns()
+        now = captured or (time.monotonic_ns(), time.time_ns())
         return self.writer.publish(image, FrameProperties(256, 160, PixelFormat.BGR, 768, *now))
 
-    def show(self, *positions, fails=False):
-        sequence = self.show_unseen(*positions, fails=fails)
+    def show(self, *positions, **options):
+        sequence = self.show_unseen(*positions, **options)
         apps = len(self.node.plan.applications)
         wait_for(lambda: [r.sequence for r in self.records[-apps:]] == [sequence] * apps)
 
     def drive_through(self, failing_x=None):
         for _ in range(5):
             self.show()
-        for x in range(70, 160, 10):
-            self.show(x, fails=x == failing_x)
+
+        # Even steps need even capture times, or a stall of the test would look like a sudden stop.
+        start = time.monotonic_ns(), time.time_ns()
+        for step, x in enumerate(range(70, 160, 10)):
+            captured = [clock_ns + step * MILLISECOND for clock_ns in start]
+            self.show(x, fails=x == failing_x, captured=captured)
 
     def totals(self, app="yard"):
         outputs = next(r.outputs for r in reversed(self.records) if r.app == app)
