@@ -295,6 +295,21 @@ class BalancerContext:
         if share > _NEGLIGIBLE_OFFLOADED_SHARE and len(self.offloaded_shares) < _MAX_MODELS:
             self.offloaded_shares[model] = share
 
+    def quote_locally(
+        self, group: FrameGroup, deadline_ns: int, now_ns: int
+    ) -> tuple[int, int | None]:
+        """Returns the cost of *group* on this node, and when it would end if it were queued now.
+
+        The end is None if it misses *deadline_ns*. Without the model, the cost is also 0.
+        """
+        cost_ns = self.local.cost_ns(group.model, group.items)
+        if not cost_ns:
+            return 0, None
+        end_ns = self.local.quote(
+            group.model, group.items, release_ns=now_ns, deadline_ns=deadline_ns, now_ns=now_ns
+        )
+        return cost_ns, end_ns
+
     def max_transfer_ns(self, group: FrameGroup, peer: PeerRecord) -> int:
         """Returns how long the data of *group* may take to *peer*, in view of its deadline."""
         cost_ns = self.costs.estimate_ns(peer, (group.model, group.items))

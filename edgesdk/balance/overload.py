@@ -4,6 +4,8 @@ A model is overloaded for a while after one of its groups was dropped. The newes
 *stream* (one camera's frames for one operator) then waits here until a device has capacity, and is
 displaced by the next frame. The streams take turns, and applications share by weight. A frame is
 always waiting, so no device idles, and there is no rate to estimate.
+
+Interactive clients have no streams. :class:`ClientShares` shares the capacity among them.
 """
 
 from __future__ import annotations
@@ -11,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from edgesdk.balance.context import BalancerContext
+from edgesdk.balance.context import BalancerContext, DecayingRate
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import NEVER_NS, PeerRecord
-from edgesdk.support.time_units import MILLISECOND
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _POLL_NS = 20 * MILLISECOND
 """The interval between checks for capacity. No event reports that a device has ended other work."""
@@ -26,6 +28,11 @@ _ONE_WAY_TRIPS = 4
 _MAX_MODELS = 1024
 _MAX_IDLE_STREAMS = 1024
 _NO_CAPACITY_NS = 1 << 62
+
+_MAX_CLIENTS = 1024
+_OVERSERVED_RATIO = 1.1
+"""A client is ahead if it is served this many times as much as one that has lost a group."""
+_RECENT_LOSS_NS = SECOND
 
 
 @dataclass(eq=False, slots=True)
@@ -203,17 +210,7 @@ class OverloadQueue:
 
     def _local_end_ns(self, group: FrameGroup, allowed_ns: int, now_ns: int) -> int | None:
         """Returns when this node would finish *group*, or None if it has no capacity for it."""
-        local = self._context.local
-        cost_ns = local.cost_ns(group.model, group.items)
-        if not cost_ns:
-            return None
-        end_ns = local.quote(
-            group.model,
-            group.items,
-            release_ns=now_ns,
-            deadline_ns=now_ns + allowed_ns,
-            now_ns=now_ns,
-        )
+        cost_ns, end_ns = self._context.quote_locally(group, now_ns + allowed_ns, now_ns)
         if end_ns is None:
             return None
 
@@ -255,3 +252,50 @@ class OverloadQueue:
         target_ns = int(allowed_ns * self._context.settings.overload_backlog)
         limit_ns = allowed_ns - _SPARE_COSTS * cost_ns
         return max(min(target_ns, limit_ns), _POLL_NS)
+
+
+class ClientShares:
+    """Tracks which interactive clients received more than their share during overload.
+
+    A client is identified by the ``app`` of its groups.
+
+    Interactive clients send requests at fixed intervals. With saturated accelerators, the same
+    clients would always be served and others never: at 1.5 times capacity, one client got half of
+    the mean rate and another 1.5 times the mean.
+    """
+
+    def __init__(self) -> None:
+        self._served_rates: dict[int, DecayingRate] = {}
+        """The served groups per unit of weight, by client."""
+        self._last_loss_ns_by_client: dict[int, int] = {}
+        self._last_loss_ns = 0
+
+    def record(self, group: FrameGroup, served: bool, now_ns: int) -> None:
+        """Records that *group* was *served*, or else dropped."""
+        if served:
+            if len(self._served_rates) >= _MAX_CLIENTS:
+                self._served_rates.clear()
+            self._served_rates.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
+            return
+
+        if len(self._last_loss_ns_by_client) >= _MAX_CLIENTS:
+            self._last_loss_ns_by_client.clear()
+        if now_ns - self._last_loss_ns > _RECENT_LOSS_NS:
+            self._served_rates.clear()  # service before the overload was at no client's expense
+        self._last_loss_ns_by_client[group.app] = now_ns
+        self._last_loss_ns = now_ns
+
+    def is_ahead(self, app: int, now_ns: int) -> bool:
+        """Returns whether another client that recently lost a group was served less than *app*."""
+        rates_of_losers = [
+            self._served_rate(client, now_ns)
+            for client, loss_ns in self._last_loss_ns_by_client.items()
+            if client != app and now_ns - loss_ns < _RECENT_LOSS_NS
+        ]
+        if not rates_of_losers:
+            return False
+        return self._served_rate(app, now_ns) > _OVERSERVED_RATIO * min(rates_of_losers)
+
+    def _served_rate(self, app: int, now_ns: int) -> float:
+        rate = self._served_rates.get(app)
+        return 0.0 if rate is None else rate.recent_per_second(now_ns)

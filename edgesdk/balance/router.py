@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from edgesdk.balance.context import BalancerContext, DecayingRate
+from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import DropGroup, FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import (
@@ -25,7 +25,7 @@ from edgesdk.balance.messages import (
     Offer,
     OfferReply,
 )
-from edgesdk.balance.overload import OverloadQueue
+from edgesdk.balance.overload import ClientShares, OverloadQueue
 from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
@@ -47,11 +47,6 @@ _ONE_WAY_TRIPS_TO_ARRIVAL = 3
 """The offer, the reply and the data each cross the link once."""
 _LATE_REPLY_NS = SECOND
 """How long an offer is remembered after its timeout, so that a late reply is recognized."""
-
-_MAX_CLIENTS = 1024
-_OVERSERVED_RATIO = 1.1
-"""A client is ahead if it is served this many times as much as one that has lost a group."""
-_RECENT_LOSS_NS = SECOND
 
 
 class OffloadRouter:
@@ -221,17 +216,7 @@ class OffloadRouter:
 
     def _ends_first_locally(self, group: FrameGroup, now_ns: int) -> bool:
         """Returns whether this node would finish *group* before any peer could."""
-        local = self._context.local
-        cost_ns = local.cost_ns(group.model, group.items)
-        if not cost_ns:
-            return False
-        local_end_ns = local.quote(
-            group.model,
-            group.items,
-            release_ns=now_ns,
-            deadline_ns=group.deadline_ns,
-            now_ns=now_ns,
-        )
+        cost_ns, local_end_ns = self._context.quote_locally(group, group.deadline_ns, now_ns)
         if local_end_ns is None:
             return False
 
@@ -745,50 +730,3 @@ class OffloadRouter:
         self._congestion.record_blocked(now_ns, is_urgent=True)
         self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
         self._context.actions.append(DropGroup(group, reason))
-
-
-class ClientShares:
-    """Tracks which interactive clients received more than their share during overload.
-
-    A client is identified by the ``app`` of its groups.
-
-    Interactive clients send requests at fixed intervals. With saturated accelerators, the same
-    clients would always be served and others never: at 1.5 times capacity, one client got half of
-    the mean rate and another 1.5 times the mean.
-    """
-
-    def __init__(self) -> None:
-        self._served_rates: dict[int, DecayingRate] = {}
-        """The served groups per unit of weight, by client."""
-        self._last_loss_ns_by_client: dict[int, int] = {}
-        self._last_loss_ns = 0
-
-    def record(self, group: FrameGroup, served: bool, now_ns: int) -> None:
-        """Records that *group* was *served*, or else dropped."""
-        if served:
-            if len(self._served_rates) >= _MAX_CLIENTS:
-                self._served_rates.clear()
-            self._served_rates.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
-            return
-
-        if len(self._last_loss_ns_by_client) >= _MAX_CLIENTS:
-            self._last_loss_ns_by_client.clear()
-        if now_ns - self._last_loss_ns > _RECENT_LOSS_NS:
-            self._served_rates.clear()  # service before the overload was at no client's expense
-        self._last_loss_ns_by_client[group.app] = now_ns
-        self._last_loss_ns = now_ns
-
-    def is_ahead(self, app: int, now_ns: int) -> bool:
-        """Returns whether another client that recently lost a group was served less than *app*."""
-        rates_of_losers = [
-            self._served_rate(client, now_ns)
-            for client, loss_ns in self._last_loss_ns_by_client.items()
-            if client != app and now_ns - loss_ns < _RECENT_LOSS_NS
-        ]
-        if not rates_of_losers:
-            return False
-        return self._served_rate(app, now_ns) > _OVERSERVED_RATIO * min(rates_of_losers)
-
-    def _served_rate(self, app: int, now_ns: int) -> float:
-        rate = self._served_rates.get(app)
-        return 0.0 if rate is None else rate.recent_per_second(now_ns)

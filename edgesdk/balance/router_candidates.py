@@ -62,20 +62,12 @@ class LocalExecution:
 
     def end_behind_standing_queue(self, group: FrameGroup, now_ns: int) -> int | None:
         """Returns when a new *group* would end here, if it should help to drain the queue."""
-        local = self._context.local
-        cost_ns = local.cost_ns(group.model, group.items)
+        cost_ns, end_ns = self._context.quote_locally(group, group.deadline_ns, now_ns)
         if not cost_ns:
             return None
-        end_ns = local.quote(
-            group.model,
-            group.items,
-            release_ns=now_ns,
-            deadline_ns=group.deadline_ns,
-            now_ns=now_ns,
-        )
         earliest_end_ns = end_ns or group.deadline_ns
         wait_ns = earliest_end_ns - cost_ns - now_ns
-        queue = self._queues[local.executor_number(group.model)]
+        queue = self._queues[self._context.local.executor_number(group.model)]
         return end_ns if queue.should_drain(group, wait_ns, earliest_end_ns) else None
 
     def try_with_headroom(

@@ -43,6 +43,13 @@ def _to_ns(milliseconds: float) -> int:
     return round(milliseconds * 1000) * 1000
 
 
+class ClipChunk(msgspec.Struct):
+    """The reply to ``read``: the *size* of the whole clip in bytes, and a part of its *data*."""
+
+    size: int
+    data: bytes
+
+
 def checked_body(body: Any, kind: type | None = None) -> Any:
     """Returns the arguments of an operation, fit to be sent to a peer. *kind* is their struct, by
     default OperationBody. Raises UsageError."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.operation_body import OperationBody, converted
+from edgesdk.history.operation_body import ClipChunk, OperationBody, converted
 from edgesdk.history.shared_periods import (
     RecordedPart,
     missing_periods,
@@ -57,10 +57,6 @@ class _Clip(msgspec.Struct):
     reencoded: str = ""
     gaps: int = 0
     damaged: int = 0
-
-
-class _Chunk(msgspec.Struct):
-    data: bytes
 
 
 class SharedRecordings:
@@ -233,7 +229,7 @@ class SharedRecordings:
                     "offset": output.tell(),
                     "length": _CHUNK_BYTES,
                 }
-                chunk = converted(self._ask(node, "read", body), _Chunk | None)
+                chunk = converted(self._ask(node, "read", body), ClipChunk | None)
                 if chunk is None or not chunk.data:
                     raise HistoryError(f"the part of the clip on {node} has expired; try again")
                 output.write(chunk.data)

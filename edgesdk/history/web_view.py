@@ -51,11 +51,6 @@ class _PeerRequest(msgspec.Struct):
     body: dict[str, Any]
 
 
-class _ClipChunk(msgspec.Struct):
-    size: int
-    data: bytes
-
-
 def _view_request(operation: str) -> NodeRequest[dict[str, Any], Any]:
     """Returns the request for a peer's *operation*, whose caller validates the reply."""
     return NodeRequest(_VERB, Any, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
@@ -156,7 +151,7 @@ class HistoryPage:
 
         Over a slow link it returns fewer bytes than requested, so that a player gets them soon.
         """
-        from edgesdk.history.operation_body import converted
+        from edgesdk.history.operation_body import ClipChunk, converted
 
         data = bytearray()
         deadline_s = time.monotonic() + _CLIP_PART_S
@@ -165,7 +160,7 @@ class HistoryPage:
                 length = min(client.chunk_bytes(), arguments["length"] - len(data))
                 body = {**arguments, "offset": arguments["offset"] + len(data), "length": length}
                 answer = client.transfer(_VERB, {"operation": "read", "body": body})
-                chunk = converted(answer, _ClipChunk | None)
+                chunk = converted(answer, ClipChunk | None)
                 if chunk is None:
                     return None
 

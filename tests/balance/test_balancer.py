@@ -16,7 +16,7 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.messages import ACCEPT, LOADING, Offer, OfferReply, unpack
-from edgesdk.balance.router import ClientShares
+from edgesdk.balance.overload import ClientShares
 from edgesdk.errors import MessageError
 from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, a_group
 
