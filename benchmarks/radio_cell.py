@@ -212,7 +212,7 @@ class Site:
         for _ in range(START_TIMEOUT_S):
             for camera in range(CAMERAS):
                 self.publish(camera, 0)
-            time.sleep(1)
+            time.sleep(1)  # the cameras run at 1 FPS while the agents start
             if all(map(self.records, range(CAMERAS))):
                 return
         raise SystemExit(f"the agents gave no results:\n{(self._folder / 'log').read_text()}")
@@ -333,7 +333,7 @@ def measure(cell: Cell, frames: list[Any], seconds: int, fetch_mb: int) -> str:
         if fetcher is not None and fetcher.poll() is None:
             print("the model has not arrived; raise --seconds")
 
-        time.sleep(cell.deadline_ms / 1000 + 1)
+        time.sleep(cell.deadline_ms / 1000 + 1)  # a later result would not count
         failures, sent = site.failures()
         records = []
         for camera in range(CAMERAS):
