@@ -35,6 +35,8 @@ from edgesdk.models.signature import input_quantisation
 _COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
 _PRECISIONS = {"fp32+int8": "int8"}
 _EXPORTER_READERS = (ultralytics_reader, rfdetr_reader)
+# DETR's softmax gives even doubtful objects 0.7. Its successors with a sigmoid score like a YOLO.
+_DETR_THRESHOLDS = {"high": 0.9, "start": 0.95}
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +127,8 @@ class _Drafting:
         ]
         if facts.quality is not None:
             lines.append(f"quality = {facts.quality}  # published for models of this size")
+        if _has_detr_outputs(decoding) and decoding.options.get("activation") == "softmax":
+            lines.append(f"thresholds = {_toml(_DETR_THRESHOLDS)}  # DETR's scores are high")
         lines += [
             "",
             "[[variants]]",
@@ -417,12 +421,11 @@ class _Drafting:
         """
         is_detector = decoding.task == "detect"
         is_keras = self._layout == "NHWC" and not is_detector
-        has_detr_outputs = bool({"pred_boxes", "dets"} & {*decoding.outputs.values()})
         if self._shape[self._layout.index("C") - 4] != 3:
             lines = ["scale = 255.0"]
         elif decoding.kind == "anchor-free" or is_keras:  # the former as in SCRFD
             lines = ["mean = 127.5", "scale = 127.5"]
-        elif is_detector and not has_detr_outputs:
+        elif is_detector and not _has_detr_outputs(decoding):
             lines = ["scale = 255.0"]
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
             lines = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
@@ -439,6 +442,10 @@ _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 
 # the minimum side of an image, since other tensors can also have a dimension of three or four
 _MIN_IMAGE_SIDE = 8
+
+
+def _has_detr_outputs(decoding: OutputFormat) -> bool:
+    return bool({"pred_boxes", "dets"} & {*decoding.outputs.values()})
 
 
 def _image_of(tensors: tuple[TensorSpec, ...]) -> tuple[TensorSpec | None, str]:

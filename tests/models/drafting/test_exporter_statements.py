@@ -213,3 +213,12 @@ def test_oriented_boxes_are_suppressed_by_their_own_overlap(tmp_path, unit, lorr
     detections, _ = run(model, "onnxruntime", np.zeros((64, 64, 3), np.uint8))
     assert detections.label_ids.tolist() == ([1] * lorries + [0])[:300]
     assert detections.scores[detections.label_ids == 1].min() > 0.8
+
+
+@pytest.mark.parametrize(("last_logit", "has_thresholds"), [(5.0, True), (-6.0, False)])
+def test_only_a_detr_with_a_softmax_gets_high_thresholds(tmp_path, last_logit, has_thresholds):
+    outputs = rfdetr_outputs(9)
+    outputs["labels"][..., -1] = last_logit
+    renamed = {"pred_boxes": outputs["dets"], "logits": outputs["labels"]}
+    _, card = run(build_onnx(tmp_path / "m.onnx", renamed), "onnxruntime")
+    assert ("thresholds = { high = 0.9, start = 0.95 }" in card) is has_thresholds
