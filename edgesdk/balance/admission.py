@@ -95,7 +95,8 @@ class AdmissionControl:
         if decision.verdict == ACCEPT:
             self.accepted_count += 1
         elif is_probe(offer):
-            self._context.local.measure(offer.model, now_ns)
+            if self._context.spare.may_measure(offer.model, now_ns):
+                self._context.local.measure(offer.model, now_ns)
         else:
             self.refused_count += 1
         return decision
@@ -118,8 +119,9 @@ class AdmissionControl:
         self.ingress.record_arrival(now_ns)
         self._record_outcome(sender, now_ns, on_time=True)
         self.claimed_count += 1
-        cost_ns = self._context.local.cost_ns(grant.offer.model, grant.offer.items)
-        self._context.record_work(grant.offer.model, cost_ns, now_ns)
+        if not grant.offer.is_optional:
+            cost_ns = self._context.local.cost_ns(grant.offer.model, grant.offer.items)
+            self._context.record_work(grant.offer.model, cost_ns, now_ns)
         return grant.reservation
 
     def has_reservation(self, sender: int, token: bytes) -> bool:
@@ -154,7 +156,17 @@ class AdmissionControl:
         refusal = self._refusal_before_scheduling(sender, offer)
         if refusal is not None:
             return AdmissionDecision(refusal, cost_ns=cost_ns)
-        self._fairness.record(offer.model, offer.served, offer.items, now_ns)
+
+        spare = self._context.spare
+        left_ns = offer.left_ns - offer.arrive_ns
+        if offer.is_optional:
+            stream = sender, offer.stream
+            if not spare.admit(offer.model, offer.items, stream, offer.weight, left_ns, now_ns):
+                return AdmissionDecision(BUSY, cost_ns=cost_ns)
+        else:
+            self._fairness.record(offer.model, offer.served, offer.items, now_ns)
+            if left_ns > cost_ns and not local.executor_number(offer.model):
+                spare.expect_required(left_ns - cost_ns, now_ns)
         return self._schedule(sender, offer, cost_ns, now_ns)
 
     def _refusal_before_scheduling(self, sender: int, offer: Offer) -> int | None:

@@ -19,7 +19,15 @@ from typing import TYPE_CHECKING
 from edgesdk.balance.admission import AdmissionControl
 from edgesdk.balance.congestion import ns_per_byte_at
 from edgesdk.balance.context import BalancerContext
-from edgesdk.balance.interface import MAX_CALLS, Action, FrameGroup, LocalScheduler, Reach, key_of
+from edgesdk.balance.interface import (
+    MAX_CALLS,
+    Action,
+    FrameGroup,
+    LocalScheduler,
+    Reach,
+    SpareCapacity,
+    key_of,
+)
 from edgesdk.balance.ladder import Pressure
 from edgesdk.balance.membership import DigestBroadcast, Membership
 from edgesdk.balance.membership_peers import PeerRecord
@@ -69,6 +77,7 @@ class Balancer:
         local: LocalScheduler,
         rng: random.Random,
         delivered_share: Callable[[int], float] | None = None,
+        spare: SpareCapacity | None = None,
     ) -> None:
         """Creates the balancer for *node* (the u32 in its certificate) at *site* (a u16).
 
@@ -78,7 +87,7 @@ class Balancer:
 
         *delivered_share* returns the share of a sent group's bytes, 0 to 1, that has reached the
         peer's machine. It takes the group's id, and must not block. Without it, a slow link is
-        noticed only from the results.
+        noticed only from the results. Without *spare*, this node runs no optional groups.
         """
         context = BalancerContext(
             settings,
@@ -88,6 +97,7 @@ class Balancer:
             local=local,
             rng=rng,
             delivered_share=delivered_share,
+            spare=spare,
         )
         self._context = context
         self.pressure: Pressure | None = None
@@ -169,7 +179,7 @@ class Balancer:
         self._start(now_ns)
         self._membership.require_model(key_of(group.model), now_ns)
         has_holder = self._selector.has_holder(group.model, group.variant, group.reach)
-        if has_holder or group.interactive:
+        if has_holder or group.interactive or group.is_optional:
             self._last_shared_work_ns = now_ns
 
         self._router.route(group, now_ns)
@@ -200,6 +210,11 @@ class Balancer:
     def has_holder(self, model: int, variant: int, reach: Reach) -> bool:
         """Returns whether a known peer could run a group; the arguments are as in FrameGroup."""
         return self._selector.has_holder(model, variant, reach)
+
+    def seek_holder(self, model: int, reach: Reach, now_ns: int) -> bool:
+        """Returns whether a known peer holds *model*, and keeps its holders in the view."""
+        self._membership.require_model(key_of(model), now_ns)
+        return self.has_holder(model, 0, reach)
 
     def is_alone(self, model: int, variant: int, reach: Reach, now_ns: int) -> bool:
         """Returns whether a group needs no routing.
@@ -379,7 +394,7 @@ class Balancer:
             site=context.site,
             service_class=context.service_class,
             residents=len(models),
-            utilisation=local.utilisation(),
+            utilisation=context.required_utilisation(now_ns),
             missed=key_of(missed_model),
             missed_rate=missed_rate,
             served=served_share,

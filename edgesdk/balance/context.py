@@ -10,7 +10,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.balance.congestion import CongestionControl
-from edgesdk.balance.interface import Action, FrameGroup, LocalScheduler, SendMessage, key_of
+from edgesdk.balance.interface import (
+    Action,
+    FrameGroup,
+    LocalScheduler,
+    SendMessage,
+    SpareCapacity,
+    key_of,
+)
 from edgesdk.balance.quality import quality_within
 from edgesdk.balance.settings import Settings
 from edgesdk.support.time_units import SECOND
@@ -211,9 +218,11 @@ class BalancerContext:
         local: LocalScheduler,
         rng: random.Random,
         delivered_share: Callable[[int], float] | None = None,
+        spare: SpareCapacity | None = None,
     ) -> None:
         self.settings = settings
         self.local = local
+        self.spare = spare or SpareCapacity()
         self.rng = rng
         self.delivered_share = delivered_share or (lambda group_id: 1.0)
         self.node = node
@@ -294,6 +303,10 @@ class BalancerContext:
         share += (sample - share) * min(1.0, items / _OFFLOAD_AVERAGING_FRAMES)
         if share > _NEGLIGIBLE_OFFLOADED_SHARE and len(self.offloaded_shares) < _MAX_MODELS:
             self.offloaded_shares[model] = share
+
+    def required_utilisation(self, now_ns: int) -> float:
+        """Returns this node's utilisation without optional groups, which give way to others."""
+        return max(0.0, self.local.utilisation() - self.spare.load(now_ns))
 
     def quote_locally(
         self, group: FrameGroup, deadline_ns: int, now_ns: int

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
@@ -55,6 +55,9 @@ class FrameGroup:
     peers first."""
     min_quality: int = FULL_QUALITY
     """The lowest JPEG quality that its images may have. The default also suits raw images."""
+    is_optional: bool = False
+    """Its frame has a cheaper model to fall back on. It then gets only spare capacity, and is
+    dropped as soon as there is none."""
 
     def bytes_at(self, quality: int) -> int:
         """Returns the expected size of the group at the JPEG *quality*."""
@@ -145,6 +148,34 @@ class LocalScheduler(Protocol):
         return 0, 0
 
 
+class SpareCapacity:
+    """Gives the policy access to the device time that required groups leave for optional ones.
+
+    This base class has none.
+    """
+
+    def admit(
+        self, model: int, items: int, stream: Hashable, weight: float, left_ns: int, now_ns: int
+    ) -> bool:
+        """Returns whether an optional group that is due in *left_ns* may reserve time."""
+        return False
+
+    def expect_required(self, slack_ns: int, now_ns: int) -> None:
+        """Records a peer's offer of a required group, which could wait for *slack_ns*."""
+
+    def load(self, now_ns: int) -> float:
+        """Returns the part of the utilisation that optional groups cause."""
+        return 0.0
+
+    def is_optional(self, model: int) -> bool:
+        """Returns whether *model* was loaded only for optional groups."""
+        return False
+
+    def may_measure(self, model: int, now_ns: int) -> bool:
+        """Returns whether required groups can wait for a trial run of *model*."""
+        return True
+
+
 def fits_buffer(size: int, own: int, total: int, capacity: int) -> bool:
     """Returns whether a peer may add *size* bytes to a shared buffer of *capacity* bytes.
 
@@ -211,6 +242,8 @@ class DropGroup:
     """Action: record *group* as dropped.
 
     *reason* is ``deadline`` (no node could meet it) or ``queue`` (a newer frame took its place).
+    For an optional group, it is ``busy`` (no device has spare time in the deadline), ``link`` (the
+    network has none) or ``silent`` (the peer did not answer in time).
     """
 
     group: FrameGroup

@@ -13,6 +13,7 @@ rejected.
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable
 from typing import NamedTuple
@@ -89,6 +90,8 @@ _DIGEST_HEAD = struct.Struct("!HHHHBBBBHHBHH")
 _PRESSURE = struct.Struct("!Be")
 _NO_PRESSURE = _PRESSURE.pack(0, -1.0)  # a negative price means None
 _OFFER_HEAD = struct.Struct("!BBIQBIIHBB")
+_OPTIONAL = struct.Struct("!If")
+_OPTIONAL_TAG = bytes.fromhex("a7c1e5")  # precedes those fields, which a required offer lacks
 _REPLY_HEAD = struct.Struct("!BBIBIHB")
 _WAIT = struct.Struct("!I")
 _CANCEL_HEAD = struct.Struct("!BBI")
@@ -248,9 +251,17 @@ class Offer(NamedTuple):
     payload_bytes: int
     served: float = 1.0
     """The fraction of the sender's recent frames for this model that were served."""
+    stream: int = 0
+    """For an optional group, a u32 that identifies its camera and operator on the sender."""
+    weight: float = 0.0
+    """That stream's share of the spare capacity; 0 for a required group."""
+
+    @property
+    def is_optional(self) -> bool:
+        return self.weight > 0
 
     def pack(self) -> bytes:
-        head = _OFFER_HEAD.pack(
+        data = _OFFER_HEAD.pack(
             _OFFER,
             VERSION,
             self.number,
@@ -262,9 +273,11 @@ class Offer(NamedTuple):
             _share_to_byte(self.served),
             1 if self.variant else 0,  # whether a variant follows
         )
-        if not self.variant:
-            return head
-        return head + self.variant.to_bytes(_VARIANT_BYTES, "big")
+        if self.variant:
+            data += self.variant.to_bytes(_VARIANT_BYTES, "big")
+        if self.is_optional:
+            data += _OPTIONAL_TAG + _OPTIONAL.pack(self.stream & _U32_MAX, self.weight)
+        return data
 
 
 class OfferReply(NamedTuple):
@@ -409,11 +422,18 @@ def _read_offer(data: bytes) -> Offer:
         raise MessageError(f"malformed offer: unknown flags {has_variant:#04x}")
 
     variant = 0
+    variant_end = _OFFER_HEAD.size + has_variant * _VARIANT_BYTES
     if has_variant:
-        variant_end = _OFFER_HEAD.size + _VARIANT_BYTES
         if len(data) < variant_end:
             raise MessageError("malformed offer: the requested variant is missing")
         variant = int.from_bytes(data[_OFFER_HEAD.size : variant_end], "big")
+
+    stream = 0
+    weight = 0.0
+    if data.startswith(_OPTIONAL_TAG, variant_end):
+        stream, weight = _OPTIONAL.unpack_from(data, variant_end + len(_OPTIONAL_TAG))
+        if not 0 < weight < math.inf:
+            raise MessageError(f"malformed offer: a weight of {weight}")
 
     return Offer(
         number=number,
@@ -424,6 +444,8 @@ def _read_offer(data: bytes) -> Offer:
         arrive_ns=arrive_us * MICROSECOND,
         payload_bytes=payload_units * _PAYLOAD_UNIT_BYTES,
         served=served_byte / _U8_MAX,
+        stream=stream,
+        weight=weight,
     )
 
 

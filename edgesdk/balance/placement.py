@@ -80,7 +80,7 @@ class ModelPlacement:
         jitter = 0.9 + 0.2 * context.rng.random()
         context.call_at(now_ns + int(context.settings.placement_ns * jitter), self._on_timer)
 
-        utilisation = context.local.utilisation()
+        utilisation = context.required_utilisation(now_ns)
         if self._may_load(utilisation, now_ns):
             self._consider_load(1.0 - utilisation, now_ns)
 
@@ -202,7 +202,7 @@ class ModelPlacement:
         )
 
     def _model_to_evict(self, gained_work: float, now_ns: int) -> int:
-        """Returns the least used model that a peer holds too, or 0 if none is worth evicting.
+        """Returns the least used model that is optional or that a peer holds too; 0 for none.
 
         Its work must be less than half of the *gained_work* of the model that replaces it.
         """
@@ -211,7 +211,8 @@ class ModelPlacement:
         for model in self._context.local.residents():
             work_rate = self._context.work_rates.get(key_of(model))
             work = work_rate.per_second(now_ns) if work_rate is not None else 0.0
-            if work < least_work and self._membership.holders(key_of(model)):
+            is_dispensable = not work and self._context.spare.is_optional(model)
+            if work < least_work and (is_dispensable or self._membership.holders(key_of(model))):
                 least_used_model = model
                 least_work = work
         return least_used_model

@@ -27,6 +27,7 @@ from edgesdk.balance.messages import (
 )
 from edgesdk.balance.overload import ClientShares, OverloadQueue
 from edgesdk.balance.probes import SpeedProbes
+from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
 from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
@@ -48,6 +49,11 @@ _ONE_WAY_TRIPS_TO_ARRIVAL = 3
 _LATE_REPLY_NS = SECOND
 """How long an offer is remembered after its timeout, so that a late reply is recognized."""
 
+_OPTIONAL_REPLY_SHARE = 0.15
+"""An optional group gets no second chance, so it awaits a reply for this share of its time."""
+_OPTIONAL_DEFERRALS = 2  # the cameras of one node sample together, and fill its link for a moment
+_WEAK_LINK_MEMORY_NS = 30 * SECOND
+
 
 class OffloadRouter:
     """Routes the frame groups of this node.
@@ -61,6 +67,10 @@ class OffloadRouter:
     it sent to each peer and offers the group to the one that should be free first, because random
     selection left three accelerators idle a third of the time while groups were queued. Interactive
     groups are rare enough to be exempt from the control traffic budget.
+
+    An optional group also goes where it should finish first. It never queues for a link, and is
+    dropped after its refusals or a failure, so that its frame can fall back at once. That counts
+    neither as overload nor as demand for its model.
     """
 
     def __init__(
@@ -76,6 +86,7 @@ class OffloadRouter:
         self._local_execution = local_execution
         self._probes = probes
         self._client_shares = ClientShares()
+        self._link_weak_until_ns = 0
         self._pending: dict[int, PendingGroup] = {}
         """The groups that are being offered, are queued or are deferred, by id."""
         self._open_offers: dict[int, SentOffer] = {}
@@ -95,7 +106,10 @@ class OffloadRouter:
     def route(self, group: FrameGroup, now_ns: int) -> None:
         """Starts to route a new group; see :meth:`Balancer.route`."""
         self._context.group_rate.add(1, now_ns)
-        if not self.overload.take(group, now_ns):
+        if group.is_optional:
+            self._pending[group.id] = PendingGroup(group)
+            self._retry(self._pending[group.id], now_ns)
+        elif not self.overload.take(group, now_ns):
             self._route(group, [], now_ns)
 
     def remove_peer(self, peer: PeerRecord, now_ns: int) -> None:
@@ -291,6 +305,9 @@ class OffloadRouter:
         peers, is_blocked_by_links = self._choose_peers(pending, budget_used, now_ns)
         if not peers and not is_blocked_by_links:
             self._fall_back(pending, now_ns)
+        elif pending.group.is_optional and not self._has_spare_link(pending, peers, now_ns):
+            self._congestion.record_blocked(now_ns, is_urgent=False)
+            self._fall_back(pending, now_ns, is_link_full=True)
         elif not peers or self._must_queue(pending, had_turn, now_ns):
             self._send_queue.push(pending, had_turn, now_ns)
             self._recheck_queued_later(pending, now_ns)
@@ -326,7 +343,7 @@ class OffloadRouter:
         settings = self._context.settings
         group = pending.group
         rank = None
-        if group.interactive:
+        if group.interactive or group.is_optional:
             count = 1
             rank = self._result_time_estimator(group, now_ns)
         elif pending.rounds and budget_used < _BUDGET_FOR_ONE_PEER:
@@ -343,6 +360,21 @@ class OffloadRouter:
             backlog_weight=settings.backlog_weight * budget_used,
             rank=rank,
         )
+
+    def _has_spare_link(
+        self, pending: PendingGroup, peers: Sequence[PeerRecord], now_ns: int
+    ) -> bool:
+        """Returns whether an optional group can go to *peers* without delaying required ones."""
+        self.in_flight.check_overlap(now_ns)
+        if not peers or self._must_queue(pending, False, now_ns):
+            return False
+
+        is_busy = self.in_flight.is_link_busy(now_ns)
+        if is_busy or self._context.quality_for(pending.group, peers[0], now_ns) < FULL_QUALITY:
+            self._link_weak_until_ns = now_ns + _WEAK_LINK_MEMORY_NS
+        # A weak link may be a radio cell, which the node that is losing frames needs too.
+        is_weak = now_ns < self._link_weak_until_ns
+        return not is_busy and not (is_weak and self._selector.has_unmet_demand(now_ns))
 
     def _must_queue(self, pending: PendingGroup, had_turn: bool, now_ns: int) -> bool:
         """Returns whether the group must wait for the transmit queue, or behind other groups."""
@@ -375,6 +407,8 @@ class OffloadRouter:
         network_queue_ns = max(congestion.link_classes[peer.link].excess_ns for peer in peers)
         remaining_ns = group.deadline_ns - now_ns
         timeout_ns += min(2 * network_queue_ns, remaining_ns // 4)
+        if group.is_optional:
+            timeout_ns = max(timeout_ns, int(_OPTIONAL_REPLY_SHARE * remaining_ns))
         # After one slow reply the timeout can be seconds, for which later results would wait.
         timeout_ns = min(timeout_ns, max(settings.silence_ns, remaining_ns))
         pending.call_at(self._context, now_ns + timeout_ns, self._on_reply_timeout)
@@ -423,6 +457,8 @@ class OffloadRouter:
             payload_bytes=offer.payload_bytes,
             served=context.demand.served_share(group.model, now_ns),
         )
+        if group.is_optional:
+            message = message._replace(stream=group.stream, weight=group.weight)
         context.send_message(peer.number, message.pack(), now_ns)
 
     # Replies.
@@ -589,6 +625,7 @@ class OffloadRouter:
         if (
             pending.has_sought_second_peer
             or group.interactive
+            or group.is_optional
             or self._context.budget_used(now_ns) > _BUDGET_FOR_ONE_PEER
             or best_offer.backlog_ahead_ns <= acceptable_backlog_ns
         ):
@@ -642,7 +679,9 @@ class OffloadRouter:
             pending.is_charged = False  # it will use the link again
         pending.rounds = 0
 
-        if pending.group.deadline_ns <= now_ns:
+        if pending.group.is_optional:
+            self._drop(pending, now_ns, "silent")
+        elif pending.group.deadline_ns <= now_ns:
             self._drop(pending, now_ns)
         elif self._try_run_locally(pending.group, now_ns):
             del self._pending[pending.group.id]
@@ -669,7 +708,7 @@ class OffloadRouter:
         else:
             self._recheck_queued_later(pending, now_ns)
 
-    def _fall_back(self, pending: PendingGroup, now_ns: int) -> None:
+    def _fall_back(self, pending: PendingGroup, now_ns: int, *, is_link_full: bool = False) -> None:
         """Runs the group locally without headroom, or else defers it, or else drops it."""
         settings = self._context.settings
         group = pending.group
@@ -680,18 +719,25 @@ class OffloadRouter:
         delay_ns = min(settings.defer_ns, (group.deadline_ns - now_ns) // 6)
         has_budget = group.interactive or self._context.budget_used(now_ns) < _BUDGET_EXHAUSTED
         max_deferrals = settings.deferrals if has_budget else 1
+        reason = "deadline"
+        if group.is_optional:
+            max_deferrals = _OPTIONAL_DEFERRALS if is_link_full else 0
+            is_out_of_reach = now_ns < self._link_weak_until_ns and not pending.tried_peers
+            reason = "link" if is_link_full or is_out_of_reach else "busy"
+
         if pending.deferrals < max_deferrals and delay_ns > MILLISECOND:
             pending.deferrals += 1
             pending.call_at(self._context, now_ns + delay_ns, self._retry)
         else:
-            self._drop(pending, now_ns)
+            self._drop(pending, now_ns, reason)
 
     def _retry(self, pending: PendingGroup, now_ns: int) -> None:
         """Routes a deferred group afresh, except that it needs no headroom to run locally."""
         pending.rounds = 0
         pending.tried_peers = []
         group = pending.group
-        prefers_local = not group.interactive or self._ends_first_locally(group, now_ns)
+        seeks_earliest = group.interactive or group.is_optional
+        prefers_local = not seeks_earliest or self._ends_first_locally(group, now_ns)
         if prefers_local and self._try_run_pending_locally(pending, now_ns):
             return
         self._start_round(pending, now_ns)
@@ -711,14 +757,14 @@ class OffloadRouter:
         del self._pending[pending.group.id]
         return True
 
-    def _drop(self, pending: PendingGroup, now_ns: int) -> None:
+    def _drop(self, pending: PendingGroup, now_ns: int, reason: str = "deadline") -> None:
         group = pending.group
         self._send_queue.refund(pending)
         pending.generation += 1
         del self._pending[group.id]
         if group.interactive:
             self._client_shares.record(group, served=False, now_ns=now_ns)
-        self._report_drop(group, "deadline", now_ns)
+        self._report_drop(group, reason, now_ns)
 
     def _shed(self, group: FrameGroup, reason: str, now_ns: int) -> None:
         """Drops a group that has waited in the overload queue and was never routed."""
@@ -726,7 +772,8 @@ class OffloadRouter:
         self._report_drop(group, reason, now_ns)
 
     def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
-        self.overload.record_drop(group, now_ns)
-        self._congestion.record_blocked(now_ns, is_urgent=True)
-        self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
+        if not group.is_optional:
+            self.overload.record_drop(group, now_ns)
+            self._congestion.record_blocked(now_ns, is_urgent=True)
+            self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
         self._context.actions.append(DropGroup(group, reason))

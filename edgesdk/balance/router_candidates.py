@@ -104,6 +104,10 @@ class LocalExecution:
         latest_end_ns = group.deadline_ns - spare_ns
         if now_ns + cost_ns > latest_end_ns or self._was_just_refused(group, now_ns, cost_ns):
             return False
+        if group.is_optional and not context.spare.admit(
+            group.model, group.items, group.stream, group.weight, latest_end_ns - now_ns, now_ns
+        ):
+            return False
 
         reservation = context.local.reserve(
             group.model,
@@ -155,6 +159,8 @@ class LocalExecution:
     def _record_run(self, group: FrameGroup, cost_ns: int, now_ns: int) -> None:
         context = self._context
         self.group_count += 1
+        if group.is_optional:
+            return
         context.last_local_group_ns = now_ns
         context.demand.record(group.model, group.items, served=True, now_ns=now_ns)
         context.record_work(group.model, cost_ns, now_ns)
@@ -317,6 +323,13 @@ class PeerSelector:
         if reach == "node":
             return False
         return bool(self._compatible_holders(model, variant, reach))
+
+    def has_unmet_demand(self, now_ns: int) -> bool:
+        """Returns whether this node, or a watched peer, is losing required frames."""
+        digests = (peer.digest for peer in self._membership.watched.values())
+        if any(digest is not None and digest.missed_rate for digest in digests):
+            return True
+        return bool(self._context.demand.missed_rates(now_ns))
 
     def candidates(self, group: FrameGroup, now_ns: int) -> list[PeerRecord]:
         """Returns all peers that :meth:`choose` could select."""

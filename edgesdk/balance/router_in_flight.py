@@ -169,8 +169,9 @@ class InFlightGroups:
         peer.record_cost_ratio(now_ns - pending.accepted_ns, pending.peer_work_ns)
         if group.interactive:
             peer.record_early(pending.expected_end_ns + peer.latency_ns - now_ns)
-        is_in_time = now_ns <= group.deadline_ns
-        self._context.demand.record(group.model, group.items, is_in_time, now_ns)
+        if not group.is_optional:
+            is_in_time = now_ns <= group.deadline_ns
+            self._context.demand.record(group.model, group.items, is_in_time, now_ns)
 
         excess_ns = None
         # After a stall of this node, the results may have waited in its socket.

@@ -135,7 +135,9 @@ class Net:
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._serial = 0
 
-    def add(self, node: int, machine: Machine, *, site: int = 0, seed: int = 0) -> Balancer:
+    def add(
+        self, node: int, machine: Machine, *, site: int = 0, seed: int = 0, spare=None
+    ) -> Balancer:
         balancer = Balancer(
             self.settings,
             node=node,
@@ -144,6 +146,7 @@ class Net:
             local=machine,
             rng=random.Random(node * 1000 + seed),
             delivered_share=lambda group: self.delivered_share,
+            spare=spare,
         )
         for other, known in self.balancers.items():
             known.add_peer(node, site=site, now_ns=self.now)

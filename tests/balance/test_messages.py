@@ -61,6 +61,8 @@ offers = st.builds(
     arrive_ns=micros,
     payload_bytes=u16.map(lambda n: n * 1024),
     served=shares,
+    stream=st.just(0),
+    weight=st.just(0.0),
 )
 answers = st.builds(
     OfferReply,
