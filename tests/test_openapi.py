@@ -39,7 +39,7 @@ APPLICATION = """import edgesdk as edge
 
 @edge.app(deadline="5s")
 def cells(camera):
-    return camera.sample(fps=1).detect({card!r})
+    return camera.sample(fps=1).detect({models!r})
 """
 
 
@@ -113,7 +113,7 @@ class Contract(ExitStack):
 def pool_node(cards: Cards, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     """The URLs of a node's web UI and detector pool. Its camera is an unreadable file."""
     folder = tmp_path_factory.mktemp("pool")
-    (folder / "cells.py").write_text(APPLICATION.format(card=cards.cells))
+    (folder / "cells.py").write_text(APPLICATION.format(models=[cards.large_cells, cards.cells]))
     (folder / "broken.mp4").write_text("not a video")
     web, pool = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     config = f"""node = {{ name = "nvr", state = "state", cache = "cache" }}

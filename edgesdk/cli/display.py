@@ -24,6 +24,7 @@ from edgesdk.support.records import CameraFrames, Check, PeerShare, RunSummary, 
 from edgesdk.support.snapshot import CameraView, NodeSnapshot
 
 if TYPE_CHECKING:
+    from edgesdk.cluster.status import StreamStatus
     from edgesdk.node import RunningNode
 
 _REFRESH_S = 0.25
@@ -80,12 +81,15 @@ def counts_of(outputs: Mapping[str, Any]) -> str:
     return "   ".join(f"{name} {_format_value(value)}" for name, value in outputs.items())
 
 
-def _rung_text(camera_frames: CameraFrames) -> str:
-    return (
-        f"rung {camera_frames.rung}, accuracy {camera_frames.accuracy:.2f}   "
-        if camera_frames.rung
-        else ""
-    )
+def rung_text(stream: CameraFrames | StreamStatus) -> str:
+    """Describes the models of a list or a ladder's rung; empty for one model at full accuracy."""
+    if stream.models:
+        return ", ".join(map(str, stream.models))
+    return f"rung {stream.rung}, accuracy {stream.accuracy:.2f}" if stream.rung else ""
+
+
+def _output_text(stream: CameraFrames) -> str:
+    return "   ".join(filter(None, (rung_text(stream), counts_of(stream.outputs))))
 
 
 def _all_streams(snapshot: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
@@ -122,7 +126,7 @@ def _stream_text(
         f"\n  ok {counts.ok}  late {counts.late}  drop {counts.dropped}  fail {counts.failed}"
         f"  p50 {_ms(latency.p50)}  p99 {_ms(latency.p99)}"
     )
-    output_text = _rung_text(camera_frames) + counts_of(camera_frames.outputs)
+    output_text = _output_text(camera_frames)
     output_line = Text(f"\n  {output_text}" if output_text else "", style="cyan")
     return Text.assemble(
         (f"{app} on {camera}", "bold"), "  ", _state(snapshot.cameras[camera]), figures, output_line
@@ -152,7 +156,7 @@ def _streams_table(snapshot: NodeSnapshot, rates: FrameRates) -> Table:
             str(counts.failed),
             _ms(camera_frames.latency_ms.p50),
             _ms(camera_frames.latency_ms.p99),
-            Text(_rung_text(camera_frames) + counts_of(camera_frames.outputs), style="cyan"),
+            Text(_output_text(camera_frames), style="cyan"),
         )
     return table
 
@@ -440,6 +444,9 @@ def _stream_summary(app: str, camera: str, camera_frames: CameraFrames) -> list[
             f"  latency p50 {camera_frames.latency_ms.p50:.1f} ms, p99 "
             f"{camera_frames.latency_ms.p99:.1f} ms"
         )
+    if camera_frames.models:
+        frames = (f"{share.model} {share.frames}" for share in camera_frames.models)
+        lines.append(f"  frames by model: {', '.join(frames)}")
     if camera_frames.outputs:
         lines.append(f"  {counts_of(camera_frames.outputs)}")
     if camera_frames.count_warning:

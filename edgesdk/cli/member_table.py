@@ -9,6 +9,7 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
+from edgesdk.cli.display import rung_text
 from edgesdk.cluster.status import ClusterStatus, LinkStatus, MemberStatus, SilentMember
 from edgesdk.support.snapshot import ClientView
 
@@ -107,9 +108,9 @@ class _Members:
     def _details_text(self, member: MemberStatus) -> Text:
         residents = [*member.residents, *(f"({name})" for name in member.loading)]
         degraded_streams = (
-            f"{stream.app} on {stream.camera}: rung {stream.rung}, accuracy {stream.accuracy:.2f}"
+            f"{stream.app} on {stream.camera}: {rung_text(stream)}"
             for stream in member.streams
-            if stream.rung
+            if rung_text(stream)
         )
         note = "   ".join(filter(None, (self._notes.get(member.node, ""), *degraded_streams)))
         return Text.assemble(

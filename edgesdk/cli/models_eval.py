@@ -78,7 +78,7 @@ def evaluate(
     results: list[tuple[EvalTarget, ModelAccuracy]] = []
     failures: list[tuple[EvalTarget, EdgeError]] = []
     with progress_display(as_json) as show_progress:
-        if not any(map(card.is_present, card.variants)):
+        if not card.has_files:
             registry.pull([card], fetching(show_progress))
         for target in targets_of(card, backend or ()):
             progress = partial(show_progress, f"evaluating {_title(target)}")

@@ -47,13 +47,14 @@ from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate
 from edgesdk.cluster.models.loaded import LOADED, LoadedModels
+from edgesdk.cluster.models.optional import WANTED, OptionalModelExchange
 from edgesdk.cluster.models.placer import ModelPlacer
 from edgesdk.cluster.models.remote import NOT_READY, RemoteModels
 from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.offload.client import OffloadClient
 from edgesdk.cluster.offload.codec import model_key
 from edgesdk.cluster.offload.local_route import LocalRoute
-from edgesdk.cluster.offload.node_scheduler import NodeScheduler
+from edgesdk.cluster.offload.node_scheduler import NodeScheduler, NodeSpareCapacity
 from edgesdk.cluster.offload.server import OffloadServer
 from edgesdk.cluster.peer_requests import PeerRequests
 from edgesdk.cluster.status import (
@@ -206,6 +207,8 @@ class Member:
         self._create_services(node)
         listen = parse_address(self.config.listen)
         self._create_transport(node, listen)
+        node.model_lists.host.peers = self._optional_models
+        node.inference.has_holder = self._optional_models.has_holder
         self._has_joined = True
 
         if self.config.discovery:
@@ -242,6 +245,9 @@ class Member:
         )
         self._loaded_models = LoadedModels(node, self.model_sync, self._request, self.peers)
         self._remote_models = RemoteModels(node, is_held=self._is_held, demand=self._demand)
+        self._optional_models = OptionalModelExchange(
+            node, self.model_sync, self._request, self.peers, self._seek_holder
+        )
 
         self.detection_pool = DetectionPool(
             node,
@@ -260,6 +266,9 @@ class Member:
             local=self.scheduler,
             rng=random.SystemRandom(),
             delivered_share=lambda group_id: self.offload_client.delivered_share(group_id),
+            spare=NodeSpareCapacity(
+                self.scheduler, node.executor_pool, node.model_manager.is_optional
+            ),
         )
         self.batcher: FrameBatcher[Request] = FrameBatcher(
             lambda request, items: self.scheduler.mean_cost_ns(
@@ -345,6 +354,10 @@ class Member:
         with self._lock:
             return self.scheduler.loaded(key) is not None or self.balancer.has_holder(key, 0, reach)
 
+    def _seek_holder(self, key: int, reach: Reach) -> bool:
+        with self._lock:
+            return self.balancer.seek_holder(key, reach, time.monotonic_ns())
+
     def _demand(self, key: int, items: int) -> None:
         self._step(lambda balancer, now: balancer.ended_alone(key, items, False, now))
 
@@ -357,12 +370,13 @@ class Member:
             self._remote_models.report([failure])
             return
 
-        now = time.monotonic_ns()
-        if self._local_route.take(request, now):
-            return
         terms = request.terms
         assert terms is not None
-        if terms.interactive:  # the client sends no further request until this one is answered
+        now = time.monotonic_ns()
+        if not terms.is_optional and self._local_route.take(request, now):
+            return
+        # A client sends nothing until it is answered, and a frame must fall back without delay.
+        if terms.interactive or terms.is_optional:
             self._place([request])
             return
 
@@ -584,6 +598,7 @@ class Member:
         calls: dict[str, Callable[[Any], Any]] = {
             "pool": lambda body: to_builtins(self.detection_pool.own_view()),
             LOADED.verb: self._loaded_models.answer,
+            WANTED.verb: self._optional_models.answer,
             NOT_READY.verb: lambda body: self.not_ready(),
             **self.model_sync.server.calls(),
         }

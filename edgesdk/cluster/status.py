@@ -19,7 +19,7 @@ from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, proportional_bytes
 from edgesdk.support.node_requests import NodeRequest, Send, fan_out
-from edgesdk.support.records import SlowAnalysis
+from edgesdk.support.records import ModelShare, SlowAnalysis
 from edgesdk.support.snapshot import ApplicationHealth, ClientView
 
 if TYPE_CHECKING:
@@ -93,8 +93,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *incarnation* counts the connections to the camera; *held* frames did not pass the gate.
     ``passed = ok + late + dropped + failed + open`` at every moment. *rung* and *accuracy*: see
-    :class:`~edgesdk.support.records.ResultRecord`; those of the last frame. *counts_unreliable*
-    and *slow*: see :class:`~edgesdk.support.records.CameraFrames`.
+    :class:`~edgesdk.support.records.ResultRecord`; those of the last frame. *counts_unreliable*,
+    *slow* and *models*: see :class:`~edgesdk.support.records.CameraFrames`.
     """
 
     app: str
@@ -113,6 +113,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: float = 1.0
     counts_unreliable: str = ""
     slow: SlowAnalysis | None = None
+    models: list[ModelShare] = []
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -235,6 +236,7 @@ def stream_statuses(snapshot: NodeSnapshot) -> list[StreamStatus]:
                     accuracy=camera_frames.accuracy,
                     counts_unreliable=camera_frames.counts_unreliable,
                     slow=camera_frames.slow,
+                    models=camera_frames.models,
                     **counts,
                 )
             )

@@ -173,7 +173,7 @@ class ReleaseInstaller:
             models={
                 operator.model.name: operator.model.digest
                 for operator in operators
-                if operator.model is not None and app in operator.applications
+                if operator.model and not operator.is_optional and app in operator.applications
             },
         )
 

@@ -129,11 +129,13 @@ def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
             graphs.append(app.build(camera))
 
     places: dict[str, str] = {}
+    required_models = set()
     cameras_by_model: dict[str, set[str]] = {}
     for graph in graphs:
         for node in graph.nodes():
-            if node.model is not None:
-                model = split_size(node.model)[0]
+            required_models.add(split_size(node.model or "")[0])
+            for reference in filter(None, (*node.better_models, node.model)):
+                model = split_size(reference)[0]
                 places.setdefault(model, str(node.place))
                 cameras_by_model.setdefault(model, set()).add(graph.camera)
 
@@ -142,7 +144,8 @@ def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
     for model in sorted(places):
         on_all_cameras = cameras_by_model[model] == built_cameras
         if not cameras or on_all_cameras or not cameras_by_model[model].isdisjoint(cameras):
-            uses.append(ModelUse(model, places[model], on_all_cameras))
+            is_optional = model not in required_models
+            uses.append(ModelUse(model, places[model], on_all_cameras, is_optional=is_optional))
     return uses
 
 

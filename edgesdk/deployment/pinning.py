@@ -34,6 +34,7 @@ class ModelUse(msgspec.Struct, frozen=True):
         base: A file. With it, a relative path is in the working directory or beside that file.
             Without it, the path is in the application's folder.
         chosen: The model for a requirement, if a manager has chosen it.
+        is_optional: Whether it is only a better model in lists.
     """
 
     reference: str
@@ -41,6 +42,7 @@ class ModelUse(msgspec.Struct, frozen=True):
     on_all_cameras: bool
     base: str = ""
     chosen: str = ""
+    is_optional: bool = False
 
     def located(self, file: str) -> str:
         """Returns the reference as the registry takes it, for the application defined in *file*.
@@ -124,6 +126,10 @@ def _resolve(
     registry: ModelRegistry, use: ModelUse, file: str, progress: Progress | None
 ) -> ModelCard:
     reference = use.chosen or use.reference
+    if use.is_optional and not is_path(reference):  # every board would receive its files
+        raise _LeftToNodes(
+            "one node must have a list's better model; check its use with edgesdk cluster status"
+        )
     if os.path.isabs(reference) and not os.path.exists(reference):
         raise _LeftToNodes("this machine has no such file")
     if is_path(reference) or is_address(reference):

@@ -109,6 +109,7 @@ class Application(Generic[Returned]):
         self.model_pins: Mapping[str, str] | None = None
         self.address = ""
         self._has_sinks = True
+        self._detector = ""
         self.__name__ = name
         self.__doc__ = function.__doc__
 
@@ -170,6 +171,12 @@ class Application(Generic[Returned]):
         """Returns a copy of the application whose streams send nothing to their own sinks."""
         application = copy(self)
         application._has_sinks = False
+        return application
+
+    def _with_detector(self, reference: str) -> Application[Returned]:
+        """Returns a copy whose detectors all run the model *reference*, unless that is empty."""
+        application = copy(self)
+        application._detector = reference
         return application
 
     def _locate_model(self, reference: str) -> str:

@@ -190,9 +190,11 @@ class _Compiler:
     def card_of(self, node: GraphNode, application: str) -> Card:
         """Resolves the model of *node*, and checks that it has the task that the node needs."""
         assert node.model is not None
+        owner = self.applications[application]
         try:
+            reference = owner._detector if node.kind == "detect" else ""
             # One path may mean different files in two applications.
-            reference = self.applications[application]._locate_model(node.model)
+            reference = reference or owner._locate_model(node.model)
             card = self.cards.get(reference) or self.resolve(reference)
         except ModelNotFound as error:
             raise UnknownModel(f"{node.place}: {node.kind}: {error}") from error
@@ -280,6 +282,8 @@ class _PipelineCompiler:
         card = self.compiler.card_of(node, self.application) if node.model is not None else None
         if node.kind == "filter":
             self._check_classes(node)
+        if self.compiler.applications[self.application]._detector:
+            node = replace(node, better_models=())
         if card is not None and node.role == "stateful":
             # The stateful parts of identify run no model. They need only its match threshold.
             node = _with_threshold(node, card)
@@ -298,7 +302,9 @@ class _PipelineCompiler:
         if card.backbone is not None:
             inputs = (self._add_backbone(head, card.backbone, inputs),)
         params = {"pad": head.params["pad"]} if "pad" in head.params else {}
-        node = replace(head, kind="infer", output_kind="raw", params=params, selectors=())
+        node = replace(
+            head, kind="infer", output_kind="raw", params=params, selectors=(), better_models=()
+        )
         return self._add_operator(node, card, inputs, frozenset())
 
     def _add_operator(
@@ -323,6 +329,7 @@ class _PipelineCompiler:
 
         index = len(operators)
         self.compiler.index_by_key[key] = index
+        has_other_detector = bool(self.compiler.applications[self.application]._detector)
         operators.append(
             PlannedOperator(
                 index=index,
@@ -343,9 +350,19 @@ class _PipelineCompiler:
                 owner=key.owner,
                 arguments=node.arguments,
                 variant=key.variant,
+                better_models=self._better_models(node),
+                shares_false_objects=bool(node.better_models) or has_other_detector,
             )
         )
         return index
+
+    def _better_models(self, node: GraphNode) -> tuple[str, ...]:
+        """Returns the registry's references for the better models of *node*."""
+        application = self.compiler.applications[self.application]
+        if node.better_models and application.exact:
+            text = "results from a list of models depend on the load; name one, or remove exact"
+            raise graph_error(node.kind, text, node.place)
+        return tuple(map(application._locate_model, node.better_models))
 
     def _shared(self, operator: PlannedOperator, node: GraphNode) -> PlannedOperator:
         """Returns *operator* with this application among its users, and with *node*'s location."""
@@ -363,10 +380,15 @@ class _PipelineCompiler:
         version: int | str = version_of(node.kind, node.params)
         if custom is not None:
             version = f"{custom.version} {custom.source}{custom.identity.instance}"
+
+        parameters = node.params
+        if node.better_models:
+            # By reference, because their cards may be known only while a peer is connected.
+            parameters = {**parameters, "better_models": node.better_models}
         return operator_id(
             name=node.kind if custom is None else f"custom {custom.name}",
             version=version,
-            parameters=node.params,
+            parameters=parameters,
             model=None if card is None else card.digest,
             preprocessing=None,
             inputs=[operators[index].id for index in inputs],

@@ -2,14 +2,15 @@
 
 A *ladder* lists cheaper, less accurate ways to run an inference: another model, fewer frames, or
 both. Each is a *rung*. :func:`comparison` makes the application with which rungs are measured, and
-:func:`add_ladders` adds the measured rungs to a plan.
+:func:`add_ladders` adds the measured rungs to a plan. A list of models is an explicit ladder, which
+needs no measurement; :func:`add_model_lists` adds those.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
@@ -20,6 +21,7 @@ import numpy as np
 from edgesdk.errors import ModelError
 from edgesdk.graph.application import Application
 from edgesdk.graph.compiler import operator_id
+from edgesdk.graph.model_lists import score_scale
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import graph_error
@@ -232,6 +234,47 @@ def _append_once(
     return index
 
 
+def add_model_lists(
+    plan: ExecutionPlan,
+    cameras: Container[str],
+    resolve: Callable[[PlannedOperator, str], Card | None],
+) -> ExecutionPlan:
+    """Returns *plan* with a ladder for each detector on *cameras* that has a list of models.
+
+    *resolve* returns the card for a detector and the reference of one of its better models, or None
+    to omit that rung.
+    """
+    operators = list(plan.operators)
+    ladders = dict(plan.ladders)
+    for detector in plan.operators:
+        if not detector.better_models or detector.camera not in cameras:
+            continue
+
+        rungs = []
+        for number, reference in enumerate(detector.better_models):
+            card = resolve(detector, reference)
+            if card is None:
+                continue
+            rungs.append(PlannedRung(number, len(operators), model=card.name, is_optional=True))
+            operators.append(_optional_inference(plan, detector, card, len(operators)))
+
+        assert detector.model is not None
+        last_number = len(detector.better_models)
+        rungs.append(PlannedRung(last_number, detector.index, model=detector.model.name))
+        weight = sum(plan.applications[name].weight for name in detector.applications)
+        ladders[detector.index] = PlannedLadder(tuple(rungs), weight)
+    return replace(plan, operators=tuple(operators), ladders=MappingProxyType(ladders))
+
+
+def _optional_inference(
+    plan: ExecutionPlan, detector: PlannedOperator, card: Card, index: int
+) -> PlannedOperator:
+    # The variant tells it from the detector of an application that names only this model.
+    variant = f" for {detector.id} {score_scale(card)}"
+    inference = with_model(plan, detector.index, card)
+    return replace(inference, index=index, variant=variant, better_models=(), is_optional=True)
+
+
 Others = Callable[[str, "Sequence[str] | None"], Sequence[str]]
 """Returns the names of models that could replace another, given its reference and the required
 classes.
@@ -272,7 +315,8 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
         if not outputs:
             raise graph_error(
                 application.name,
-                "runs no detector on whole frames, so it has no ladder",
+                "runs no detector on whole frames, so it has no ladder to measure; a list of "
+                "models needs none",
                 application.place,
             )
         return outputs
@@ -296,7 +340,8 @@ def _detector_filters(streams: Sequence[Any]) -> list[tuple[GraphNode, tuple[Gra
         stack: list[GraphNode] = [stream._node]
         while stack:
             node = stack.pop()
-            if node.kind == "filter" and node.inputs[0].kind == "detect":
+            follows_detector = node.kind == "filter" and node.inputs[0].kind == "detect"
+            if follows_detector and not node.inputs[0].better_models:  # a list is its own ladder
                 by_detector.setdefault(id(node.inputs[0]), (node, stream._selectors))
             stack.extend(node.inputs)
     return list(by_detector.values())

@@ -75,6 +75,7 @@ class GraphNode:
         overrides: Values that replace *params* without entering the id, because released ids are a
             stored format. None stands for the threshold of that name in the detector's card, if
             the card has one.
+        better_models: For a detector with a list of models, the references before *model*.
     """
 
     kind: str
@@ -90,6 +91,7 @@ class GraphNode:
     written: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
     overrides: Mapping[str, float | None] = field(default_factory=dict)
+    better_models: tuple[str, ...] = ()
 
 
 Box = tuple[float, float, float, float]

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from edgesdk.errors import GraphError
 from edgesdk.graph.place import Place, did_you_mean
 from edgesdk.support.durations import DURATION_FORM, parse_duration
+from edgesdk.support.redaction import redact
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -28,6 +29,7 @@ Points = Sequence[Sequence[float] | NDArray[Any]] | NDArray[Any]
 Model = str | os.PathLike[str]
 """A model reference: a name, a path, an address, ``sha256:...``, or requirements."""
 
+MAX_LISTED_MODELS = 8
 _MAX_POLYGONS = 100
 _MAX_POINTS = 1000
 _MAX_REPR_LENGTH = 60
@@ -118,6 +120,18 @@ def model(operator: str, parameter: str, value: object, expected: str = "") -> s
         return os.path.join(os.curdir, os.fsdecode(value))
     forms = "a model's name, path or address, sha256:..., or requirements"
     return text(operator, parameter, value, expected or forms)
+
+
+def models(operator: str, parameter: str, value: object) -> list[str]:
+    """Returns the references of one model, or of a list of different ones."""
+    if not isinstance(value, list | tuple):
+        return [model(operator, parameter, value)]
+
+    references = [model(operator, parameter, item) for item in value]
+    if not 1 <= len(references) <= MAX_LISTED_MODELS or len(set(references)) < len(references):
+        expected = f"1 to {MAX_LISTED_MODELS} different models, from the best to the cheapest"
+        raise wrong(operator, parameter, [redact(item) for item in references], expected)
+    return references
 
 
 def choice(operator: str, parameter: str, value: object, choices: Sequence[str]) -> str:

@@ -87,6 +87,9 @@ class PlannedOperator:
         arguments: The keyword arguments of a custom operator in this process.
         variant: Describes the thresholds, of this operator and its inputs, that differ from those
             in their ids: see :class:`~edgesdk.graph.node.GraphNode`. Variants are not merged.
+        better_models: For a detector with a list of models, the references before *model*.
+        is_optional: Whether it is the inference of such a better model.
+        shares_false_objects: Whether the false objects learned for other models apply to it.
     """
 
     index: int
@@ -107,6 +110,9 @@ class PlannedOperator:
     owner: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
     variant: str = ""
+    better_models: tuple[str, ...] = ()
+    is_optional: bool = False
+    shares_false_objects: bool = False
 
     @property
     def key(self) -> tuple[str, int]:
@@ -190,14 +196,18 @@ class PlannedRung(NamedTuple):
         work_ns: The mean cost per frame, including skipped frames.
         age_ns: A frame is skipped only while the last result is at most this old, as it was when
             the accuracy was measured.
+        model: The model's name, if it is from a list. Nothing is measured for such a rung.
+        is_optional: Whether that model is one of the list's better ones.
     """
 
     number: int
     operator: int
-    frames: float
-    accuracy: float
-    work_ns: float
+    frames: float = 1.0
+    accuracy: float = 1.0
+    work_ns: float = 0.0
     age_ns: float = float("inf")
+    model: str = ""
+    is_optional: bool = False
 
 
 @dataclass(frozen=True)
@@ -259,9 +269,19 @@ class ExecutionPlan:
 
     @property
     def models(self) -> dict[str, str]:
-        """Returns the names of the model cards in use, by digest."""
-        cards = (operator.model for operator in self.operators if operator.model is not None)
-        return {str(card.digest): str(card.name) for card in cards}
+        """Returns the names of the :attr:`required_cards`, by digest."""
+        return {str(card.digest): str(card.name) for card in self.required_cards}
+
+    @property
+    def required_cards(self) -> list[Card]:
+        """Returns the model cards in use, except those that are only a list's better models."""
+        required = (operator for operator in self.operators if not operator.is_optional)
+        return [operator.model for operator in required if operator.model is not None]
+
+    @property
+    def has_model_lists(self) -> bool:
+        """Returns whether a detector has a list of models."""
+        return any(operator.better_models for operator in self.operators)
 
     def applications_on(self, camera: str) -> tuple[str, ...]:
         """Returns the applications that run on *camera*."""

@@ -151,6 +151,11 @@ class ModelCard:
     def is_present(self, variant: Variant) -> bool:
         return self.file_of(variant).is_file()
 
+    @property
+    def has_files(self) -> bool:
+        """Returns whether the file of any variant is present."""
+        return any(map(self.is_present, self.variants))
+
     @cached_property
     def digest(self) -> str:
         """Returns the hex SHA-256 of everything that determines the model's results; may read its
@@ -283,6 +288,11 @@ def load_card(path: Path | str, *, directory: Path | None = None) -> ModelCard:
     except ConfigError as error:
         raise CardError(str(error)) from None
     return cards[0]
+
+
+def with_size(card: ModelCard, size: str) -> ModelCard:
+    """Returns *card* at the *size* of a reference, such as ``@320x320``, which may be empty."""
+    return at_size(card, *map(int, size[1:].split("x"))) if size else card
 
 
 def at_size(card: ModelCard, width: int, height: int) -> ModelCard:

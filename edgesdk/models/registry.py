@@ -26,7 +26,7 @@ from edgesdk.errors import (
 from edgesdk.inference.attached import attached_accelerators
 from edgesdk.inference.model_file import weight_names
 from edgesdk.models.card import CATALOGUE as CATALOGUE
-from edgesdk.models.card import ModelCard, at_size, load_card
+from edgesdk.models.card import ModelCard, at_size, load_card, with_size
 from edgesdk.models.card_schema import PackageSource, Sha256, Variant
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
@@ -92,7 +92,7 @@ class RegisteredModel:
     @property
     def present(self) -> bool:
         """Returns whether a variant's file is on this machine."""
-        return self.card is not None and any(map(self.card.is_present, self.card.variants))
+        return self.card is not None and self.card.has_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +207,7 @@ class ModelRegistry:
             card = self._with_backbone(card, depth=0)
         else:
             return self._with_backbone(self._find(reference), depth=0)
-        return at_size(card, *map(int, size[1:].split("x"))) if size else card
+        return with_size(card, size)
 
     def _is_model_file(self, reference: str) -> bool:
         is_card = reference.endswith(CARD_SUFFIXES)
@@ -402,7 +402,7 @@ class ModelRegistry:
     def _pull_if_missing(
         self, card: ModelCard, progress: Progress | None, timeout_s: float = TIMEOUT_S
     ) -> None:
-        if not any(map(card.is_present, card.variants)):
+        if not card.has_files:
             self.pull([card], progress, timeout_s=timeout_s)
 
     @contextmanager
@@ -490,7 +490,7 @@ class ModelRegistry:
         if chosen is None and cluster is not None:
             best = ranked[0]
             self._pull_for_coral(best, progress)  # a peer's model could leave the Coral idle
-            is_present = any(map(best.card.is_present, best.card.variants))
+            is_present = best.card.has_files
             is_usable = is_present and cluster.has_runtime(best.card)
             name = "" if is_usable else cluster.adopt(reference)
             # Without LiteRT, the Coral's model would leave this node unable to replace its peer.

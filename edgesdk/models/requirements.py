@@ -125,7 +125,7 @@ def rank_models(
     for card in filter(requirements.met_by, [*added, *catalogue]):
         digests = [variant.sha256 or "" for variant in card.variants]
         times_ns = [speeds[digest] for digest in digests if digest in speeds]
-        present = any(map(card.is_present, card.variants))
+        present = card.has_files
         quality, text = quality_of(card, () if earlier else requirements.classes)
         if earlier and card in catalogue:
             quality, text = _guessed_quality(card)

@@ -138,11 +138,23 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
         It can then be applied to the detections that have resulted from that one.
         """
-        earlier = earlier or ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
+        earlier = earlier or EMPTY_HEAD
         has_same_scores = (self.weights, self.bright) == (earlier.weights, earlier.bright)
         has_same_classes = self.examples.classes == earlier.examples.classes
         has_all_objects = set(self.examples.false_objects) >= set(earlier.examples.false_objects)
         return has_same_scores and has_same_classes and has_all_objects
+
+    def with_false_objects_of(self, others: Sequence[ScoreHead]) -> ScoreHead:
+        """Returns a head that also removes the false objects of *others*, which suit any model."""
+        head = self
+        for other in others:
+            known = head.examples.false_objects
+            false_objects = tuple(dict.fromkeys((*known, *other.examples.false_objects)))
+            if len(false_objects) > len(known):
+                corrections = msgspec.structs.replace(head.examples, false_objects=false_objects)
+                seen_ns = max(head.seen_ns, other.seen_ns)
+                head = msgspec.structs.replace(head, corrections=corrections, seen_ns=seen_ns)
+        return head
 
     def scored(
         self, detections: Detections, thumbnail: NDArray[np.uint8], width: int, min_score: float
@@ -173,6 +185,10 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
                 _logit(detections.scores[rows]) + scaled[rows] @ np.array(weights)
             )
         return scores
+
+
+EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
+"""A head that changes nothing."""
 
 
 class LabelledFrame(NamedTuple):

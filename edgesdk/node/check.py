@@ -13,6 +13,7 @@ import msgspec
 from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
+from edgesdk.graph.model_lists import check_substitute
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.attached import attached_accelerators
 from edgesdk.integrations.notifications.coverage import rule_warnings
@@ -25,8 +26,10 @@ from edgesdk.node.history import with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of, node_credentials
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.models.model_lists import local_card
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, node_name, resolve, state_directory
+from edgesdk.support.model_references import is_address
 
 
 class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,6 +97,11 @@ def check_node(config: str | Path | Config) -> ConfigReport:
 
     warnings = config_warnings(config, config.cameras, own_rules, _plans(applications))
     warnings += accelerator_warnings(attached_accelerators(backends), cards.values(), registry)
+    for name, app in applications.items():
+        for model in app.unknown_models:
+            warnings.append(
+                f"apps.{name}: this node has no model {model!r}, so a peer must have it"
+            )
     memory = needed_bytes(config, cards.values())
     if (finding := check_memory(memory)).state != "ok":
         warnings.append(f"{finding.detail}; {finding.next_step}")
@@ -124,6 +132,7 @@ def check_rules(config: Config, rules: Rules) -> list[str]:
 class _CheckedApplication(NamedTuple):
     cameras: list[str]
     plan: ExecutionPlan
+    unknown_models: list[str]  # better ones of its lists
 
     @property
     def cards(self) -> list[ModelCard]:
@@ -185,7 +194,16 @@ def _check_application(config: Config, registry: ModelRegistry) -> _CheckedAppli
         # Without a camera here, it is still installed for peers and for cameras that come later.
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
-    return _CheckedApplication(list(placement.cameras), plan)
+
+    unknown_models = set()
+    for detector in plan.operators:
+        for reference in detector.better_models:
+            card = local_card(registry, reference, has_peers=config.cluster is not None)
+            if card is not None:
+                check_substitute(plan, detector, card)
+            elif not is_address(reference):
+                unknown_models.add(reference)
+    return _CheckedApplication(list(placement.cameras), plan, sorted(unknown_models))
 
 
 def _check_models(config: Config, cards: Mapping[str, ModelCard], errors: _Errors) -> list[str]:

@@ -39,6 +39,10 @@ ClassNames = Annotated[
     | str,
     Meta(min_length=1, description='a list of class names, such as ["person", "car"]'),
 ]
+ModelList = Annotated[
+    Sequence[str],
+    Meta(min_length=1, description='models from the best to the cheapest: ["a", "b"]'),
+]
 Score = Annotated[float, Meta(gt=0, le=1, description="a score above 0 and up to 1")]
 Rate = Annotated[float, Meta(gt=0, le=1000, description="frames per second, up to 1000")]
 
@@ -50,7 +54,7 @@ def watch(
     classes: ClassNames = ("person",),
     zones: Mapping[OutputName, Polygon] = MappingProxyType({}),
     lines: Mapping[OutputName, Line] = MappingProxyType({}),
-    model: str | None = None,
+    model: str | ModelList | None = None,
     score: Score = HIGH_SCORE,
     fps: Rate = 5,
     regions: Literal["frame", "tiles", "motion", "auto"] = "auto",

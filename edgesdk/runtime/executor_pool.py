@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from edgesdk.balance.interface import Reach
 from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import AdmissionRefused, BackendUnavailable, UsageError
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.inference.backend import PROCESSOR
 from edgesdk.runtime.execution.executor import MAX_LANES, Executor
 from edgesdk.runtime.execution.request import (
     MAX_GROUP,
@@ -22,6 +24,7 @@ from edgesdk.runtime.execution.request import (
     Runnable,
     Terms,
 )
+from edgesdk.runtime.execution.spare_time import WAITING_FRAMES, SpareTime
 from edgesdk.runtime.models.session import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.user_operators import OperatorRegistry
 
 _CROPS_WAITING = 64
+_UNUSED_LOAD = 0.02  # reached 20 to 40 s after the last optional work
+_ESTIMATE_MARGIN = 1.25
 NO_STREAM = -1
 
 
@@ -57,6 +62,7 @@ class ExecutorPool:
         """By device name. One executor serves all devices; it is created with the first model."""
         self.on_backlog: Callable[[Runnable, int], None] | None = None
         """Passed to the executor; see :class:`Executor`."""
+        self.spare_time = SpareTime()
         self._operator_registry = operator_registry
         self._report = report
         self._privacy = privacy
@@ -76,6 +82,49 @@ class ExecutorPool:
     def utilisation(self) -> float:
         """Returns the utilisation over the last few seconds, from 0 to 1."""
         return max((executor.utilisation() for executor in self.executors.values()), default=0.0)
+
+    def required_utilisation(self) -> float:
+        """Returns the utilisation without optional work, which gives way to other work."""
+        return max(0.0, self.utilisation() - self.spare_time.load(time.monotonic_ns()))
+
+    def admit_optional(
+        self,
+        model: Runnable | None,
+        items: int,
+        stream: Hashable,
+        weight: float,
+        left_ns: int,
+        now_ns: int,
+    ) -> bool:
+        """Returns whether *stream* may have spare time for *items* that are due in *left_ns*."""
+        if model is None:
+            return False
+        if self.spare_time.load(now_ns) < _UNUSED_LOAD:
+            # One slow run would rule the model out for good. An estimate below the time that was
+            # measured at its load could delay required work.
+            self.executor.reconsider(model, 1, int(_ESTIMATE_MARGIN * model.costs_ns[0]))
+        if self.executor.cost_ns(model, items) > left_ns:
+            return False
+
+        return self.spare_time.admit(
+            stream,
+            weight,
+            cost_ns=self.executor.mean_cost_ns(model, items),
+            backlog_ns=self.executor.backlog_ns(now_ns),
+            left_ns=left_ns,
+            uses_cpu=model.runs_on == PROCESSOR,
+            now_ns=now_ns,
+        )
+
+    def submit_optional(self, request: Request, terms: Terms, model: Runnable | None) -> None:
+        """Runs a standalone node's optional *request* on the loaded *model*, or drops it."""
+        now_ns = time.monotonic_ns()
+        left_ns = request.deadline_ns - now_ns
+        stream = terms.camera, terms.operator
+        if self.admit_optional(model, len(request.images), stream, terms.weight, left_ns, now_ns):
+            self.executor.submit(request)
+        else:
+            self._report([Outcome(request, dropped="busy")])
 
     def _is_idle(self) -> bool:
         return all(executor.is_idle for executor in self.executors.values())
@@ -207,6 +256,9 @@ class ExecutorPool:
                         search_budget=None if lossless else self._search_budget,
                     )
                 ports[stage.index] = port
+            for stage in graph.optional_inferences:
+                terms = _terms(plan, stage, camera.frames, self._privacy)
+                ports[stage.index] = self._optional_port(plan, stage, terms, lossless)
         except BaseException:
             self.disconnect(ports)
             raise
@@ -241,6 +293,20 @@ class ExecutorPool:
             self.disconnect(ports)
             raise
         return ports
+
+    def _optional_port(
+        self, plan: ExecutionPlan, stage: Stage, terms: Terms, lossless: bool
+    ) -> Port:
+        """Returns the port of a better model, which for a live camera may be loaded anywhere."""
+        card = stage.planned.model
+        assert card is not None
+        for model in self.executor.models() if lossless else ():
+            if isinstance(model, LoadedModel) and model.digest == card.digest:
+                queue = _queue(plan, stage, terms.app, 1, lossless)
+                return self._local_port(stage, model, queue, exact=False)
+
+        terms = replace(terms, is_optional=True, reach="node" if lossless else terms.reach)
+        return Port(NO_STREAM, MAX_GROUP, KnownModel.of(card), stage.options, terms)
 
     def _local_port(
         self, stage: Stage, model: LoadedModel, queue: LocalQueue, *, exact: bool
@@ -321,13 +387,12 @@ def _require_offloading(model: RemoteModel, terms: Terms, frames: Reach, lossles
 def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, lossless: bool) -> LocalQueue:
     """Describes the stream of *stage*. That of a *lossless* camera has no deadline."""
     depth = max(depth, LOSSLESS_OPEN if lossless else 1)
+    if stage.crops or stage.regions:
+        depth *= _CROPS_WAITING
+    if plan.has_model_lists:
+        depth = max(depth, WAITING_FRAMES)
     deadline_ns = min(plan.applications[name].deadline_ns for name in stage.planned.applications)
-    return LocalQueue(
-        app,
-        _weight(plan, app),
-        NO_DEADLINE_NS if lossless else deadline_ns,
-        depth * _CROPS_WAITING if stage.crops or stage.regions else depth,
-    )
+    return LocalQueue(app, _weight(plan, app), NO_DEADLINE_NS if lossless else deadline_ns, depth)
 
 
 def _weight(plan: ExecutionPlan, app: str) -> float:

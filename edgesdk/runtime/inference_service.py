@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
+from edgesdk.balance.interface import Reach
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import Source
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -34,10 +36,12 @@ from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.user_operators import OperatorRegistry, UserOperatorRunner, execution_of
 from edgesdk.support.records import Offload, Provenance
 from edgesdk.support.snapshot import BoxView
+from edgesdk.support.time_units import MINUTE
 
 log = logging.getLogger(__name__)
 
 _SMALLER_INPUTS_DELAY_S = 5.0  # compiling them must not compete with the start of the cameras
+_CLIENT_MEMORY_NS = 2 * MINUTE  # an NVR sends requests only while it sees motion
 _MAX_CACHED_EXECUTIONS = 64  # cached per operator and camera
 _Offloads = dict[tuple[Execution, Execution | None], tuple[Offload, Provenance]]
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
@@ -131,6 +135,10 @@ class InferenceService:
         self.heads: ScoreHeads | None = ScoreHeads(state)
         self._settling = threading.Lock()
         self.inferences: dict[str, int] = {}
+        self.has_holder: Callable[[str, Reach], bool] = lambda digest, reach: False
+        """Returns whether a peer within that reach has loaded a card. A member sets it."""
+        self.optional_refusals: dict[tuple[str, str], tuple[str, str]] = {}
+        """The drop reason or error of the last unserved optional request, by camera and card."""
         self.offloaded = 0
         self.duplicates = 0
         self.observers: list[Observer] = []
@@ -225,9 +233,15 @@ class InferenceService:
         ``request.done`` runs on the dispatcher. Any thread.
         """
         member = self.member
+        terms = request.terms
         try:
-            if member is not None and request.terms is not None:
+            if terms is not None and terms.interactive:
+                self._expect_client(request)
+            if member is not None and terms is not None:
                 member.place(request)
+            elif terms is not None and terms.is_optional:
+                model = self.model_manager.models.get(request.model.digest)
+                self.executor_pool.submit_optional(request, terms, model)
             elif isinstance(request.model, LoadedModel):
                 if not self.executor_pool.submit_shortcut(request):
                     self.executor_pool.executor.submit(request)
@@ -236,6 +250,22 @@ class InferenceService:
         except Exception as error:
             log.exception("a request could not be routed")
             self.report([Outcome(request, error=error)])
+
+    def _expect_client(self, request: Request) -> None:
+        """Keeps optional work from delaying further requests of an NVR or a camera's firmware."""
+        model = self.model_manager.models.get(request.model.digest)
+        now_ns = time.monotonic_ns()
+        allowed_ns = request.deadline_ns - (request.captured_ns or now_ns)
+        if model is not None and allowed_ns > model.costs_ns[0]:
+            slack_ns = allowed_ns - model.costs_ns[0]
+            self.executor_pool.spare_time.expect_required(slack_ns, now_ns, _CLIENT_MEMORY_NS)
+
+    def is_loaded(self, port: Port, *, here: bool = False) -> bool:
+        """See :class:`~edgesdk.runtime.pipeline.services.PipelineServices`."""
+        digest = port.model.digest
+        if digest in self.model_manager.models:
+            return True
+        return not here and port.terms is not None and self.has_holder(digest, port.terms.reach)
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
         """Accepts request outcomes from executors and routers. Any thread.
@@ -354,6 +384,9 @@ class InferenceService:
                     self.inferences[card] = self.inferences.get(card, 0) + len(outcome.values)
                 if outcome.execution is not None and outcome.execution.node != "":
                     self.offloaded += 1
+        if outcome.values is None and request.terms is not None and request.terms.is_optional:
+            key = request.terms.camera, request.model.digest
+            self.optional_refusals[key] = outcome.dropped or "", str(outcome.error or "")
         if is_first:
             _complete(request, outcome)
 

@@ -33,11 +33,14 @@ from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.result_store import ResultStore
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.request import Outcome
+from edgesdk.runtime.execution.spare_control import SpareControl
 from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.emulator import EmulatedDevice
+from edgesdk.runtime.models.list_status import ListStatus
 from edgesdk.runtime.models.manager import EXIT_S, Progress, no_progress, open_sessions
+from edgesdk.runtime.models.model_lists import ModelLists
 from edgesdk.runtime.models.thread_count import ThreadControl
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
@@ -159,7 +162,7 @@ class Node(DeprecatedNodeMembers):
         self._stopping = threading.Event()
         self._finished = threading.Event()
         self.plan: ExecutionPlan | None = None
-        self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
+        self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, by their origin
 
         self.registry = ModelRegistry(cache_directory(config.node), backends=config.node.backends)
         if device is None and config.emulated is not None:
@@ -204,15 +207,28 @@ class Node(DeprecatedNodeMembers):
         )
 
         self.ladder_control = LadderControl(
-            lambda: self.feeds.values(), self._exchange_pressure, self.executor_pool.utilisation
+            lambda: self.feeds.values(),
+            self._exchange_pressure,
+            self.executor_pool.required_utilisation,
         )
+        self.model_lists = ModelLists(
+            self.registry,
+            self.model_manager,
+            self._stopping,
+            replan=self._replan,
+            is_member=member is not None,
+        )
+        self._list_status = ListStatus(
+            self.model_lists, self.pipeline_manager, self.inference.optional_refusals
+        )
+        self._spare_control = SpareControl(self.executor_pool.spare_time, self.pipeline_manager)
         self._decode_control = DecodeControl(lambda: self.feeds.values())
         self._thread_control = ThreadControl(
             cores(), self._cpu_load, self.model_manager.use_threads
         )
         self.analysis_rates = AnalysisRates()
         self._plans = PlanBuilder(
-            self.registry, loader, self.inference, self._join, standing=standing
+            self.registry, loader, self.inference, self.model_lists, self._join, standing=standing
         )
         self._reloader = Reloader(
             self.spec,
@@ -381,6 +397,10 @@ class Node(DeprecatedNodeMembers):
                 self._workers.keep(self.spec.applications, lift=lifts_quarantine)
             return changes
 
+    def _replan(self) -> None:
+        with self._applying:
+            self._reloader.reload(self.spec, no_progress, self._stopping, {}, {})
+
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         """Opens and closes cameras that have ``nodes``, as their sharing with peers requires.
 
@@ -418,6 +438,7 @@ class Node(DeprecatedNodeMembers):
                 return
             self._stopped_ns = time.monotonic_ns()
         self._stopping.set()
+        self.model_lists.close()
         self.model_manager.interrupt()
         start_s = time.monotonic()
 
@@ -504,6 +525,7 @@ class Node(DeprecatedNodeMembers):
             self.analysis_rates,
             self.emulated,
             self.host,
+            self._list_status.shares,
         )
 
     def preview(self, camera: str, *, small: bool = False) -> Preview:
@@ -591,7 +613,8 @@ class Node(DeprecatedNodeMembers):
         for plan in (self.plan, self._plans.idle_plan):
             if plan:
                 operators += plan.operators
-        return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
+        cards = [*(operator.model for operator in operators), *self.model_lists.cards.values()]
+        return [card for card in cards if isinstance(card, ModelCard)]
 
     def fallback_warnings(self) -> tuple[str, ...]:
         """Returns a warning, with its remedy, for each fallback model in use."""
@@ -615,6 +638,7 @@ class Node(DeprecatedNodeMembers):
         self.pipeline_manager.switch(diff, awaiting)
         self.spec = diff.spec
         self.plan = diff.plan
+        self.model_lists.follow(diff.spec, diff.plan)
         self.previews.resume(self.feeds)
 
     def _sweep(self, now_ns: int) -> None:
@@ -623,6 +647,8 @@ class Node(DeprecatedNodeMembers):
         if self.pipeline_manager.close_ended() and self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
+        self._spare_control.poll(now_ns)
+        self.fallbacks["lists"] = self._list_status.warnings()
         self._decode_control.poll(now_ns)
         self._thread_control.poll(now_ns)
         self.analysis_rates.poll(self.feeds.values(), now_ns)

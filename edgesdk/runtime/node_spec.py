@@ -399,7 +399,7 @@ def _rungs_of(plan: ExecutionPlan, app: str, camera: str) -> list[object]:
         operator = plan.operators[index]
         if operator.camera == camera and app in operator.applications:
             for rung in ladder.rungs:
-                rungs.append((rung.accuracy, rung.frames, plan.operators[rung.operator].id))
+                rungs.append((rung.accuracy, rung.frames, plan.operators[rung.operator].key))
     return rungs
 
 

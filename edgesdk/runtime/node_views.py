@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,6 +17,7 @@ from edgesdk.support.records import (
     CameraSummary,
     FrameCounts,
     LatencyMs,
+    ModelShare,
     OperatorTiming,
     Placed,
     RunSummary,
@@ -58,6 +59,7 @@ class StatusSources(NamedTuple):
     analysis_rates: AnalysisRates
     emulated: EmulatedDevice | None
     host: NodeHost
+    model_shares: Callable[[str, str], list[ModelShare]]  # by application and camera
 
 
 def take_snapshot(
@@ -152,7 +154,7 @@ def _applications(node: StatusSources) -> dict[str, ApplicationSummary]:
     cameras: dict[str, dict[str, CameraFrames]] = {}
     for (app, camera), stream in node.pipelines.result_streams.items():
         slow = node.analysis_rates.problems.get((app, camera))
-        cameras.setdefault(app, {})[camera] = _frames(stream, slow)
+        cameras.setdefault(app, {})[camera] = _frames(stream, slow, node.model_shares(app, camera))
     return {app: ApplicationSummary(cameras=by_camera) for app, by_camera in cameras.items()}
 
 
@@ -226,8 +228,9 @@ def watch_of(spec: NodeSpec, camera: str) -> tuple[str, dict[str, Any]] | None:
             continue
         if entry.app.endswith("programs:watch"):
             params = dict(entry.params or {})
-            if params.get("model"):
-                params["model"] = redact(params["model"])
+            if model := params.get("model"):
+                is_list = isinstance(model, list | tuple)
+                params["model"] = list(map(redact, model)) if is_list else redact(model)
             return name, params
     return None
 
@@ -242,7 +245,9 @@ def _camera_summary(node: StatusSources, camera: str) -> CameraSummary:
     )
 
 
-def _frames(stream: ResultStream, slow: SlowAnalysis | None) -> CameraFrames:
+def _frames(
+    stream: ResultStream, slow: SlowAnalysis | None, models: list[ModelShare]
+) -> CameraFrames:
     counts = asdict(stream.channel.counts.snapshot())
     del counts["open"]
     outputs = {
@@ -259,6 +264,7 @@ def _frames(stream: ResultStream, slow: SlowAnalysis | None) -> CameraFrames:
         counts_unreliable=stream.count_rates.problem,
         counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
         slow=slow,
+        models=models,
     )
 
 

@@ -481,6 +481,8 @@ class PipelineManager:
         """Returns whether the results on *camera* depend on anything that has changed."""
         assert self._running is not None
         old_spec, old_plan = self._running
+        if old_plan.has_model_lists != plan.has_model_lists:
+            return True  # the length of its queues depends on that
         is_same_config = old_spec.cameras[camera] == spec.cameras[camera]
         return not is_same_config or terms_on(old_plan, camera) != terms_on(plan, camera)
 

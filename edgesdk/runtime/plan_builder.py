@@ -19,6 +19,7 @@ from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.inference_service import InferenceService
+    from edgesdk.runtime.models.model_lists import ModelLists
 
 # Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
 # postprocessing are therefore grouped for as many inferences as fit into this time.
@@ -59,6 +60,7 @@ class PlanBuilder:
         registry: ModelRegistry,
         loader: ModelLoader,
         inference: InferenceService,
+        model_lists: ModelLists,
         join: Callable[[], None],
         *,
         standing: bool,
@@ -66,6 +68,7 @@ class PlanBuilder:
         self._registry = registry
         self._loader = loader
         self._inference = inference
+        self._model_lists = model_lists
         self._join = join
         self._standing = standing
         self.idle_plan: ExecutionPlan | None = None
@@ -79,12 +82,13 @@ class PlanBuilder:
         plan = compile_with_choices(
             spec, since, self._registry, progress, cancel, warn=warnings.append, cluster=cluster
         )
-        return with_ladders(plan, spec, self._registry.resolve), warnings
+        plan = with_ladders(plan, spec, self._registry.resolve)
+        return self._model_lists.add_to(plan, spec, progress, cancel), warnings
 
     def load_models(
         self, spec: NodeSpec, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
     ) -> dict[str, KnownModel]:
-        """Loads the models of *spec* compiled as *plan*, and returns them by digest."""
+        """Loads the models of *spec* compiled as *plan*. Returns the required ones by digest."""
         inference = self._inference
         holds_frames = plan.shares_pixels or inference.observers or spec.config.web.has_ui
         self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
@@ -92,7 +96,9 @@ class PlanBuilder:
 
         standing = self._standing or inference.member is not None
         manager = inference.model_manager
-        return prepare_models(plan, manager, self._registry, progress, cancel, standing=standing)
+        models = prepare_models(plan, manager, self._registry, progress, cancel, standing=standing)
+        self._model_lists.load_at_hand(plan, spec, progress, cancel)
+        return models
 
     def offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
         """Returns the plans whose custom operators can run for any camera in the cluster.

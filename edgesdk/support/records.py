@@ -103,7 +103,10 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
         id: Derived from the other fields. It is the same in every delivery of the record, so
             receivers can deduplicate.
         rung: 0 at full accuracy. Under load, the rung of the camera's ladder that was used.
-        accuracy: The measured fraction of rung 0's detections that this rung finds.
+            With a list of models, the position of the one that *provenance* names.
+        accuracy: The measured fraction of rung 0's detections that this rung finds. It is 1 for a
+            list of models, which is not measured.
+        model_shares: Only with a list of models: each one's share of the last 100 analysed frames.
     """
 
     schema: SchemaVersion = 1
@@ -122,6 +125,7 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
     timings_ns: StageTimes = StageTimes()
     rung: Count = 0
     accuracy: Share = 1.0
+    model_shares: dict[str, Share] | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if not self.id:
@@ -190,13 +194,34 @@ class SlowAnalysis(msgspec.Struct, frozen=True, kw_only=True):
         return f"application {app} on camera {camera}: {self}"
 
 
+class ModelShare(msgspec.Struct, frozen=True, kw_only=True):
+    """Describes the use of one model of a list, by one application on one camera.
+
+    Attributes:
+        frames: The frames that it has analysed.
+        share: Its share of the last 100 analysed frames.
+        is_current: Whether it has analysed the latest one.
+        reason: Why some of those frames got a cheaper model, if that is known.
+    """
+
+    model: str
+    frames: Count = 0
+    share: Share = 0.0
+    is_current: bool = False
+    reason: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.model} {100 * self.share:.0f} %"
+
+
 class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     """Summarises one application on one camera. *outputs*, *rung* and *accuracy* are the most
     recent ones.
 
     *counts_unreliable* says why its counts are unreliable at present, such as too few analysed
     frames, or is empty. *counts_unreliable_seconds* is for how long that has affected their totals.
-    *slow* is set while the camera is analysed at well under its configured rate.
+    *slow* is set while the camera is analysed at well under its configured rate. *models* is
+    empty unless a detector has a list of models.
     """
 
     frames: FrameCounts
@@ -208,6 +233,7 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     counts_unreliable: str = ""
     counts_unreliable_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     slow: SlowAnalysis | None = None
+    models: list[ModelShare] = []
 
     @property
     def count_warning(self) -> str:

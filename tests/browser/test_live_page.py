@@ -8,6 +8,7 @@ from playwright.sync_api import expect
 
 from edgesdk.node.web import WebServer
 from edgesdk.support.listen import free_port
+from edgesdk.support.records import ModelShare
 from tests.node.web.conftest import SLOW, SceneNode, ScenePreview
 from tests.waiting import wait_for
 
@@ -32,6 +33,10 @@ class MockNode(SceneNode):
         super().__init__(320, 180)
         self.frozen_frame = None
         self.slow = SLOW
+        self.models = [
+            ModelShare(model="<b>best", share=0.25, reason="it is loading"),
+            ModelShare(model="cheap", share=0.75, is_current=True),
+        ]
 
     def preview(self, camera, *, small=False):
         return MockPreview(self, camera)
@@ -66,6 +71,12 @@ def test_more_windows_than_connections_show_every_camera(tabs, node):
         expect(first.locator("#status")).to_have_text("falling behind")
         expect(first.locator("article").first).to_contain_text(
             "Only 0.5 of 5 fps are analysed, because it is busy. Remedy: wait."
+        )
+        expect(first.locator(".model-shares")).to_have_text(
+            [
+                "Models: <b>best 25 %, cheap 75 % (in use)",
+                "<b>best does not get every frame, because it is loading.",
+            ]
         )
         first.context.close()
 

@@ -189,6 +189,15 @@ def test_a_release_that_lost_its_pins_does_not_run() -> None:
         release.program_address()
 
 
+def test_a_named_better_model_is_left_to_the_node_that_runs_it(site: ModelSite) -> None:
+    address = site.program("'own'")
+    detector = "camera.detect(['yolox-s', 'yolox-nano'])"
+    (site.source / "sort.py").write_text(APP.replace("camera.classify({})", detector))
+    report = deployment.preview(address)
+    assert list(report.models) == ["yolox-nano"]
+    assert "one node must have" in report.model_warnings["yolox-s"]
+
+
 def test_a_dry_run_says_what_is_pinned_and_what_is_left_to_the_nodes(
     site: ModelSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:

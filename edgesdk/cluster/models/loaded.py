@@ -61,7 +61,9 @@ class LoadedModels:
             # A resized model has no card file, and Frigate's uploads are deleted once unused.
             is_lasting = "@" not in model.name and not model.name.startswith("frigate-")
             matches = requirements.met_by(model.card) if requirements else model.name == body
-            if is_lasting and matches:
+            # A list's better model must not become the only one of a node that names none.
+            is_optional = requirements and self._node.model_manager.is_optional(model.digest)
+            if is_lasting and matches and not is_optional:
                 with suppress(EdgeError, OSError):
                     stream = ModelStream.without_weights(model.card)
                     if stream.size <= CHUNK_BYTES:

@@ -103,7 +103,7 @@ class ModelPlacer:
         cards = {}
         costs = {}
         for card in (*self._node.registry.cards(), *self._node.model_cards()):
-            if not any(map(card.is_present, card.variants)):
+            if not card.has_files:
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
                 key = model_key(card.digest)
@@ -123,8 +123,8 @@ class ModelPlacer:
 
     def _local_cards(self) -> list[ModelCard]:
         plan = self._node.plan
-        operators = () if plan is None else plan.operators
-        return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
+        cards = () if plan is None else plan.required_cards
+        return [card for card in cards if isinstance(card, ModelCard)]
 
     def _load(self, key: int) -> None:
         card = self._cards.get(key)

@@ -148,7 +148,7 @@ class ModelServer:
                 self._refreshed_ns = now
                 streams = {}
                 for card in self._cards():
-                    if not any(map(card.is_present, card.variants)):
+                    if not card.has_files:
                         continue
                     try:
                         streams[card.digest, pin_of(card)] = ModelStream.from_card(card)
@@ -293,7 +293,7 @@ class ModelSync:
         raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {reason}")
 
     def _complete_card(self, reference: str) -> ModelCard | None:
-        card = _known_card(self._registry.cards(), reference)
+        card = known_card(self._registry.cards(), reference)
         return card if card is not None and all(map(card.is_present, card.variants)) else None
 
     def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
@@ -384,7 +384,7 @@ class ModelSync:
 
         Returns False if it could not run here.
         """
-        card = _known_card(self._cards(), reference)
+        card = known_card(self._cards(), reference)
         if not self._has_runtime(card):
             return False
         try:
@@ -439,16 +439,18 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     """
     folder = stream.with_name("model")
     card = unpacked(stream, folder, reference)
-    local_card = _known_card(registry.cards(), card.digest)
-    if local_card is not None:  # its files were missing
+    local_card = known_card(registry.cards(), card.digest)
+    # Cards with one digest may have different thresholds, which a request by pin tells apart.
+    is_other_pin = local_card is not None and pin_of(local_card) != pin_of(card) == reference
+    if local_card is not None and not is_other_pin:  # its files were missing
         for path in reversed(files_of(card)):  # weights first: the model's file marks it as present
             (local_card.directory / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(folder / path, local_card.directory / path)
         return local_card
 
-    is_name_taken = any(entry.name == card.name for entry in registry.list())
+    is_name_taken = is_other_pin or any(entry.name == card.name for entry in registry.list())
     if is_name_taken:
-        target = registry.unnamed_folder(card.digest)
+        target = registry.unnamed_folder(reference if is_other_pin else card.digest)
     else:
         target = stream.parent.with_name(card.digest)
     shutil.rmtree(target, ignore_errors=True)
@@ -459,7 +461,7 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     return load_card(card_path) if is_name_taken else registry.add(card_path)
 
 
-def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
+def known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
     """Returns the card whose digest begins with *reference*; files may be missing."""
     for card in cards:
         with suppress(EdgeError):  # a digest may need files that are not here

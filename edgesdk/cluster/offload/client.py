@@ -194,6 +194,7 @@ class OffloadClient:
             stream=stream_id,
             hold_ns=hold_ns,
             min_quality=self._min_quality if is_compressed else FULL_QUALITY,
+            is_optional=terms.is_optional,
         )
         remaining_ns = group.deadline_ns - now
         self._open_groups[group.id] = _OutgoingGroup(
@@ -249,7 +250,8 @@ class OffloadClient:
         if isinstance(action, RunLocally):
             self.counts.local += 1
             return lambda: self._run(outgoing, action)
-        self.counts.dropped += 1
+        if not action.group.is_optional:
+            self.counts.dropped += 1
         return lambda: self._drop(outgoing, action)
 
     def close(self) -> None:
@@ -271,9 +273,9 @@ class OffloadClient:
             self._remove_from_ring(outgoing.requests)
 
     def _drop(self, outgoing: _OutgoingGroup, action: DropGroup) -> None:
-        self._scheduler.reconsider(
-            outgoing.group.model, outgoing.group.items, outgoing.time_left_ns
-        )
+        group = outgoing.group
+        if not group.is_optional:
+            self._scheduler.reconsider(group.model, group.items, outgoing.time_left_ns)
         # A model error on a peer is reported as a failure, not as a missed deadline.
         dropped = action.reason if outgoing.error is None else None
         self._report(

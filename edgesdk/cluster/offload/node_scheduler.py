@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -15,6 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from edgesdk.balance import LocalScheduler
+from edgesdk.balance.interface import SpareCapacity
 from edgesdk.cluster.offload.codec import execution_key, model_key
 from edgesdk.core.sched import Reservation
 from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
@@ -24,8 +25,10 @@ if TYPE_CHECKING:
     from edgesdk.runtime.execution.executor import Executor
     from edgesdk.runtime.execution.request import ModelRef, Runnable
     from edgesdk.runtime.execution.reservations import GroupReservation
+    from edgesdk.runtime.executor_pool import ExecutorPool
 
 _ACCELERATOR = 0  # the executor number that all accelerators share
+_OFFER_MEMORY_NS = 10_000_000_000
 # The remaining constants are for SpeedCheck.
 _UNUSED_NS = 10_000_000_000
 _DEADLINE_NS = 60_000_000_000
@@ -245,6 +248,41 @@ class NodeScheduler(LocalScheduler):
 
     def held_bytes(self, sender: int) -> tuple[int, int]:
         return self.received_bytes(sender)
+
+
+class NodeSpareCapacity(SpareCapacity):
+    """Presents the spare time of *pool* to the balancer, which knows the models of *scheduler*.
+
+    *is_optional* takes a card's digest.
+    """
+
+    def __init__(
+        self, scheduler: NodeScheduler, pool: ExecutorPool, is_optional: Callable[[str], bool]
+    ) -> None:
+        self._scheduler = scheduler
+        self._pool = pool
+        self._is_optional = is_optional
+
+    def admit(
+        self, model: int, items: int, stream: Hashable, weight: float, left_ns: int, now_ns: int
+    ) -> bool:
+        loaded = self._scheduler.loaded(model)
+        return self._pool.admit_optional(loaded, items, stream, weight, left_ns, now_ns)
+
+    def expect_required(self, slack_ns: int, now_ns: int) -> None:
+        self._pool.spare_time.expect_required(slack_ns, now_ns, _OFFER_MEMORY_NS)
+
+    def load(self, now_ns: int) -> float:
+        return self._pool.spare_time.load(now_ns)
+
+    def is_optional(self, model: int) -> bool:
+        loaded = self._scheduler.loaded(model)
+        return loaded is not None and self._is_optional(loaded.digest)
+
+    def may_measure(self, model: int, now_ns: int) -> bool:
+        if not self.is_optional(model):
+            return True
+        return self._scheduler.cost_ns(model, 1) <= self._pool.spare_time.max_backlog_ns(now_ns)
 
 
 def _number(executor: Executor) -> int:

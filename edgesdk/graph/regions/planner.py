@@ -65,7 +65,8 @@ class FramePlan(NamedTuple):
     """The *regions* of the frame captured at *captured_ns*. *moving* has the boxes of motion, and
     *motion* the map that they come from. Both are None if motion was not located. The first
     regions are the patches of *mosaics*, in order. Their objects can be found in a copy of the
-    frame that is up to *patch_scale* times smaller."""
+    frame that is up to *patch_scale* times smaller. *targets* are what the regions must show,
+    besides tiles. *stream_layout* is the planner's, if *layout* is that of another model."""
 
     regions: Sequence[Region]
     layout: Layout
@@ -74,6 +75,8 @@ class FramePlan(NamedTuple):
     motion: MotionMap | None = None
     mosaics: Sequence[Mosaic] = ()
     patch_scale: float = math.inf
+    targets: Sequence[Target] = ()
+    stream_layout: Layout | None = None
 
     @property
     def crops(self) -> Sequence[Region]:
@@ -192,12 +195,36 @@ class RegionPlanner:
             return self._with_sweep(plan, view, min(spare_tiles, limit - plan.image_count))
         return plan
 
+    def for_model(
+        self, plan: FramePlan, model_size: tuple[int, int], *, stretches: bool
+    ) -> FramePlan:
+        """Returns a plan that shows to another model what *plan* shows. Either one may be finished.
+
+        A larger input resolves more in the whole frame, and so needs fewer regions.
+        """
+        if (model_size, stretches) == (self._model_size, self._stretches) or not plan.regions:
+            return plan
+
+        layout = Layout(plan.layout.area, model_size)
+        now_ns = plan.captured_ns
+        tiles = [region for region in plan.regions if region.kind in ("tile", "sweep")]
+        if layout.is_small or len(tiles) >= self._sweep.length - 1:
+            other = FramePlan(layout.tiles(plan.image_count), layout, now_ns)
+        elif plan.targets or plan.layout.whole in plan.regions:
+            other = _whole_frame_plan(
+                plan, layout, stretches=stretches, knows_sizes=self.mode == "auto"
+            )
+            other = _with_tiles(other, tiles)
+        else:
+            other = _with_tiles(FramePlan([], layout, now_ns), tiles)
+        return other._replace(moving=plan.moving, motion=plan.motion, stream_layout=plan.layout)
+
     @deprecated.keyword("RegionPlanner.finish(found=)", "found", "region_detections")
     def finish(self, plan: FramePlan, region_detections: Sequence[Detections]) -> Detections:
         """Returns the detections of a frame, given those of each region of its *plan*."""
         layout = plan.layout
-        is_from_before_restart = layout is not self._layout
-        if self.mode != "auto" or is_from_before_restart or layout.is_small:
+        is_from_before_restart = (plan.stream_layout or layout) is not self._layout
+        if self.mode != "auto" or is_from_before_restart or self._layout.is_small:
             if not region_detections:
                 return self._no_detections
             return merge(region_detections, plan.regions, layout)
@@ -241,8 +268,9 @@ class RegionPlanner:
             return FramePlan([layout.whole], layout, now_ns)
 
         # The sizes of the objects are unknown, so it searches for small and large ones.
-        crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
-        return FramePlan([*crops, layout.whole], layout, now_ns, motion.boxes, motion)
+        targets = [Target(layout.padded(box), "motion", context="included") for box in motion.boxes]
+        regions = [*layout.cover(targets), layout.whole]
+        return FramePlan(regions, layout, now_ns, motion.boxes, motion, targets=targets)
 
     def _plan_auto(self, view: FrameView, spare_tiles: int, now_ns: int) -> FramePlan | None:
         """Plans regions for known objects and for new motion; None if the frame needs tiles."""
@@ -321,6 +349,34 @@ def _with_whole_frame(plan: FramePlan) -> FramePlan:
     return plan._replace(regions=[*plan.regions, plan.layout.whole])
 
 
+def _whole_frame_plan(
+    plan: FramePlan, layout: Layout, *, stretches: bool, knows_sizes: bool
+) -> FramePlan:
+    """Plans the whole frame in *layout*, and those targets of *plan* that it shows too coarsely."""
+    may_pack = bool(plan.mosaics)
+    targets = [target for target in plan.targets if target.kind != "frame"]
+    if not stretches:
+        targets.append(Target(layout.area, "frame", layout.large_size, "included"))
+        return _cheapest_plan(targets, layout, plan.captured_ns, may_pack=may_pack)
+
+    # The frame leaves no room for patches, so any further target doubles the cost. That is worth it
+    # for a distant person, but not for the horizon of a road.
+    small_targets = []
+    for target in targets:
+        x1, y1, x2, y2 = target.box
+        is_small = layout.tiny_size <= target.size < layout.medium_size
+        if (is_small and x2 - x1 < y2 - y1) or not knows_sizes:
+            small_targets.append(target)
+    small_plan = _cheapest_plan(small_targets, layout, plan.captured_ns, may_pack=may_pack)
+    return _with_whole_frame(small_plan)
+
+
+def _with_tiles(plan: FramePlan, tiles: Sequence[Region]) -> FramePlan:
+    """Adds crops that cover the *tiles* of another layout."""
+    crops = plan.layout.cover([Target(*tile) for tile in tiles])
+    return plan._replace(regions=[*plan.regions, *crops])
+
+
 def _without_coarse_stills(
     plan: FramePlan, region_detections: Sequence[Detections], motion: MotionMap
 ) -> list[Detections]:
@@ -348,13 +404,15 @@ def _cheapest_plan(
     if not is_sparse:
         crops = _crops_for(targets, layout)
         if not mosaics or len(crops) <= len(mosaics):
-            return FramePlan(crops, layout, now_ns)
+            return FramePlan(crops, layout, now_ns, targets=targets)
 
     regions = []
     for mosaic in mosaics:
         regions += [patch.region for patch in mosaic.patches]
     patch_scale = _needed_scale(targets, layout)
-    return FramePlan(regions, layout, now_ns, mosaics=mosaics, patch_scale=patch_scale)
+    return FramePlan(
+        regions, layout, now_ns, mosaics=mosaics, patch_scale=patch_scale, targets=targets
+    )
 
 
 def _needed_scale(targets: Sequence[Target], layout: Layout) -> float:

@@ -140,7 +140,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     @check.call_checked
     def detect(
         self,
-        model: Model,
+        model: Model | Sequence[Model],
         *,
         classes: Sequence[str] | str | None = None,
         score: float = 0.25,
@@ -155,7 +155,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         Args:
             model: A model's name, the path of its file or card (``"./hardhat.onnx"``), an ``hf://``
                 or HTTPS address, ``sha256:...``, or requirements such as ``"detect, has class
-                person"``.
+                person"``. A list names detectors from the best to the cheapest. Each frame then
+                gets the best one for which this node or a peer has spare capacity, and its result
+                has the classes and the score scale of the last one.
             classes: The classes to keep (case-insensitive). None keeps all.
             score: The minimum score.
             iou: The IoU threshold for non-maximum suppression. None uses the model card's.
@@ -178,14 +180,16 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         if regions is not None and check.choice("detect", "regions", regions, MODES) != "frame":
             params["regions"] = regions
 
-        inference = self._infer("detect", "detections", model, params)
+        *better_models, last_model = check.models("detect", "model", model)
+        inference = self._infer("detect", "detections", last_model, params)
+        inference = replace(inference, better_models=tuple(better_models))
         if keeps_state(params):
             inference = replace(inference, selectors=self._selectors)
 
         build = self._node.build
-        build.detectors.append(str(inference.model))
-        mocks = build.mock_detectors
-        inference = mocks.get(inference.model) or mocks.get(None) or inference
+        build.detectors += [*better_models, last_model]
+        for reference in (None, *better_models, last_model):
+            inference = build.mock_detectors.get(reference, inference)
 
         filter_params = {
             "classes": class_names,

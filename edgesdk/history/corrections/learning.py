@@ -29,7 +29,7 @@ from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.store.spans import Span
 from edgesdk.inference.host import cpu_seconds
 from edgesdk.models import ModelCard, ModelRegistry
-from edgesdk.models.score_head import Corrections, ScoreHead
+from edgesdk.models.score_head import EMPTY_HEAD, Corrections
 from edgesdk.runtime.models.manager import Progress, open_sessions
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, state_directory
@@ -45,7 +45,6 @@ _MAX_MARKS = 80  # a small copy of each one's frame stays in memory
 _NEEDED_MB = 180  # besides what this process holds once it has imported its modules
 _BYTES_PER_PIXEL = 15  # for the frames of the decoder and the ring
 _SMALLEST_RUNTIME = "onnxruntime"
-_EMPTY_HEAD = ScoreHead(seen_ns=0, mean=(), spread=(), weights={})
 
 
 class CameraDetector(NamedTuple):
@@ -156,7 +155,7 @@ def _tested_update(
     card = detector.card
     heads = read_heads(state_directory(node), camera)
     adapted = heads.get(card.digest, AdaptedModel(name=card.name))
-    head = adapted.head or _EMPTY_HEAD
+    head = adapted.head or EMPTY_HEAD
 
     learned = _learn(node, span.archive, card, head.examples, marks, progress)
     proposal = None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import Future
-from copy import copy
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -24,7 +23,7 @@ from edgesdk.graph.model_lookup import pin_keys
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.segment_messages import FillRequest, SharedApplication
 from edgesdk.models import ModelCard, ModelRegistry
-from edgesdk.models.card import at_size
+from edgesdk.models.card import with_size
 from edgesdk.models.registry import pin_of
 from edgesdk.runtime import Node
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
@@ -49,17 +48,28 @@ def describe(app: Application[Any], camera: str, registry: ModelRegistry) -> Sha
     if redact(params) != params:
         raise UsageError(f"the parameters of {app.name} contain credentials")
 
-    model_pins = {}
+    model_pins: dict[str, str] = {}
     for graph_node in app.build(camera).nodes():
-        if graph_node.model is None:
-            continue
-        model, _ = split_size(graph_node.model)
-        cards = [registry.resolve(app._locate_model(model))]
-        while backbone := cards[-1].backbone:
-            cards.append(backbone)
-        for key in pin_keys(model, app.place.file):
-            model_pins[key] = PINNED + "+".join(map(pin_of, cards))
-    return SharedApplication(Path(app.address).name, params, app.rate, app.keyframes, model_pins)
+        # Recordings never get a list's better models, so a peer need not look for their files.
+        for reference in graph_node.better_models:
+            for key in pin_keys(split_size(reference)[0], app.place.file):
+                model_pins.setdefault(key, PINNED)
+        if graph_node.model is not None:
+            model, _ = split_size(graph_node.model)
+            pinned = _pinned_reference(app._locate_model(model), registry)
+            model_pins |= dict.fromkeys(pin_keys(model, app.place.file), pinned)
+
+    detector = app._detector and _pinned_reference(app._detector, registry)
+    address = Path(app.address).name
+    return SharedApplication(address, params, app.rate, app.keyframes, model_pins, detector)
+
+
+def _pinned_reference(reference: str, registry: ModelRegistry) -> str:
+    model, size = split_size(reference)
+    cards = [registry.resolve(model)]
+    while backbone := cards[-1].backbone:
+        cards.append(backbone)
+    return PINNED + "+".join(map(pin_of, cards)) + size
 
 
 def prepared_plan(node: Node, request: FillRequest, workers: ApplicationWorkers) -> ExecutionPlan:
@@ -76,12 +86,12 @@ def prepared_plan(node: Node, request: FillRequest, workers: ApplicationWorkers)
     try:
         pinned_pairs = []
         for (app, camera), shared in zip(pairs, described, strict=True):
-            pinned_app = copy(app)
+            pinned_app = app._with_detector(shared.detector)
             pinned_app.model_pins = shared.model_pins
             pinned_pairs.append((pinned_app, camera))
         plan = compile_applications(pinned_pairs, partial(_pinned_model, node))
     except UnknownModel as error:
-        if any(shared.params != _NO_PARAMS for shared in described):
+        if any(shared.params != _NO_PARAMS or shared.detector for shared in described):
             raise UsageError(str(error.__cause__)) from None
         plan = compile_applications(pairs, node.registry.resolve)  # its own code names the models
 
@@ -119,14 +129,14 @@ def _pinned_model(node: Node, reference: str) -> ModelCard:
     card = _obtain(node, pin)
     if backbone_pins:
         card = replace(card, backbone=_pinned_model(node, PINNED + backbone_pins))
-    return at_size(card, *map(int, size[1:].split("x"))) if size else card
+    return with_size(card, size)
 
 
 def _obtain(node: Node, pin: str) -> ModelCard:
     """Returns the model with *pin*, which is fetched from a peer unless *node* has it."""
     loaded_cards = [model.card for model in node.model_manager.models.values()]
     for card in chain(loaded_cards, node.model_cards(), node.registry.cards()):
-        if any(map(card.is_present, card.variants)) and pin_of(card) == pin:
+        if card.has_files and pin_of(card) == pin:
             return card
 
     member: Any = node.inference.member

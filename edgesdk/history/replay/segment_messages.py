@@ -28,7 +28,7 @@ class SharedApplication(msgspec.Struct, frozen=True):
     """Names an application by its *address* without folders, with its settings.
 
     *params* is a JSON object. *model_pins* is as in a deployment; with None, the peer finds the
-    models itself.
+    models itself. *detector* is the pinned model that replaces those of its detectors, if any.
     """
 
     address: str
@@ -36,6 +36,7 @@ class SharedApplication(msgspec.Struct, frozen=True):
     fps: float | None = None
     keyframes: bool = False
     model_pins: dict[str, str] | None = None
+    detector: str = ""
 
 
 class FilledValue(msgspec.Struct, frozen=True, array_like=True):

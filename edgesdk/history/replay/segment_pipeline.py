@@ -217,6 +217,9 @@ class _Services:
             )
         self._node.inference.submit(request)
 
+    def is_loaded(self, port: Port, *, here: bool = False) -> bool:
+        return False  # recordings get a list's last model
+
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
         execution = self._node.model_manager.executions.get(stage.planned.card_digest or "")
         if execution is None:

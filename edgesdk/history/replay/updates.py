@@ -46,6 +46,12 @@ class _AdaptedDetector(NamedTuple):
         trial = self.model.trial
         return digest == self.present_digest or (trial is not None and digest == trial.digest)
 
+    def can_correct(self) -> bool:
+        """Returns whether some outdated detections may need no inference."""
+        if self.stage.planned.better_models:
+            return self.model.head is not None and self.takes_whole_frames
+        return bool(self.correctable_digests())
+
     def correctable_digests(self) -> set[str]:
         """Returns the updates whose detections only lack the removal of false objects."""
         head = self.model.head
@@ -131,7 +137,7 @@ class UpdatedValues(ValueReader):
         fails, or if the history cannot be written.
         """
         try:
-            for detector in filter(_AdaptedDetector.correctable_digests, self._detectors):
+            for detector in filter(_AdaptedDetector.can_correct, self._detectors):
                 outdated = rows[self._outdated(detector.stage.planned.id, rows)]
                 files = outdated[["hour", "file_ms", "incarnation"]]
                 for file_rows in np.split(outdated, np.flatnonzero(files[1:] != files[:-1]) + 1):
@@ -152,7 +158,11 @@ class UpdatedValues(ValueReader):
         for index, row in enumerate(rows):
             frame, utc_ns = _place_of(row)
             stored = self.value(planned.id, frame, utc_ns, detector.stage.stored_count(1))
-            if stored is None or head_digest(stored.provenance) not in digests:
+            if stored is None:
+                continue
+            # Of the last model's update, only the false objects apply to a list's other models.
+            is_from_better_model = any(entry.id != planned.id for entry in stored.provenance)
+            if head_digest(stored.provenance) not in digests and not is_from_better_model:
                 continue
             if matcher.may_remove(stored.values[0], (int(row["width"]), int(row["height"]))):
                 undecided[frame] = stored

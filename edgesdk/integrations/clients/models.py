@@ -92,15 +92,18 @@ class ClientModels:
         if is_requirement and previous is not None:
             return previous  # a camera's results should not change with the node's other work
         plan = self._node.plan
-        operators = () if plan is None else plan.operators
-        used = [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
-        models = self._node.model_manager.models.values()
+        cards = () if plan is None else plan.required_cards
+        used = [card for card in cards if isinstance(card, ModelCard)]
+        manager = self._node.model_manager
+        models = list(manager.models.values())
+        if is_requirement:
+            models = [model for model in models if not manager.is_optional(model.digest)]
         # Frigate's uploads have no class names, and are deleted once Frigate stops using them.
         loaded = [model.card for model in models if not model.name.startswith("frigate-")]
         card = _first_match(reference, [*used, *loaded] if is_requirement else used)
         if card is None and self._is_registered(reference):
             registered = self._registry.resolve(reference)
-            card = registered if any(map(registered.is_present, registered.variants)) else None
+            card = registered if registered.has_files else None
         return card or _first_match(reference, loaded)
 
     def _is_registered(self, reference: str) -> bool:

@@ -89,7 +89,7 @@ class FalseObjectMatcher:
     """
 
     def __init__(self, examples: Sequence[FalseObject]) -> None:
-        self._labels = np.array([example.label for example in examples], str)
+        self._labels = np.array([example.label.casefold() for example in examples], str)
         self._boxes = np.array([example.box for example in examples], np.float32).reshape(-1, 4)
         self._tolerances = np.array([example.tolerance for example in examples], np.float32)
         self._halves = _halves([grid for example in examples for grid in example.grids])
@@ -149,7 +149,8 @@ class FalseObjectMatcher:
         long_sides = ((ends - starts) * (width, height)).max(axis=1)
         offsets = ((boxes[:, :2] + boxes[:, 2:])[:, None] - (starts + ends)) / 2
         distances = np.hypot(offsets[..., 0] * width, offsets[..., 1] * height)
-        have_same_label = np.array(labels, str)[:, None] == self._labels
+        folded_labels = np.array([label.casefold() for label in labels], str)
+        have_same_label = folded_labels[:, None] == self._labels
         return np.asarray(have_same_label & (distances < _NEARBY_SIDES * long_sides))
 
     def _distances(self, grids: Sequence[bytes]) -> tuple[NDArray[Any], NDArray[Any]]:

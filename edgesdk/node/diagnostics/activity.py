@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from edgesdk.support.records import ModelShare
 from edgesdk.support.snapshot import ClientView, HistogramView, NodeSnapshot, PeerView
 
 STEP_S = 5
@@ -20,13 +21,15 @@ Counters = dict[tuple[str, Hashable], float]
 
 
 class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
-    """A camera's state. *reason* explains why it is not streaming."""
+    """A camera's state. *reason* explains why it is not streaming. *models* has the use of
+    each application's lists of models."""
 
     name: str
     title: str = ""
     state: str
     reason: str = ""
     fps: float = 0.0
+    models: dict[str, list[ModelShare]] = {}
 
 
 class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,10 +151,23 @@ class ActivityLog:
             },
             cameras=[
                 CameraActivity(
-                    name=name, title=c.title, state=c.state, reason=c.reason or "", fps=c.fps
+                    name=name,
+                    title=c.title,
+                    state=c.state,
+                    reason=c.reason or "",
+                    fps=c.fps,
+                    models=_models_on(snapshot, name),
                 )
                 for name, c in snapshot.cameras.items()
             ],
             peers=[] if snapshot.membership is None else list(snapshot.membership.peers),
             clients=[] if snapshot.membership is None else list(snapshot.membership.clients),
         )
+
+
+def _models_on(snapshot: NodeSnapshot, camera: str) -> dict[str, list[ModelShare]]:
+    return {
+        app: summary.cameras[camera].models
+        for app, summary in snapshot.applications.items()
+        if camera in summary.cameras and summary.cameras[camera].models
+    }

@@ -44,6 +44,7 @@ class RunResult:
         reason: Why the frame failed or was dropped, or None.
         seconds: The capture time since the first frame of the loop.
         path: The file of an image, or None.
+        models: The names of the models that analysed the frame, such as one of a list.
     """
 
     info: FrameInfo
@@ -55,6 +56,7 @@ class RunResult:
     _latest: Mapping[str, Any] = field(default_factory=dict)  # by "application.output"
     _shapes: Sequence[PreviewShape] = ()
     path: Path | None = None
+    models: tuple[str, ...] = ()
 
     @cached_property
     def frame(self) -> NDArray[np.uint8]:

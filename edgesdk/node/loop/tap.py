@@ -165,11 +165,16 @@ def result_of(
 ) -> RunResult:
     """Combines the applications' *results* for one frame. The result owns *pixels*."""
     outputs: dict[str, Any] = {}
+    models: dict[str, None] = {}
     for result in results:
         outputs.update(result.values or {})
+        for entry in result.record.provenance:
+            if entry.card and entry.backend != "python":
+                models[entry.card.partition("+")[0]] = None  # without the camera's update
+
     reasons = {str(result.record.state): result.record.reason for result in results}
     state: State = next((state for state in _STATES if state in reasons), "skipped")
-    return RunResult(info, state, reasons.get(state), 0.0, pixels, outputs)
+    return RunResult(info, state, reasons.get(state), 0.0, pixels, outputs, models=tuple(models))
 
 
 def note_latest(earlier: Mapping[str, Any], results: Sequence[FrameResult]) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class _NodeCollector(Collector):
         yield from _work(snapshot)
         yield from _devices(snapshot)
         yield from _sinks(snapshot)
-        help_text = "The number of model requirements that use a fallback model."
+        help_text = "The number of model requirements and lists that use a fallback model."
         yield _gauge("fallback_models", help_text, [], [((), len(snapshot.fallbacks))])
         if snapshot.membership is not None:
             yield from _membership(snapshot.membership)
@@ -115,6 +115,19 @@ def _frames(snapshot: NodeSnapshot) -> Iterator[Metric]:
         labels,
         accuracy,
     )
+
+    models = [
+        ((*label_values, share.model), share)
+        for label_values, stream in streams
+        for share in stream.models
+    ]
+    frames = ((label_values, share.frames) for label_values, share in models)
+    help_text = "Frames analysed by each model of a list."
+    yield _counter("model_frames", help_text, [*labels, "model"], frames)
+
+    shares = ((label_values, share.share) for label_values, share in models)
+    help_text = "Share of the last 100 analysed frames for each model of a list."
+    yield _gauge("model_share", help_text, [*labels, "model"], shares)
 
     help_text = "1 while too few frames are analysed for the application's counting operators."
     unreliable = (

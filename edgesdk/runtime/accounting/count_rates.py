@@ -70,6 +70,12 @@ class CountRates:
                 _VIEW_MOVES,
             )
 
+    def restart(self, counter: PlannedOperator) -> None:
+        """Forgets the last frame of a *counter* that returns to the plan. It has missed none."""
+        window = self._windows.get(counter.id)
+        if window is not None and not window.spans_ns:
+            del self._windows[counter.id]
+
     def hold(self, counter: PlannedOperator, info: FrameInfo) -> None:
         """Records a frame that a gate keeps from *counter*."""
         self._advance(counter, info)

@@ -23,6 +23,7 @@ from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.crossings import UnreportedCrossings
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import Channel, End
+from edgesdk.runtime.accounting.model_use import ModelUseCounts
 from edgesdk.runtime.execution.request import Execution, Times, version_of
 from edgesdk.runtime.pipeline.frame_task import FrameTask, Missing, PendingResult, combined_end
 from edgesdk.runtime.pipeline.frame_views import FrameLease
@@ -238,6 +239,7 @@ class ResultStream:
         self.channel = channel
         self.latency = LatencyHistogram()
         self.count_rates = CountRates()
+        self.model_use = ModelUseCounts()
         self.last_outputs: dict[str, Any] = {}
         self.last_rung = (0, 1.0)
         """The degradation level and accuracy of the last record."""
@@ -281,6 +283,10 @@ class ResultStream:
         times = _total_times(task.times, elapsed_ns)
         rungs = task.rungs_of(app) if task.rungs else ()
         result_record = record(app, camera, task.info, end, outputs, provenance, times, rungs)
+        if outputs is not None and any(rung.model for rung in rungs):
+            self.model_use.add(rungs)
+            shares = self.model_use.shares
+            result_record = msgspec.structs.replace(result_record, model_shares=shares)
         if self.count_rates.problem:
             result_record = UnreliableRecord(**msgspec.structs.asdict(result_record))
         sink_records = _sink_records(result_record, requested, values)

@@ -204,6 +204,7 @@ class Terms:
             device time that was reserved for them.
         queued_frames: The camera's ``queue``, for which its ring has slots.
         privacy: Decides whether a frame may leave now. None for a client's images.
+        is_optional: Its frames have a cheaper model to fall back on, so it gets only spare time.
     """
 
     camera: str
@@ -217,6 +218,7 @@ class Terms:
     queue: LocalQueue | None = field(default=None, compare=False)
     queued_frames: int = 1
     privacy: CameraPrivacy | None = field(default=None, compare=False)
+    is_optional: bool = False
 
 
 def _never() -> bool:
@@ -237,7 +239,7 @@ class Request:
         done: The pipeline's callback. The executor never calls it.
         options: The operator's decoding options (``score``, ``iou``).
         captured_ns: The capture time; set if the request can be offloaded.
-        terms: Set if the request can be offloaded.
+        terms: Set if the request can be offloaded, or is optional.
         origin: The requesting node's name, if that is a peer.
         exact: Its values must not depend on other requests in the batch.
         holds_frame: Its frame stays in the ring until it has ended, for later stages or previews.

@@ -101,6 +101,7 @@ class _Node(msgspec.Struct, frozen=True):
     custom: DescribedOperator | None
     written: str
     overrides: dict[str, float | None]
+    better_models: tuple[str, ...] = ()
 
 
 class _Sink(msgspec.Struct, frozen=True):
@@ -172,6 +173,7 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
             custom=None if node.custom is None else _operator(node, node.custom),
             written=node.written,
             overrides=dict(node.overrides),
+            better_models=node.better_models,
         )
         for node in index
     ]
@@ -262,6 +264,7 @@ def rebuild_graph(
                 custom=None if described.custom is None else operator(described.custom, position),
                 written=described.written,
                 overrides=described.overrides,
+                better_models=described.better_models,
             )
         )
 

@@ -46,6 +46,9 @@ class EmulatedDevice:
         self._batches = 0
         self._overshoot = LatencyHistogram()
 
+    def has_times(self, name: str) -> bool:
+        return name in self._stated
+
     def states(self, card: ModelCard) -> EmulatedModel:
         """Returns the configured times for *card*. Raises BackendError if there are none."""
         times = self._stated.get(card.name)

@@ -18,6 +18,7 @@ from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import BackendError, Cancelled, EdgeError, ModelError, OutOfMemory, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
+from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declare_devices
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
@@ -94,7 +95,7 @@ def _raise_if_cancelled(cancel: threading.Event) -> None:
         raise Cancelled("stopped before the first frame")
 
 
-def _start_thread(name: str, work: Callable[[], None]) -> threading.Thread:
+def start_runtime_thread(name: str, work: Callable[[], None]) -> threading.Thread:
     """Runs *work*, which calls a runtime, on a new thread for which an exiting program waits."""
 
     def run() -> None:
@@ -130,11 +131,7 @@ def prepare_models(
     Raises ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already
     loaded stay loaded.
     """
-    cards = {
-        operator.card_digest or "": operator.model
-        for operator in plan.operators
-        if isinstance(operator.model, ModelCard)
-    }
+    cards = {card.digest: card for card in plan.required_cards if isinstance(card, ModelCard)}
     missing = [card for card in cards.values() if manager.must_download(card)]
     if missing:
         registry.pull(missing, download_progress(progress, cancel))
@@ -196,6 +193,7 @@ class ModelManager:
         self._own: AbstractSet[str] = frozenset()  # the digests that the applications need
         self._replaced: AbstractSet[str] = frozenset()  # those that they needed before
         self._requested: set[str] = set()  # those that a pool or the cluster has asked for
+        self._optional: set[str] = set()  # those that were loaded as a list's better models
         self._lock = threading.Lock()  # guards the tables of models
         self._one_at_a_time = threading.Lock()  # serializes loading and unloading
         self._closing = threading.Lock()
@@ -287,6 +285,8 @@ class ModelManager:
         Only a standalone node defers larger batches. A member's peers rely on its costs for
         reservations and for placing models, so these must be complete from the start.
         """
+        if self.full and card.digest not in self.models:
+            self.unload_all(filter(self.is_optional, self.models))
         if self._may_offload and card.digest not in self.models:
             if obstacle := self._sessions.obstacle(card):
                 return self._leave_to_peers(card, obstacle)
@@ -296,6 +296,34 @@ class ModelManager:
         return self.load(
             card, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
         )
+
+    def load_optional(self, card: ModelCard, cancel: threading.Event) -> None:
+        """Loads a list's better model and adds it to the scheduler. Raises as :meth:`load`."""
+        self._require_memory(card)
+        self._optional.add(card.digest)
+        self._executor_pool.add_model(self.load(card, cancel=cancel))
+        self.on_loaded()
+
+    def is_optional(self, digest: str) -> bool:
+        """Returns whether the model *digest* is loaded only as a list's better model."""
+        return digest in self._optional and digest not in self._own | self._requested
+
+    def optional_obstacle(self, name: str) -> str:
+        """Returns why there is no room for a further model of this *name*, or an empty text."""
+        if self._device is not None and not self._device.has_times(name):
+            return "the emulated accelerator has no service time for it"
+        return "the accelerator holds no further model" if self.full else ""
+
+    def has_accelerator(self, backends: Sequence[str]) -> bool:
+        """Returns whether a device in use, other than the CPU, runs variants for *backends*.
+
+        Only loaded models are consulted, because asking a runtime takes the memory of its import.
+        """
+        for model in self.models.values():
+            for instance in model.instances:
+                if instance.runs_on != PROCESSOR and {*instance.variant.backends} & {*backends}:
+                    return True
+        return self._device is not None
 
     def compare_runtimes(self, card: ModelCard, cancel: threading.Event) -> None:
         """Spares the first load of *card* the memory of the slower runtimes. Raises Cancelled."""
@@ -330,7 +358,7 @@ class ModelManager:
 
     def must_download(self, card: ModelCard) -> bool:
         """Returns whether the node lacks the files of its own model *card*, and needs them."""
-        if any(map(card.is_present, card.variants)):
+        if card.has_files:
             return False
         has_source = any(variant.source for variant in card.variants)
         return not self._may_offload or (has_source and self.has_runtime(card))
@@ -373,7 +401,7 @@ class ModelManager:
             finally:
                 outcome.set_result(model.smaller_inputs)
 
-        _start_thread(f"sizes-{model.name}", work)
+        start_runtime_thread(f"sizes-{model.name}", work)
         return outcome
 
     @property
@@ -417,7 +445,7 @@ class ModelManager:
                 self._adjust(model, threads)
 
         self._threads.update(dict.fromkeys(outdated, threads))
-        self._adjusting = _start_thread("threads", work)
+        self._adjusting = start_runtime_thread("threads", work)
 
     def _adjust(self, model: LoadedModel, threads: int) -> None:
         with self._one_at_a_time, self._closing:
@@ -489,7 +517,7 @@ class ModelManager:
         def work() -> None:
             outcome.set_result(self._load_in_background(card))
 
-        _start_thread(f"load-{card.name}", work)
+        start_runtime_thread(f"load-{card.name}", work)
 
         _, ready_ns = self._loading.setdefault(card.digest, (card.name, ready_ns))
         self._background_loads[card.digest] = _BackgroundLoad(ready_ns, outcome)
@@ -605,6 +633,7 @@ class ModelManager:
                     self.models = {**self.models, digest: model}
                 return False
             self._requested.discard(digest)
+            self._optional.discard(digest)
             self._smaller_inputs.pop(model, None)
             self._deferred.remove(model)
             self._sessions.unload(digest)
@@ -624,7 +653,7 @@ class ModelManager:
         until another is replaced, or its room is needed. Needed models load while peers run their
         requests.
         """
-        unused = self.models.keys() - needed.keys()
+        unused = self.models.keys() - needed.keys() - self._optional
         if not self._may_offload:
             return self.unload_all(unused)
 

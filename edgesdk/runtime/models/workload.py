@@ -36,7 +36,8 @@ def inference_rate(plan: ExecutionPlan) -> float:
     for camera in plan.cameras:
         operators = [operator for operator in plan.operators if operator.camera == camera]
         rates = [operator.params["fps"] for operator in operators if operator.kind == "sample"]
-        models = {operator.card_digest for operator in operators if operator.card_digest}
+        required = [operator for operator in operators if not operator.is_optional]
+        models = {operator.card_digest for operator in required if operator.card_digest}
         rate += len(models) * max(rates, default=_UNSAMPLED_FPS)
     return rate
 

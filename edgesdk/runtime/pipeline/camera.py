@@ -303,11 +303,16 @@ class CameraFeed:
         Frames still in flight at *until_ns* are dropped (``shutdown``). That is put off by up to
         4 s while an application of *pipeline* has one that can still meet its deadline.
         """
+        self.pipeline.give_up_optional_work()  # no frame is read until it has ended
         self._successor = pipeline
         self._abandon_at_ns = until_ns
         self._has_more_frames = True
         self._is_idle = False
         self._send_demand()
+
+    def allow_waiting(self, frames: int) -> None:
+        """Lets the pipeline hold at least that many *frames*, whatever the size of the ring."""
+        self._held_frames.extend(frames)
 
     def watch(self, watched: bool, *, full_frames: bool = False) -> None:
         """Sets what previews and observers need. Any thread.

@@ -43,7 +43,7 @@ from edgesdk.runtime.pipeline.frame_task import (
     PendingResult,
 )
 from edgesdk.runtime.pipeline.frame_views import FrameLease
-from edgesdk.runtime.pipeline.ladders import RungChoice
+from edgesdk.runtime.pipeline.ladders import RungChoice, as_from_last_model, give_up_ns
 from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
@@ -59,6 +59,7 @@ from edgesdk.runtime.pipeline.stored_values import StoredValues
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.records import Provenance
 from edgesdk.support.time_units import HOUR
+from edgesdk.values import Detections
 
 _throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
@@ -149,6 +150,12 @@ class CameraPipeline:
             stage.score_check = previous_stage.score_check
             if stage.regions is not None and previous_stage.regions is not None:
                 stage.regions.planner = previous_stage.regions.planner
+
+        previous_ids = {stage.planned.id for stage in previous.graph.stages.values()}
+        for counter, rates in self._count_rates(list(self.graph.stages.values())):
+            if counter.id not in previous_ids:
+                rates.restart(counter)
+
         self._counting.take_over(previous._counting)
         self.keep_pixels = previous.keep_pixels
         self._has_warned_of_downscaling = previous._has_warned_of_downscaling
@@ -275,10 +282,20 @@ class CameraPipeline:
         self._latencies.update(self.graph, self._clocks, now_ns)
         if self._tasks:
             self._settle_dropped_calls()
+            self.give_up_optional_work(now_ns)
             for index in self._sequencers:
                 self._run_in_order(self.graph.stages[index], now_ns)
         for stream in self.result_streams.values():
             stream.release(now_ns)
+
+    def give_up_optional_work(self, until_ns: float = math.inf) -> None:
+        """Gives the last model to the frames that can await a better one only up to *until_ns*."""
+        if not self.graph.optional_inferences or self.lossless:
+            return
+        for task in list(self._tasks.values()):
+            for index, groups in list(task.inference_groups.items()):
+                if groups.fallback_inputs is not None and groups.give_up_ns <= until_ns:
+                    self._fall_back(task, self.graph.stages[index], lambda index: False)
 
     # Starting tasks and stages.
 
@@ -524,8 +541,8 @@ class CameraPipeline:
             else:
                 self._settle(task, stage, self._run_built_in(task, stage, inputs))
 
-    # Inferences, and routed custom operators. Under load, a cheaper *executing stage* may do the
-    # work of a stage; see RungChoice.
+    # Inferences, and routed custom operators. An *executing stage* with a cheaper or a better model
+    # may do the work of a stage; see RungChoice.
 
     def _start_inference(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         executing_stage = self.ladders.begin(task, stage)
@@ -564,7 +581,6 @@ class CameraPipeline:
 
     def _reuse_or_submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
         executing_stage = self.ladders.executing_stage(task, stage)
-        group_size = self.ports[executing_stage.index].group
         # Regions come later, and may not need the whole frame, which a sub-stream must enlarge.
         images = stage.request_items(inputs, task.info) if stage.regions is None else ()
         if not images and stage.regions is None:
@@ -578,22 +594,55 @@ class CameraPipeline:
 
         if stage.regions is not None and not stage.regions.has_room:
             return Missing(End("dropped", "queue"))
+        if stage.planned.better_models:
+            self.ladders.step_down(task, stage, self._is_loaded)
+        return self._submit_images(task, stage, inputs, images)
+
+    def _submit_images(
+        self, task: FrameTask, stage: Stage, inputs: list[Any], images: Sequence[Any] = ()
+    ) -> Any:
+        """Submits *images*, or a detector's own, to the task's rung. Returns as :meth:`_submit`."""
+        executing_stage = self.ladders.executing_stage(task, stage)
+        port = self.ports[executing_stage.index]
+        is_optional = executing_stage.planned.is_optional
         region_frame = None
         if executing_stage.planned.kind == "detect" and not stage.on_backbone:
             images, region_frame = self._detector_images(task, stage, executing_stage, inputs[0])
 
-        # Each mosaic is a group of its own, since it may run at a smaller input size.
-        mosaic_count = 0 if region_frame is None else len(region_frame.plan.mosaics)
-        group_starts = [*range(mosaic_count), *range(mosaic_count, len(images), group_size)]
-        task.inference_groups[stage.index] = InferenceGroups(
-            [None] * len(images), len(group_starts), region_frame=region_frame
-        )
+        # Each mosaic is a group of its own, since it may run at a smaller input size. A better
+        # model gets all images together, because a part of them would be of no use.
+        mosaic_count = 0 if region_frame is None or is_optional else len(region_frame.plan.mosaics)
+        group_starts = [*range(mosaic_count), *range(mosaic_count, len(images), port.group)]
+        groups = InferenceGroups([None] * len(images), len(group_starts), region_frame=region_frame)
+        task.inference_groups[stage.index] = groups
         if not images:  # no region was chosen
-            return self._complete_inference(task, stage)
-        deadline_ns = self._next_deadline_ns(task, stage, time.monotonic_ns())
+            is_next = self._running_tasks(task, stage)[0] is task
+            return self._complete_inference(task, stage) if is_next else Mark.RUNNING
+
+        now_ns = time.monotonic_ns()
+        deadline_ns = self._next_deadline_ns(task, stage, now_ns)
+        if is_optional:
+            deadline_ns = give_up_ns(task, stage, self.ports[stage.index].cost_ns, deadline_ns)
+            groups.fallback_inputs = inputs
+            groups.give_up_ns = self._latencies.stage_deadline_ns(stage.index, deadline_ns, now_ns)
         for start, stop in itertools.pairwise([*group_starts, len(images)]):
             self._submit_group(task, stage, start, images[start:stop], deadline_ns)
         return task.values[stage.index]
+
+    def _is_loaded(self, index: int) -> bool:
+        return self._services.is_loaded(self.ports[index])
+
+    def _fall_back(self, task: FrameTask, stage: Stage, is_usable: Callable[[int], bool]) -> None:
+        """Submits a frame that a better model has not served to the next usable one."""
+        groups = task.inference_groups.pop(stage.index)
+        inputs, groups.fallback_inputs = groups.fallback_inputs, None
+        assert inputs is not None
+        task.rescored.pop(stage.index, None)
+
+        self.ladders.step_down(task, stage, is_usable)
+        submit = partial(self._submit_images, task, stage, inputs)
+        self._settle(task, stage, self._value_or_failure(stage, submit))
+        self._complete_due(task, stage)
 
     def _detector_images(
         self, task: FrameTask, stage: Stage, executing_stage: Stage, view: FrameView
@@ -602,6 +651,8 @@ class CameraPipeline:
         region_frame = None
         if stage.regions is not None:
             region_frame = self._region_frame(task, stage, view)
+            if executing_stage.planned.is_optional:
+                region_frame = stage.regions.for_model(region_frame, executing_stage.planned)
         else:
             self._check_downscaling(stage, view, task.info.width)
 
@@ -627,7 +678,10 @@ class CameraPipeline:
         rescoring = heads.rescoring(self.graph.camera, executing_stage.planned, task.info, view)
         if rescoring is None:
             return view
-        if rescoring.corrects_classes and not isinstance(port.model, LoadedModel):
+        is_local = isinstance(port.model, LoadedModel)
+        if executing_stage.planned.is_optional:
+            is_local = self._services.is_loaded(port, here=True)
+        if rescoring.corrects_classes and not is_local:
             rescoring = rescoring.without_classes(self.graph.camera)
         task.rescored[stage.index] = rescoring
         return rescoring.adjust_light(view)
@@ -648,8 +702,10 @@ class CameraPipeline:
             if rescoring.corrects_classes and port.terms is not None:
                 port = replace(port, terms=replace(port.terms, reach="node"))
 
-        on_done = partial(self._on_group_done, task, stage, start)
-        if stage.regions is not None:
+        groups = task.inference_groups[stage.index]
+        on_done = partial(self._on_group_done, task, stage, groups, start)
+        # The window is the last model's. A lossless source counts all, to run one frame at a time.
+        if stage.regions is not None and (groups.fallback_inputs is None or self.lossless):
             stage.regions.in_flight += len(images)
             on_done = partial(stage.regions.on_group_done, len(images), on_done)
         self._services.infer(port, images, deadline_ns, on_done, task.started_ns, holds_frame)
@@ -669,15 +725,19 @@ class CameraPipeline:
         ]
         return min(deadlines_ns, default=task.deadline_ns)
 
-    def _on_group_done(self, task: FrameTask, stage: Stage, start: int, outcome: Outcome) -> None:
+    def _on_group_done(
+        self, task: FrameTask, stage: Stage, groups: InferenceGroups, start: int, outcome: Outcome
+    ) -> None:
         """Handles the outcome of :meth:`_submit_group`. The first without values ends the stage."""
-        if task.key not in self._tasks:
-            return  # the frame was abandoned
+        if task.key not in self._tasks or task.inference_groups.get(stage.index) is not groups:
+            return  # the frame was abandoned, or has gone on to another model
+        if outcome.values is None and groups.fallback_inputs is not None:
+            self._fall_back(task, stage, self._is_loaded)
+            return
         if outcome.dropped == "deadline" and self._try_later_deadline(task, stage, start, outcome):
             return
         self._record_group(task, stage, outcome)
 
-        groups = task.inference_groups[stage.index]
         if outcome.values is not None:
             groups.values[start : start + len(outcome.values)] = outcome.values
         elif task.values[stage.index] is Mark.RUNNING:
@@ -685,7 +745,26 @@ class CameraPipeline:
                 stage.regions.record_miss(groups.region_frame)
             self._settle(task, stage, self._missing_value(stage, outcome))
 
-        if groups.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
+        if groups.groups_pending == 0:
+            groups.fallback_inputs = None
+        self._complete_due(task, stage)
+
+    def _running_tasks(self, task: FrameTask, stage: Stage) -> list[FrameTask]:
+        """Returns the frames in *stage* that must complete in order, among them a running *task*.
+
+        A frame that falls back overtakes those before it. Its regions would then be merged with
+        the objects of another moment, which would seem to stand still.
+        """
+        is_ordered = stage.regions is not None and stage.planned.better_models
+        tasks = self._tasks.values() if is_ordered else (task,)
+        return [task for task in tasks if task.values.get(stage.index) is Mark.RUNNING]
+
+    def _complete_due(self, changed_task: FrameTask, stage: Stage) -> None:
+        """Completes the inferences of *stage* that can end after an event of *changed_task*."""
+        for task in self._running_tasks(changed_task, stage):
+            groups = task.inference_groups.get(stage.index)
+            if groups is None or groups.groups_pending:
+                return
             complete = partial(self._complete_inference, task, stage)
             self._settle(task, stage, self._value_or_failure(stage, complete))
 
@@ -732,7 +811,13 @@ class CameraPipeline:
         groups = task.inference_groups[stage.index]
         values = groups.values
         rescoring = task.rescored.get(stage.index)
-        correct = None if rescoring is None else rescoring.correct_classes
+        executing_stage = self.ladders.executing_stage(task, stage)
+        correct: Callable[[Detections], Detections] | None = None
+        if executing_stage.planned.is_optional:
+            correct = partial(as_from_last_model, executing_stage, stage, rescoring)
+        elif rescoring is not None:
+            correct = rescoring.correct_classes
+
         if stage.regions is not None and groups.region_frame is not None:
             is_in_time = time.monotonic_ns() <= task.deadline_ns
             values = stage.regions.finish(
@@ -743,8 +828,9 @@ class CameraPipeline:
         if rescoring is not None:
             values = [rescoring.rescore(values[0]), *values[1:]]
 
-        executing_stage = self.ladders.executing_stage(task, stage)
         get_provenance = partial(self._stage_provenance, task, stage)
+        if stage.planned.better_models:
+            self.ladders.note_source(task, stage, get_provenance())
         self._stored.keep(task.info, stage, executing_stage, values, get_provenance)
         return self._stage_value(task, stage, values)
 

@@ -164,6 +164,8 @@ class InferenceGroups:
         local_groups: The number of groups that have run on the model's own device.
         offloaded: The outcomes of those that ran elsewhere.
         region_frame: Set if the images are a detector's regions.
+        fallback_inputs: The stage's inputs, for as long as a better model is being tried.
+        give_up_ns: When the frame stops waiting for that model.
     """
 
     values: list[Any]
@@ -171,6 +173,8 @@ class InferenceGroups:
     local_groups: int = 0
     offloaded: list[Outcome] = field(default_factory=list)
     region_frame: RegionFrame | None = None
+    fallback_inputs: list[Any] | None = None
+    give_up_ns: int = 0
 
 
 def combined_end(missing_values: Sequence[Missing]) -> End:

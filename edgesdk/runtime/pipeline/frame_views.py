@@ -78,16 +78,22 @@ class HeldFrames:
         self.is_shared_with_code = False
         self._max_holds = limit
         self._is_ring_small = False
+        self._is_extended = False
         self._leases: list[FrameLease] = []
 
     def fit(self, max_holds: int, *, private: bool = True) -> None:
         """Adapts to a ring in which a reader may hold *max_holds* frames.
 
         Only a *private* ring, that of this node's capture worker or loop, is small on purpose.
-        Frames of other rings are copied only because of custom operators.
+        Frames of other rings are copied only because of custom operators or :meth:`extend`.
         """
         self._max_holds = max_holds
         self._is_ring_small = private and max_holds < self._limit
+
+    def extend(self, limit: int) -> None:
+        """Raises the limit to *limit*, in a ring of any kind."""
+        self._limit = max(self._limit, limit)
+        self._is_extended = True
 
     def room(self) -> int:
         """Returns how many more frames may be held."""
@@ -97,7 +103,7 @@ class HeldFrames:
 
     def keep(self, frame: Frame, *, copy: bool = False) -> FrameLease:
         """Returns the lease of *frame*. It leaves the ring if that is full, or with *copy*."""
-        if not (copy or self.is_shared_with_code or self._is_ring_small):
+        if not (copy or self.is_shared_with_code or self._is_ring_small or self._is_extended):
             return FrameLease(frame, in_ring=True)
 
         self._leases = [lease for lease in self._leases if lease.is_open or lease.occupies_slot]

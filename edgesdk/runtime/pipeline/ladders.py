@@ -3,6 +3,9 @@
 An inference's *ladder* lists its configurations (*rungs*) from the most accurate to the cheapest. A
 cheaper rung uses another model, or only a fraction of the frames. ``edgesdk ladder`` measures them
 on each camera's recordings, and stores them in the node's state directory.
+
+A list of models is a ladder too. Its rung is chosen for each frame, which steps down until a model
+has capacity for it; see :mod:`edgesdk.graph.model_lists`.
 """
 
 from __future__ import annotations
@@ -18,14 +21,18 @@ import msgspec
 
 from edgesdk.balance.ladder import PERIOD_NS, LadderPolicy, Pressure, Rung
 from edgesdk.errors import UsageError
-from edgesdk.graph.ladders import Ladder, add_ladders
+from edgesdk.graph.ladders import Ladder, add_ladders, in_classes_of
+from edgesdk.graph.model_lists import in_score_scale_of
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedRung
+from edgesdk.runtime.models.rescoring import Rescoring
 from edgesdk.runtime.node_spec import NodeSpec, state_directory
 from edgesdk.runtime.pipeline.frame_task import FrameTask
 from edgesdk.runtime.pipeline.score_heads import check_heads, read_heads
 from edgesdk.runtime.pipeline.stages import ActiveStages, Stage, StageGraph
 from edgesdk.support.files import write_atomically
+from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_folder, mark_folder
+from edgesdk.values import Detections
 
 if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.camera import CameraFeed
@@ -35,6 +42,9 @@ log = logging.getLogger(__name__)
 
 _FORMAT = 1
 _OVERLOAD_DROP_REASONS = ("deadline", "queue", "overrun", "thinned")
+# Shares of the time from a frame's capture to its deadline.
+_FALLBACK_MARGIN = 0.1
+_MAX_FALLBACK_SHARE = 0.6
 
 
 def check_ladders(state: Path) -> None:
@@ -148,7 +158,7 @@ def _warn_if_unmeasured(
 ) -> None:
     for planned in plan.operators:
         is_of_stream = planned.camera == camera and app in planned.applications
-        if is_of_stream and (camera, planned.id) in ladders:
+        if is_of_stream and ((camera, planned.id) in ladders or planned.better_models):
             return
     log.warning(
         "%s allows degradation on %s, but no ladder has been measured; run: edgesdk "
@@ -157,6 +167,35 @@ def _warn_if_unmeasured(
         camera,
         camera,
     )
+
+
+def give_up_ns(task: FrameTask, stage: Stage, last_cost_ns: int, deadline_ns: int) -> int:
+    """Returns until when *task* can wait for a better model, and still meet *deadline_ns* with the
+    last model of *stage*, which takes *last_cost_ns* per image."""
+    region_frame = task.region_frames.get(stage.index)
+    image_count = 1 if region_frame is None else region_frame.plan.image_count
+    allowed_ns = deadline_ns - task.started_ns
+    # The device may have just begun another inference.
+    fallback_ns = (image_count + 1) * last_cost_ns + _FALLBACK_MARGIN * allowed_ns
+    return deadline_ns - int(min(fallback_ns, _MAX_FALLBACK_SHARE * allowed_ns))
+
+
+def as_from_last_model(
+    better: Stage, last: Stage, rescoring: Rescoring | None, detections: Detections
+) -> Detections:
+    """Returns one image's *detections* by the *better* model of a list, with the class corrections
+    of its *rescoring*, and in the classes and the score scale of the *last* model."""
+    better_card = better.planned.model
+    last_card = last.planned.model
+    assert better_card is not None
+    assert last_card is not None
+    if rescoring is not None:
+        detections = rescoring.correct_classes(detections)
+    detections = in_classes_of(detections, last_card.labels)
+
+    if rescoring is not None and rescoring.head.weights:
+        return detections  # that head turns the model's own scores into probabilities
+    return in_score_scale_of(detections, better_card, last_card)
 
 
 class RungChoice:
@@ -171,6 +210,7 @@ class RungChoice:
         self.chosen: dict[int, PlannedRung] = {}
         self.skipped_frames: dict[int, int] = {}
         self._graph = graph
+        self._last_sources: dict[int, tuple[PlannedRung, list[Provenance]]] = {}  # of lists
         self._credits: dict[int, float] = {}
         self._last_inferred_ns: dict[int, int] = {}
 
@@ -202,8 +242,32 @@ class RungChoice:
             task.rungs[stage.index] = rung
         return self.executing_stage(task, stage)
 
+    def step_down(self, task: FrameTask, stage: Stage, is_usable: Callable[[int], bool]) -> None:
+        """Gives *task* the best rung of the list of *stage* that it has not tried.
+
+        *is_usable* takes the index of a better model's stage. The last model always is.
+        """
+        ladder = self._graph.ladders.get(stage.index)
+        tried = task.rungs.get(stage.index)
+        for rung in () if ladder is None else ladder.rungs:
+            is_new = tried is None or rung.number > tried.number
+            if is_new and (not rung.is_optional or is_usable(rung.operator)):
+                task.rungs[stage.index] = rung
+                return
+
+    def note_source(self, task: FrameTask, stage: Stage, provenance: list[Provenance]) -> None:
+        """Records which model of the list of *stage* has given the detections of *task*.
+
+        A frame without regions repeats earlier detections, so it gets their rung and provenance.
+        """
+        index = stage.index
+        if task.inference_groups[index].values and index in task.rungs:
+            self._last_sources[index] = task.rungs[index], provenance
+        elif index in self._last_sources:
+            task.rungs[index], task.stored_provenance[index] = self._last_sources[index]
+
     def executing_stage(self, task: FrameTask, stage: Stage) -> Stage:
-        """Returns the stage that does the work of *stage* for *task*: itself, or a cheaper one."""
+        """Returns the stage that does the work of *stage* for *task*: itself, or another rung."""
         rung = task.rungs.get(stage.index)
         return stage if rung is None else self._graph.stages[rung.operator]
 
@@ -275,12 +339,14 @@ class LadderControl:
             self._apply_rung(key, pipeline, index)
 
     def _degradable_inferences(self) -> dict[_InferenceKey, tuple[CameraPipeline, int]]:
-        """Returns the pipeline and stage index of each running inference that has a ladder."""
+        """Returns the pipeline and stage index of each inference with a measured ladder."""
         inferences = {}
         for feed in self._feeds():
             graph = feed.pipeline.graph
             for index in graph.ladders:
-                inferences[feed.name, graph.stages[index].planned.id] = (feed.pipeline, index)
+                planned = graph.stages[index].planned
+                if not planned.better_models:
+                    inferences[feed.name, planned.id] = (feed.pipeline, index)
         return inferences
 
     def _update_ladders(

@@ -12,7 +12,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from edgesdk.graph.frames import FrameInfo, FrameView
@@ -40,7 +40,6 @@ _GROWTH_INCREMENT = 0.05
 _TURN_NS = 300 * MILLISECOND
 _SEARCH_SHARE = 0.3
 _START_NS = 3 * SECOND  # for this long, cameras that start together keep the CPU busy
-_UNKNOWN_COST_NS = 50 * MILLISECOND  # of a model that is not loaded on this node
 
 MAX_DOWNSCALE = 3.0
 """A detector that scales frames down by more than this factor misses small objects."""
@@ -132,10 +131,17 @@ class RegionControl:
         plan = self.planner.plan(view, info, max_images, _spare_tiles(port))
         if port.search_budget is not None:
             tile_count = sum(crop.kind == "tile" for crop in plan.crops)
-            port.search_budget.spend(tile_count * _cost_ns(port), time.monotonic_ns())
+            port.search_budget.spend(tile_count * port.cost_ns, time.monotonic_ns())
 
         self._last_image_count = plan.image_count
         return RegionFrame(plan, self.in_flight + plan.image_count, self.planner.is_searching)
+
+    def for_model(self, frame: RegionFrame, planned: PlannedOperator) -> RegionFrame:
+        """Returns *frame* with regions that suit the model of *planned*."""
+        card = planned.model
+        assert card is not None
+        plan = self.planner.for_model(frame.plan, card.input_size, stretches=card.stretches_images)
+        return replace(frame, plan=plan)
 
     def has_search_turn(self, port: Port) -> bool:
         """Returns whether the next frame would continue a search."""
@@ -203,13 +209,7 @@ class RegionControl:
 def _spare_tiles(port: Port) -> int:
     if port.search_budget is None:
         return MAX_REGIONS
-    return port.search_budget.spare_tiles(_cost_ns(port), time.monotonic_ns())
-
-
-def _cost_ns(port: Port) -> int:
-    """Returns the time of one inference through *port* on an idle device."""
-    costs_ns: Sequence[int] = getattr(port.model, "costs_ns", [_UNKNOWN_COST_NS])
-    return costs_ns[0]
+    return port.search_budget.spare_tiles(port.cost_ns, time.monotonic_ns())
 
 
 def _ignored_polygons(plan: ExecutionPlan, planned: PlannedOperator) -> list[Points]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -18,7 +18,7 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.models.card_schema import Name, Sha256
-from edgesdk.models.score_head import ScoreHead
+from edgesdk.models.score_head import EMPTY_HEAD, ScoreHead
 from edgesdk.runtime.models.rescoring import Rescoring
 from edgesdk.support.files import write_atomically
 from edgesdk.support.images.opencv import contrib_class
@@ -78,6 +78,15 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
         """Returns a copy without the most recent head."""
         remaining = self.accepted if self.trial is not None else self.accepted[:-1]
         return AdaptedModel(name=self.name, accepted=remaining)
+
+    def with_false_objects_of(self, others: Iterable[AdaptedModel]) -> AdaptedModel:
+        """Returns a copy whose heads in use also remove the false objects of *others*."""
+        other_heads = [other.head for other in others if other.head is not None]
+        trial = None if self.trial is None else self.trial.with_false_objects_of(other_heads)
+        own_head = self.head or EMPTY_HEAD
+        head = own_head.with_false_objects_of(other_heads)
+        accepted = self.accepted if head == own_head else (*self.accepted, head)
+        return AdaptedModel(name=self.name, accepted=accepted, trial=trial)
 
     def chosen(self, sequence: int) -> ScoreHead | None:
         """Returns the head that serves frame *sequence*."""
@@ -260,11 +269,15 @@ def head_digest(provenance: Sequence[Provenance]) -> str:
 
 
 class _CachedHeads(NamedTuple):
-    """Holds the content of one camera's file: its adapted *models*, by card digest."""
+    """Holds the content of one camera's file: its adapted *models*, by card digest.
+
+    *combined* has the models in use that also remove the false objects of all others.
+    """
 
     next_check_ns: int
     stamp: tuple[int, ...]
     models: dict[str, AdaptedModel]
+    combined: dict[str, AdaptedModel]
 
 
 class ScoreHeads:
@@ -281,18 +294,29 @@ class ScoreHeads:
 
     def adapted(self, camera: str, planned: PlannedOperator) -> AdaptedModel | None:
         """Returns the heads of *planned*'s model on *camera*; None if it was never adapted."""
-        models = self._models_of(self._names.get(camera, camera))
-        return models.get(str(planned.card_digest)) if models else None
+        cached = self._heads_of(self._names.get(camera, camera))
+        if not cached.models or planned.model is None:
+            return None
+        digest = planned.model.digest
+        if not planned.shares_false_objects or planned.kind != "detect":
+            return cached.models.get(digest)
 
-    def _models_of(self, camera: str) -> dict[str, AdaptedModel]:
+        if digest not in cached.combined:
+            model = cached.models.get(digest, AdaptedModel(name=planned.model.name))
+            cached.combined[digest] = model.with_false_objects_of(cached.models.values())
+        return cached.combined[digest]
+
+    def _heads_of(self, camera: str) -> _CachedHeads:
         cached = self._cache.get(camera)
         now_ns = time.monotonic_ns()
         if cached is not None and now_ns < cached.next_check_ns:
-            return cached.models
+            return cached
 
+        combined = {}
         stamp = heads_stamp(self._state, camera)
         if cached is not None and stamp == cached.stamp:
             models = cached.models
+            combined = cached.combined
         else:
             models = _without_damaged(read_heads(self._state, camera), camera) if stamp else {}
             try:
@@ -301,8 +325,8 @@ class ScoreHeads:
             except UsageError as error:
                 log.error("the score heads of camera %s are not applied: %s", camera, error)
                 models = {}
-        self._cache[camera] = _CachedHeads(now_ns + _POLL_INTERVAL_NS, stamp, models)
-        return models
+        self._cache[camera] = _CachedHeads(now_ns + _POLL_INTERVAL_NS, stamp, models, combined)
+        return self._cache[camera]
 
     def rescoring(
         self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView

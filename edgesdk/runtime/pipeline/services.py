@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.sinks import Sink
 from edgesdk.support.records import Provenance
+from edgesdk.support.time_units import MILLISECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.regions import SearchBudget
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
     from edgesdk.runtime.pipeline.stages import Stage
+
+_UNKNOWN_COST_NS = 50 * MILLISECOND  # of a model that is not loaded on this node
 
 
 class PipelineServices(Protocol):
@@ -50,6 +53,10 @@ class PipelineServices(Protocol):
         holds_frame: bool = False,
     ) -> None:
         """Submits one :class:`~edgesdk.runtime.execution.request.Request` through *port*."""
+
+    def is_loaded(self, port: Port, *, here: bool = False) -> bool:
+        """Returns whether the optional model of *port* is loaded on this node or, unless *here*, on
+        a peer that may have its frames."""
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
         """Returns the provenance of the values that this node computes for *stage*, if any."""
@@ -148,3 +155,9 @@ class Port:
     exact: bool = False
     smaller_queues: tuple[LocalQueue, ...] = ()
     search_budget: SearchBudget | None = None
+
+    @property
+    def cost_ns(self) -> int:
+        """Returns the time of one inference on an idle device."""
+        costs_ns: Sequence[int] = getattr(self.model, "costs_ns", [_UNKNOWN_COST_NS])
+        return costs_ns[0]

@@ -262,6 +262,7 @@ class StageGraph:
         deadlines_ns: The time from capture to result that each application on the camera allows.
         stages: By index, in topological order.
         source: The index of the stage that yields the camera's frames.
+        optional_inferences: Those of the better models in lists. ``inferences`` has the others.
         pixel_stages: The stages that hold a frame's pixels while they wait or run on another
             thread.
         heads: For each backbone whose outputs feed only other inferences, those inferences.
@@ -290,7 +291,9 @@ class StageGraph:
         }
         stages = self.stages.values()
         self.source = next((stage.index for stage in stages if stage.planned.role == "source"), -1)
-        self.inferences = [stage for stage in stages if stage.planned.role == "inference"]
+        inferences = [stage for stage in stages if stage.planned.role == "inference"]
+        self.inferences = [stage for stage in inferences if not stage.planned.is_optional]
+        self.optional_inferences = [stage for stage in inferences if stage.planned.is_optional]
         custom_stages = [stage for stage in stages if stage.own]
         self.has_custom_operators = bool(custom_stages)
         self.pixel_stages = [

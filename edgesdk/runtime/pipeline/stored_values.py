@@ -104,6 +104,8 @@ class StoredValues:
 
     def _present_key(self, stage: Stage, executing_stage: Stage, info: FrameInfo) -> str:
         """Returns the operator's id, unless a recorded frame had another update when live."""
+        if stage.planned.better_models:  # all rungs of a list give values of one operator
+            executing_stage = stage
         replay = replay_of(self._services.history)
         if replay is not None and not stage.planned.exact:
             return replay.value_key(self._graph.camera, executing_stage.planned.id, info)

@@ -23,6 +23,7 @@ from edgesdk.cluster.models.sync import ModelServer, ModelSync, chance_to_fetch
 from edgesdk.errors import Cancelled, EdgeError, ModelNotFound, PeerError, WireError
 from edgesdk.inference.model_file import sha256_of
 from edgesdk.models import ModelRegistry
+from edgesdk.models.registry import pin_of
 
 CARD = """
 schema = 1
@@ -257,6 +258,18 @@ def test_a_model_of_the_same_name_is_not_replaced(node: Any, holder: Node, tmp_p
     assert restarted.registry.resolve("boxes").digest == mine.digest
     assert restarted.sync.fetch(digest_of(holder), []).digest == digest_of(holder)
     assert node("third").sync.fetch(digest_of(holder), [restarted]).digest == digest_of(holder)
+
+
+def test_a_pin_with_other_thresholds_is_kept_beside_the_local_card(node, holder, tmp_path):
+    here = node("here")
+    card = a_model(tmp_path / "copy")
+    card.write_text("thresholds = { high = 0.9, start = 0.95 }\n" + card.read_text())
+    mine = here.registry.add(card)
+    pin = pin_of(holder.registry.resolve("boxes"))
+
+    assert pin_of(here.sync.fetch(pin, [holder])) == pin
+    assert next(here.registry.pinned(pin)).has_files
+    assert here.registry.resolve("boxes").thresholds == mine.thresholds
 
 
 def test_a_card_that_is_here_without_its_file_gets_it(

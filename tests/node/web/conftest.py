@@ -14,6 +14,7 @@ from edgesdk.support.records import (
     CameraFrames,
     FrameCounts,
     LatencyMs,
+    ModelShare,
     SinkStats,
     SlowAnalysis,
 )
@@ -48,6 +49,7 @@ class SceneNode:
         self.asked = 0
         self.ready = True
         self.slow: SlowAnalysis | None = None
+        self.models: list[ModelShare] = []
         self.started = time.monotonic()
         rows, columns = np.mgrid[0:height, 0:width]
         self.background = np.stack(
@@ -91,6 +93,7 @@ class SceneNode:
             },
             latency_ms=LatencyMs(p50=31.0, p99=55.2),
             slow=self.slow,
+            models=self.models,
         )
         return NodeSnapshot(
             name="node-1",

@@ -48,6 +48,13 @@ def test_the_analysed_rate_leaves_out_held_frames(counter, outcomes, problem):
     assert play(CountRates(), counter, outcomes) == problem
 
 
+def test_the_absence_of_a_counter_from_the_plan_is_not_a_low_rate():
+    rates = CountRates()
+    play(rates, LINE, "a" * 10)
+    rates.restart(LINE)
+    assert play(rates, LINE, "a" * 10, start=30) == ""
+
+
 def test_the_rare_frames_of_a_still_scene_are_not_a_low_rate():
     assert play(CountRates(), LINE, ("h" * 9 + "a") * 50, fps=1) == ""
 

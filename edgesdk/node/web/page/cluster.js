@@ -4,6 +4,7 @@ import { Chart } from "/cluster_charts.js";
 import { showFlow } from "/cluster_flow.js";
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
+import { modelLines } from "/model_shares.js";
 
 const POLL_MS = 5000;
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
@@ -14,7 +15,7 @@ let nodes = [];
 
 function newCameraRow(node, name) {
   const row = element("li");
-  row.append(element("b", "name"), element("span", "facts quiet"), element("span", "pill state"), element("p", "reason"), diagnosisPanel(node, name));
+  row.append(element("b", "name"), element("span", "facts quiet"), element("span", "pill state"), element("p", "reason"), element("div", "models"), diagnosisPanel(node, name));
   cameraList.append(row);
   return row;
 }
@@ -33,6 +34,7 @@ function showCameras() {
       part(".facts").textContent = isStreaming ? `${node} · ${number.format(camera.fps)} fps` : node;
       showState(part(".state"), camera.state);
       Object.assign(part(".reason"), { textContent: camera.reason, hidden: !camera.reason });
+      part(".models").replaceChildren(...Object.entries(camera.models ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
       part(".diagnosis").hidden = isStreaming || camera.state === "standby";
     }
   }

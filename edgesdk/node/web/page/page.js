@@ -3,6 +3,7 @@
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
 import { showAllCameras, whenVisible } from "/live_images.js";
+import { modelLines } from "/model_shares.js";
 import { followPeerCameras, withPeerCameras } from "/peer_cameras.js";
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
@@ -46,7 +47,7 @@ function showApplication(name, counted) {
   const section = copy("app");
   const latency = counted.latency_ms;
   const took = latency.p50 === null ? "" : ` · ${number.format(latency.p50)} ms, p99 ${number.format(latency.p99)} ms`;
-  const rung = counted.rung ? ` · degraded: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
+  const rung = counted.rung && !counted.models?.length ? ` · degraded: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
   section.querySelector("h3").textContent = name + took + rung;
   const outputs = section.querySelector(".outputs");
   for (const [output, value] of Object.entries(counted.outputs)) {
@@ -62,6 +63,7 @@ function showApplication(name, counted) {
   } else if (counted.counts_unreliable_seconds) {
     outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed, or the view moved.`));
   }
+  outputs.after(...modelLines("Models", counted.models ?? []));
   if (counted.slow) {
     const { fps, configured_fps: configuredFps, explanation, remedy } = counted.slow;
     outputs.after(element("p", "unreliable", `Only ${fps} of ${configuredFps} fps are analysed, because ${explanation}. Remedy: ${remedy}.`));
