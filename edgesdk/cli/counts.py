@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -14,11 +14,12 @@ from typer import Option
 
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
-    from edgesdk.history.counts.report import CountFigures, CountReport
+    from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
 
 _NODE_TIMEOUT_S = 30.0
 
@@ -49,6 +50,14 @@ def counts(
             "The stored counts do not change.",
         ),
     ] = False,
+    model: Annotated[
+        str | None,
+        Option(
+            "--model",
+            metavar="NAME",
+            help="With --recompute: also count with this detector, and print both counts.",
+        ),
+    ] = None,
 ) -> None:
     """Show how many objects crossed each line and entered each zone, as the page Counts does.
 
@@ -57,6 +66,7 @@ def counts(
       edgesdk counts --config node.toml
       edgesdk counts --config node.toml --from 30d --csv
       edgesdk counts --config node.toml --from 7d --recompute
+      edgesdk counts --config node.toml --recompute --model yolox-s
     """
     from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.counts.report import report_csv
@@ -66,6 +76,10 @@ def counts(
         raise UsageError("--csv and --json exclude each other")
     if step not in (None, "hour", "day"):
         raise UsageError(f"--by {step}: expected hour or day")
+    if model is not None and not (recompute and model.strip()):
+        raise UsageError("--model needs --recompute and a detector: --recompute --model yolox-s")
+    if model and as_csv:
+        raise UsageError("--csv has columns for one count; use --json with --model")
 
     settings = settings_in_site_time(config)
     query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
@@ -73,7 +87,13 @@ def counts(
     stored_query = query | {"name": ""} if recompute else query
     report = None if history else _from_cluster(settings, stored_query)
     report = report or _from_folder(settings, history, stored_query)
-    if recompute:
+    other = None
+    if model:
+        from edgesdk.cli.recount import compared_reports
+
+        report, other = compared_reports(settings, history, report, camera, name, model)
+        report.notes[:] = dict.fromkeys([*report.notes, *other.notes])
+    elif recompute:
         from edgesdk.cli.recount import recomputed_report
 
         report = recomputed_report(settings, history, report, camera, name)
@@ -83,8 +103,12 @@ def counts(
     for note in report.notes:
         print(f"warning: {note}", file=sys.stderr)
 
+    model_name = redact(model or "")
     if as_json:
-        print_line({"command": "counts", **msgspec.to_builtins(report)})
+        comparison = {} if other is None else {"model": model_name, "with_model": other.counters}
+        print_line({"command": "counts", **msgspec.to_builtins(report), **comparison})
+    elif other is not None:
+        _print_comparison(report, other, model_name)
     elif as_csv:
         sys.stdout.buffer.writelines(report_csv(report))
     else:
@@ -156,15 +180,38 @@ def _print_report(report: CountReport) -> None:
         print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
     for counter in report.counters:
         rows = []
-        for index, (start, _) in enumerate(report.periods):
-            label = start[:10] if report.step == "day" else start[:16].replace("T", " ")
-            rows.append(_row(label, counter.periods[index], counter.previous[index]))
-        rows.append(_row("total", counter.total, counter.previous_total))
+        earlier = [*counter.previous, counter.previous_total]
+        for (label, figures), previous in zip(_labelled(report, counter), earlier, strict=True):
+            rows.append(_row(label, figures, [previous.came_in], figures.status))
         print(f"{counter.title}: {counter.kind} {counter.name}")
         print_table([report.time_zone, "in", "out", "in a week earlier", "status"], rows)
         print()
 
 
-def _row(label: str, figures: CountFigures, previous: CountFigures) -> list[Any]:
-    numbers = figures.came_in, figures.went_out, previous.came_in
-    return [label, *("-" if n is None else n for n in numbers), ", ".join(figures.status)]
+def _print_comparison(report: CountReport, other: CountReport, model: str) -> None:
+    """Prints the counts of the configured detectors beside the *other* ones, those of *model*."""
+    from edgesdk.cli.display import print_table
+
+    for counter, other_counter in zip(report.counters, other.counters, strict=True):
+        rows = []
+        other_figures = [*other_counter.periods, other_counter.total]
+        for (label, figures), new in zip(_labelled(report, counter), other_figures, strict=True):
+            status = dict.fromkeys([*figures.status, *new.status])
+            rows.append(_row(label, figures, [new.came_in, new.went_out], status))
+        print(f"{counter.title}: {counter.kind} {counter.name}, as configured and with {model}")
+        print_table([report.time_zone, "in", "out", "in (new)", "out (new)", "status"], rows)
+        print()
+
+
+def _labelled(report: CountReport, counter: CounterReport) -> list[tuple[str, CountFigures]]:
+    """Returns the figures of each period and of the total, each with the label of its row."""
+    length = len("2000-01-01") if report.step == "day" else len("2000-01-01 00:00")
+    labels = [start[:length].replace("T", " ") for start, _ in report.periods]
+    return [*zip(labels, counter.periods, strict=True), ("total", counter.total)]
+
+
+def _row(
+    label: str, figures: CountFigures, others: list[int | None], status: Iterable[str]
+) -> list[Any]:
+    numbers = figures.came_in, figures.went_out, *others
+    return [label, *("-" if n is None else n for n in numbers), ", ".join(status)]

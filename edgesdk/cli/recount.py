@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import typer
 
 from edgesdk.capture.recording.files import FRAMES_FILE
-from edgesdk.cli.display import console, peer_lines, progress_display
+from edgesdk.cli.display import console, fetching, peer_lines, progress_display
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.replay import peer_shares, replay_notes, run_over
 from edgesdk.config import CameraConfig, Config
-from edgesdk.errors import EdgeError, UsageError
+from edgesdk.errors import EdgeError, ModelNotFound, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.place import format_user_error
 from edgesdk.graph.plan import ExecutionPlan
@@ -25,7 +25,9 @@ from edgesdk.history.counts.logs import TimeSpan, spans_without
 from edgesdk.history.counts.node_counts import SECOND_US, planned_counters
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.counts.report import CountReport
+from edgesdk.history.counts.silences import CounterName
 from edgesdk.history.events.result_columns import ResultLine, decode_lines
+from edgesdk.history.events.summary import CounterKind
 from edgesdk.history.replay.configured import (
     applications_on,
     camera_folders,
@@ -33,6 +35,7 @@ from edgesdk.history.replay.configured import (
     recording_plan,
 )
 from edgesdk.history.replay.recount import (
+    MIN_GAP_US,
     StoredCounting,
     hours_in,
     logs_of,
@@ -43,11 +46,18 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.store.spans import Span
 from edgesdk.history.store.values import STORED_WITHIN_NS
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.node.recount.estimate import RecountEstimate
 from edgesdk.node.recount.peer_recordings import own_names, recorded_elsewhere
 from edgesdk.node.recount.report import CameraRecount, report_of
-from edgesdk.runtime.node_spec import node_name
+from edgesdk.runtime.models.manager import Progress
+from edgesdk.runtime.node_spec import cache_directory, node_name
 from edgesdk.support.durations import format_time
-from edgesdk.support.time_units import HOUR, MICROSECOND
+from edgesdk.support.redaction import redact
+from edgesdk.support.time_units import HOUR, MICROSECOND, MINUTE, SECOND
+
+# The other model sees all of the video, so a gap in the configured counts would look like its gain.
+_MIN_COMPARED_GAP_US = 3 * SECOND_US
 
 _Item = TypeVar("_Item")
 
@@ -60,9 +70,31 @@ def recomputed_report(
     Progress goes to stderr. Raises EdgeError.
     """
     archive = Archive(history_root(settings, history))
-    folders = {own: own for own in settings.cameras} | camera_folders(settings, archive)
-    archive.check_version(folders.values())
-    recounter = _Recounter(settings, archive, stored, name)
+    return _report(settings, _Recounter(settings, archive, stored, name), stored, camera, name)
+
+
+def compared_reports(
+    settings: Config, history: Path | None, stored: CountReport, camera: str, name: str, model: str
+) -> tuple[CountReport, CountReport]:
+    """Returns the :func:`recomputed_report`, and the same with the detector *model*.
+
+    It first prints how long that will take.
+    """
+    archive = Archive(history_root(settings, history))
+    configured = _Recounter(settings, archive, stored, name, min_gap_us=_MIN_COMPARED_GAP_US)
+    other = _Recounter(settings, archive, stored, name, model=model, now_s=configured.now_s)
+    other.print_estimate(camera)
+    configured.print_gaps(camera)
+
+    # This comes first, so that a running node has time to store its latest detections.
+    other_report = _report(settings, other, stored, camera, name)
+    return _report(settings, configured, stored, camera, name), other_report
+
+
+def _report(
+    settings: Config, recounter: _Recounter, stored: CountReport, camera: str, name: str
+) -> CountReport:
+    folders = recounter.folders
     elsewhere = recorded_elsewhere(settings, recounter.whole_span)
 
     recounts = []
@@ -125,15 +157,32 @@ def _cameras(
 
 class _Recounter:
     """Counts cameras of *archive* in the periods of the report *stored*; only the counter *name*,
-    unless that is empty. ``notes`` says why counts are missing or may be wrong."""
+    unless that is empty. ``notes`` says why counts are missing or may be wrong.
 
-    def __init__(self, settings: Config, archive: Archive, stored: CountReport, name: str) -> None:
+    With a *model*, that replaces the detectors, and only the requested period is counted.
+    """
+
+    def __init__(
+        self,
+        settings: Config,
+        archive: Archive,
+        stored: CountReport,
+        name: str,
+        *,
+        model: str = "",
+        now_s: float = 0,
+        min_gap_us: int = MIN_GAP_US,
+    ) -> None:
+        self.folders = {own: own for own in settings.cameras} | camera_folders(settings, archive)
+        archive.check_version(self.folders.values())
+        self._model = model
+        self._min_gap_us = min_gap_us
         self._settings = settings
         self._archive = archive
         self._name = name
         self._present = present_settings(settings, archive)
         self.notes: list[str] = []
-        self.now_s = time.time()
+        self.now_s = now_s or time.time()
         query = CountQuery(first=stored.first, last=stored.last, step=stored.step)
         self.periods = report_periods(query, self.now_s)
 
@@ -142,38 +191,136 @@ class _Recounter:
             (start_s * SECOND_US, min(end_s * SECOND_US, now_us))
             for start_s, end_s in self.periods.requested()
         ]
-        self._spans = [week_earlier, self._period, today]
+        self._spans = [self._period] if model else [week_earlier, self._period, today]
         self.whole_span = week_earlier[0], now_us
         self._settled_us = now_us - STORED_WITHIN_NS // MICROSECOND
+
+    def print_estimate(self, camera: str) -> None:
+        """Obtains the model, and says how long it takes for *camera*, or for all."""
+        registry = ModelRegistry(cache_directory(self._settings.node))
+        with progress_display(quiet=False) as show_progress:
+            card = self._obtain_model(registry, show_progress)
+            show_progress(f"timing {card.name}", None)
+            estimate = RecountEstimate(registry, card)
+            for name, folder in self.folders.items():
+                span_us = self._recorded_period(folder) if camera in ("", name) else None
+                if span_us is not None:
+                    for app, *_ in self._counting_applications(name, folder):
+                        estimate.add(self._span(span_us), app, folder)
+            duration_ns = estimate.duration_ns() if estimate.frames else 0
+
+        if not estimate.runs:
+            return  # the report says what is missing
+        text = f"No frame of this period is left for {card.name} to analyse."
+        if estimate.frames:
+            text = (
+                f"Analysing {estimate.frames} frames with {card.name} will take about "
+                f"{_rough_duration(duration_ns)} on this machine, and less with peers. After "
+                "Ctrl-C, the same command resumes."
+            )
+        console.print(text, markup=False)
+
+    def print_gaps(self, camera: str) -> None:
+        """Announces the video of *camera*, or of all, that the configured models must analyse."""
+        gaps = []
+        for name, folder in self.folders.items():
+            if camera not in ("", name):
+                continue
+            for app, plan, counters in self._counting_applications(name, folder):
+                gaps += self._gaps(name, folder, self._counting(app, plan, counters, folder))
+        if gaps:
+            console.print(
+                f"In addition, the configured model must analyse {_minutes(gaps)} min of video."
+            )
+
+    def _obtain_model(self, registry: ModelRegistry, progress: Progress) -> ModelCard:
+        try:
+            return registry.obtain(self._model, fetching(progress)).card
+        except ModelNotFound:
+            from edgesdk.node.recount.peer_model import fetch_from_peers  # it imports the cluster
+
+            progress("asking the peers for the model", None)
+            if not fetch_from_peers(self._settings, registry, redact(self._model)):
+                raise
+        return registry.resolve(self._model)
+
+    def _counting(
+        self,
+        app: Application[Any],
+        plan: ExecutionPlan,
+        counters: Iterable[CounterName],
+        folder: str,
+    ) -> StoredCounting:
+        outputs = [output for _, output in counters]
+        return StoredCounting(plan, app.name, outputs, self._archive, folder, self._present)
+
+    def _settled_hours(self, folder: str) -> list[TimeSpan]:
+        start_us, end_us = self._period
+        return self._hours(folder, [(start_us, min(end_us, self._settled_us))])
+
+    def _gaps(self, camera: str, folder: str, counting: StoredCounting) -> list[TimeSpan]:
+        if counting.needs_pipeline:
+            return []
+        hours = _with_progress(f"checking the detections of {camera}", self._settled_hours(folder))
+        return counting.gaps(hours, self._min_gap_us)
+
+    def _counting_applications(
+        self, camera: str, folder: str
+    ) -> Iterator[tuple[Application[Any], ExecutionPlan, dict[CounterName, CounterKind]]]:
+        """Yields each application that has counters to count, with its plan and those counters."""
+        for app in applications_on(self._settings, camera, folder):
+            plan = recording_plan(self._settings, self._archive, [app], folder)
+            all_counters = planned_counters(plan).get(folder, {})
+            counters = {
+                key: kind for key, kind in all_counters.items() if self._name in ("", key[1])
+            }
+            if counters and self._model:
+                app = app._with_detector(self._model)
+                plan = recording_plan(self._settings, self._archive, [app], folder)
+            if counters:
+                yield app, plan, counters
+
+    def _recorded_period(self, folder: str) -> TimeSpan | None:
+        """Returns the requested period with its warm-up; None if *folder* has no video of it."""
+        start_us, end_us = self._period
+        if not recorded_in(self._archive, folder, self._period):
+            return None
+        return warm_up_start(self._archive, folder, start_us), end_us
+
+    def _span(self, span_us: TimeSpan) -> Span:
+        return Span(self._archive, span_us[0] * MICROSECOND, span_us[1] * MICROSECOND)
 
     def count_camera(self, recount: CameraRecount, folder: str) -> None:
         """Gives *recount* the present counters of the camera in *folder*, and their counts."""
         recount.counters.clear()
-        for app in applications_on(self._settings, recount.camera, folder):
-            plan = recording_plan(self._settings, self._archive, [app], folder)
-            counters = planned_counters(plan).get(folder, {})
+        for app, plan, counters in self._counting_applications(recount.camera, folder):
             recount.counters |= counters
-            outputs = [output for _, output in counters if self._name in ("", output)]
-            if not outputs:
-                continue
-
-            counting = StoredCounting(plan, app.name, outputs, self._archive, folder, self._present)
+            counting = self._counting(app, plan, counters, folder)
             if not counting.needs_pipeline:
-                self._fill_gaps(recount, plan, folder, counting)
-                self._fill_crash_gaps(recount, plan, folder, counting)
+                if self._model:
+                    self._analyse_period(recount, plan, folder)
+                else:
+                    self._fill_gaps(recount, plan, folder, counting)
+                    self._fill_crash_gaps(recount, plan, folder, counting)
                 self._apply_update(recount, plan, folder, counting)
                 self._count_stored(recount, app, folder, counting)
                 self.notes += counting.stored.notes(recount.camera)
             elif self._may_run(plan):
                 self._count_video(recount, app, folder)
 
+    def _analyse_period(self, recount: CameraRecount, plan: ExecutionPlan, folder: str) -> None:
+        span_us = self._recorded_period(folder)
+        if span_us is None:
+            return
+        if reason := self._try_to_run(plan, folder, [span_us], complete=False):
+            raise UsageError(f"{recount.camera} cannot be counted with another model: {reason}")
+        recount.reanalysed.append(self._period)
+
     def _fill_gaps(
         self, recount: CameraRecount, plan: ExecutionPlan, folder: str, counting: StoredCounting
     ) -> None:
         """Analyses the video of the period that lacks model outputs, as after a new model."""
-        start_us, end_us = self._period
-        hours = self._hours(folder, [(start_us, min(end_us, self._settled_us))])
-        gaps = counting.gaps(_with_progress(f"checking the detections of {recount.camera}", hours))
+        gaps = self._gaps(recount.camera, folder, counting)
         if not gaps or not self._may_run(plan):
             return
 
@@ -181,7 +328,7 @@ class _Recounter:
             f"{recount.camera}: {_minutes(gaps)} min of video have no detections for the present "
             "settings, and are analysed now"
         )
-        for span in _extents(hours, gaps):
+        for span in _extents(self._settled_hours(folder), gaps):
             self._run(list(plan.applications.values()), folder, span)
         recount.reanalysed += gaps
 
@@ -317,7 +464,7 @@ class _Recounter:
         """Runs *apps* over the video of *span_us*, and returns the notes of that run."""
         if not recorded_in(self._archive, folder, span_us):
             return []
-        span = Span(self._archive, span_us[0] * MICROSECOND, span_us[1] * MICROSECOND)
+        span = self._span(span_us)
         with interrupts:
             node = run_over(span, apps, [folder], out=out, complete=complete, config=self._settings)
         if node is None or interrupts.requested.is_set():
@@ -349,6 +496,13 @@ def _extents(hours: Iterable[TimeSpan], gaps: Sequence[TimeSpan]) -> list[TimeSp
 
 def _minutes(spans: Iterable[TimeSpan]) -> int:
     return math.ceil(sum(end_us - start_us for start_us, end_us in spans) / (60 * SECOND_US))
+
+
+def _rough_duration(duration_ns: int) -> str:
+    for unit, unit_ns in (("hours", HOUR), ("minutes", MINUTE)):
+        if duration_ns >= 2 * unit_ns:
+            return f"{round(duration_ns / unit_ns)} {unit}"
+    return f"{max(2, round(duration_ns / SECOND))} seconds"
 
 
 def _period_text(spans: Sequence[TimeSpan]) -> str:

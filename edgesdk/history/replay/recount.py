@@ -39,7 +39,7 @@ from edgesdk.support.records import encode
 from edgesdk.support.time_units import MICROSECOND
 
 # A shorter lack of values is a start or an overload, which the stored counts have too, or a crash.
-_MIN_GAP_US = 30_000_000
+MIN_GAP_US = 30_000_000
 _WARM_UP_US = 60_000_000
 _UNRECORDED_US = 2_000_000  # a crash also loses the last frames of the video
 
@@ -134,7 +134,7 @@ class StoredCounting:
                 return True
         return False
 
-    def gaps(self, hours: Iterable[TimeSpan]) -> list[TimeSpan]:
+    def gaps(self, hours: Iterable[TimeSpan], min_gap_us: int = MIN_GAP_US) -> list[TimeSpan]:
         """Returns the recorded parts of *hours* for which a gate or a model has yet to run."""
         needed: dict[int, list[TimeSpan]] = {}  # by stage
         computed: dict[int, list[TimeSpan]] = {}
@@ -148,7 +148,7 @@ class StoredCounting:
         gaps = []
         for index, needed_spans in needed.items():
             for start_us, end_us in spans_without(needed_spans, computed[index]):
-                if end_us - start_us > _MIN_GAP_US or (start_us, end_us) in needed_spans:
+                if end_us - start_us > min_gap_us or (start_us, end_us) in needed_spans:
                     gaps.append((start_us, end_us + 1))
         return united_spans(gaps)
 
@@ -174,7 +174,7 @@ class StoredCounting:
                 continue
 
             start_us = int(unstored_us.min())
-            limit_us = min(int(unstored_us.max()) + _UNRECORDED_US, start_us + _MIN_GAP_US)
+            limit_us = min(int(unstored_us.max()) + _UNRECORDED_US, start_us + MIN_GAP_US)
             ends_us = [end_us for end_us in live_ends_us if start_us <= end_us <= limit_us]
             if ends_us:
                 gaps.append((start_us, min(ends_us) + 1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from edgesdk.config import Config, state_directory
 from edgesdk.errors import EdgeError
@@ -12,6 +13,9 @@ from edgesdk.history.store.location import read_note
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.node_requests import NodeRequest
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.pki.credentials import Credentials
 
 _TIMELINE = NodeRequest[object, NodeTimeline]("history.view", NodeTimeline, timeout_s=30.0)
 _MILLISECOND_US = 1000
@@ -54,22 +58,35 @@ def recorded_elsewhere(config: Config, span: TimeSpan) -> dict[str, dict[str, li
     return recorded
 
 
-def _timelines(config: Config, span: TimeSpan) -> dict[str, NodeTimeline]:
+def connected_peers(config: Config) -> tuple[Credentials, dict[tuple[str, int], str]] | None:
+    """Returns the credentials of the node of *config*, and its peers' names by address.
+
+    Returns None outside a cluster. Raises EdgeError, as when the node is not running.
+    """
     cluster = config.cluster or read_note(config)
     if cluster is None or not cluster.bundle:
-        return {}
+        return None
 
     # Imported late, because a node without a cluster does not need them.
     from edgesdk.cluster.administration import ask_own_node
     from edgesdk.cluster.pki.credentials import Credentials
-    from edgesdk.cluster.transport.requests import sender
     from edgesdk.cluster.verbs import CONNECTED_PEERS
 
     peers = ask_own_node(
         cluster.bundle, cluster.listen, CONNECTED_PEERS.verb, None, CONNECTED_PEERS.total_s
     )
     names = {(host, port): name for name, host, port in CONNECTED_PEERS.read_reply(peers)}
+    return Credentials.load(cluster.bundle), names
+
+
+def _timelines(config: Config, span: TimeSpan) -> dict[str, NodeTimeline]:
+    connection = connected_peers(config)
+    if connection is None:
+        return {}
+
+    from edgesdk.cluster.transport.requests import sender
+
+    credentials, names = connection
     body = {"at": span[0] / _MILLISECOND_US, "until": span[1] / _MILLISECOND_US}
-    send = sender(Credentials.load(cluster.bundle))
-    replies = _TIMELINE.ask_all(send, names, {"operation": "timeline", "body": body})
+    replies = _TIMELINE.ask_all(sender(credentials), names, {"operation": "timeline", "body": body})
     return {names[address]: timeline for address, timeline in replies.answers.items()}

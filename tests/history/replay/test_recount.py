@@ -1,6 +1,7 @@
 """``edgesdk counts --recompute`` counts recordings with the present lines and zones."""
 
 import json
+import re
 import shutil
 import sqlite3
 from contextlib import closing
@@ -343,3 +344,41 @@ def test_undoing_an_update_recovers_its_objects_from_the_video(folder, monkeypat
     assert totals(folder, "--recompute")["wall"] == 3
     monkeypatch.delattr(recount, "run_over")
     assert totals(folder, "--recompute")["wall"] == 3
+
+
+def other_model(folder, keys=""):
+    text = (folder / "mock.toml").read_text().replace("mock-yolox", "other")
+    (folder / "other.toml").write_text(keys + text)
+    return folder / "other.toml"
+
+
+def totals_with(folder, model):
+    report = json.loads(printed(folder, "--json", "--recompute", "--model", model))
+    pairs = zip(report["counters"], report["with_model"], strict=True)
+    return {old["name"]: (old["total"]["in"], new["total"]["in"]) for old, new in pairs}
+
+
+def test_another_model_is_counted_beside_the_configured_one(folder, monkeypatch):
+    messages = []
+    monkeypatch.setattr(recount.console, "print", lambda text="", **_: messages.append(str(text)))
+    model = other_model(folder, "thresholds = { high = 1.0, start = 1.0 }\n")
+
+    assert totals_with(folder, model)["wall"] == (3, 0)
+    assert "frames with other will take about" in "".join(messages)
+    assert totals(folder) == {"gate": 2, "wall": 3}
+
+    table = printed(folder, "--recompute", "--model", model, "--name", "wall")
+    assert re.search(r"total\s+3\s+\S+\s+0\s", table), table
+    assert "No frame of this period is left" in "".join(messages)
+
+
+def test_false_objects_serve_another_model(folder):
+    set_update(folder, POSTER_BOX)
+    assert totals_with(folder, other_model(folder))["wall"] == (2, 2)
+
+
+def test_a_model_needs_a_recount_and_must_exist(folder):
+    with pytest.raises(UsageError, match="--model needs --recompute"):
+        printed(folder, "--model", "yolox-s")
+    with pytest.raises(ModelNotFound, match="did you mean"):
+        printed(folder, "--recompute", "--model", "yolox-ss")
