@@ -20,6 +20,7 @@ from edgesdk.config import parse_config
 from edgesdk.errors import CaptureError, ConfigError, EdgeError, UsageError
 from edgesdk.inference.attached import attached_accelerators
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument
+from edgesdk.node.diagnostics.gpu import GPU_MODELS, working_gpu
 from edgesdk.node.diagnostics.stream_search import LoginRejected
 from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.node.host.own_cameras import own_cameras
@@ -110,9 +111,15 @@ def init(
         raise UsageError("--discover connects to the cameras; leave --no-test out")
     listen = web or free_web_address()
 
-    def compose(cameras: Sequence[NewCamera]) -> str:
+    def compose(cameras: Sequence[NewCamera], model: Sequence[str] = ()) -> str:
         text = first_config(
-            cameras, file=shlex.quote(config.name), web=listen, keep=keep, mqtt=mqtt, images=images
+            cameras,
+            file=shlex.quote(config.name),
+            web=listen,
+            keep=keep,
+            mqtt=mqtt,
+            images=images,
+            model=model,
         )
         try:
             text.encode()
@@ -142,12 +149,17 @@ def init(
     if not cameras.cameras:
         raise UsageError("no camera was added; give its address, such as Door=192.168.1.20")
 
-    _write(config, compose(cameras.cameras))
+    gpu = working_gpu()
+    _write(config, compose(cameras.cameras, _gpu_models() if gpu else ()))
     _warn_of_idle_accelerators()
     if as_json:
         web_url = f"http://{listen}"
         print_line(FirstConfigDocument(file=str(config), web=web_url, cameras=cameras.tests))
         return
+    if gpu:
+        print(
+            f"This machine has a GPU ({gpu}), so the cameras use {GPU_MODELS[0]} when it has time."
+        )
     print(f"Wrote {config} for {', '.join(cameras.tests)}. Start the node:")
     print(f"  edgesdk agent --config {shlex.quote(str(config))}")
     print(f"Then open http://{listen} for the live view and events.")
@@ -169,6 +181,13 @@ def _add_arguments(cameras: CameraCollector, arguments: Sequence[str], config: P
     if not all(isinstance(failure, LoginRejected) for failure in failures):
         message += "; for a camera that is offline, give its URL and add --no-test"
     raise CaptureError(message)
+
+
+def _gpu_models() -> Sequence[str]:
+    """Returns the list for a machine with a GPU. A Coral beside it keeps its own model."""
+    best_model, _ = GPU_MODELS
+    has_coral = any("coral" in accelerator.runs for accelerator in attached_accelerators())
+    return (best_model, DEFAULT_REQUIREMENT) if has_coral else GPU_MODELS
 
 
 def _warn_of_idle_accelerators() -> None:

@@ -321,6 +321,11 @@ def join_command(
 
     folder = pool_folder()
     set_up_member(token, restarts=install)
+    if token is not None:
+        from edgesdk.node.diagnostics.gpu import gpu_advice
+
+        for line in gpu_advice():
+            print(line, flush=True)
     _warn_of_unusable_accelerators()
     status_hint = f"Status: edgesdk top, or http://{page_address()}"
     if install:

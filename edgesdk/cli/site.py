@@ -11,6 +11,7 @@ from edgesdk.cli.init import free_web_address
 from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
 from edgesdk.config import Config, load_config
 from edgesdk.errors import UsageError
+from edgesdk.node.diagnostics.gpu import gpu_advice
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
 from edgesdk.node.site.invitation import open_invitation
@@ -67,6 +68,8 @@ def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
             [], file=_quoted(file), web=free_web_address(), keep="", mqtt=None, images=False
         )
         join_site(file, JoinToken.parse(token), new_text)
+        for line in gpu_advice():
+            print(line, flush=True)
     elif not file.exists() or load_config(file, warns=False).cluster is None:
         raise UsageError(
             f"{file} is in no cluster yet: run edgesdk invite --config FILE on the first machine, "

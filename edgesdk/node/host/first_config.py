@@ -48,8 +48,9 @@ app = "edgesdk.programs:watch"
 cameras = [{name}]
 # To count in a zone or across a line, draw and save it in the web UI, or write it like this:
 # params = {{ classes = ["person", "car"], zones = {{ porch = [[0, 0.5], [0.6, 0.5], [0, 1]] }} }}
-params = {{ classes = ["person"] }}
+{model_comment}params = {{ classes = ["person"]{model} }}
 """
+_MODEL_COMMENT = "# Frames get the first model while the GPU has time, and otherwise the second.\n"
 
 
 class NewCamera(NamedTuple):
@@ -78,7 +79,14 @@ def new_camera(title: str, others: Sequence[NewCamera], uri: str, substream: str
 
 
 def first_config(
-    cameras: Sequence[NewCamera], *, file: str, web: str, keep: str, mqtt: str | None, images: bool
+    cameras: Sequence[NewCamera],
+    *,
+    file: str,
+    web: str,
+    keep: str,
+    mqtt: str | None,
+    images: bool,
+    model: Sequence[str] = (),
 ) -> str:
     """Returns the text of *file*. The other arguments are the values of the keys of their names."""
     file = " ".join(file.split())
@@ -96,6 +104,8 @@ def first_config(
             substream=substream if camera.substream else "",
             title=_quoted(camera.title),
             keep=_quoted(keep),
+            model=f", model = [{', '.join(map(_quoted, model))}]" if model else "",
+            model_comment=_MODEL_COMMENT if model else "",
         )
     return text
 
