@@ -1,6 +1,6 @@
 """Counts the errors of watch on clips of fixed cameras, beside those with regions="frame".
 
-usage: python benchmarks/real_scenes.py FOLDER YOLOX_NANO.ONNX [CLONES] [--phases 3]
+usage: python benchmarks/real_scenes.py FOLDER YOLOX_NANO.ONNX [CLONES] [--phases 3] [--better NAME]
 
 FOLDER has the labels in scenes.json, whose format is in README.md. CLONES has a git clone, at
 OWNER+NAME/repo, of each repository that they name. A scene without footage is skipped. The program
@@ -9,6 +9,9 @@ ffmpeg samples each clip at 5 FPS, and encodes it as H.264 with 1080 rows.
 A true crossing without a count of its direction at about its time is missed, and any other count is
 extra. Each track is an event. Events are only compared with the number of true objects, so a missed
 object and a duplicate in one scene cancel out. With several phases, the figures are their means.
+
+With --better, it compares the defaults with a list of that model and YOLOX-Nano instead. The better
+model gets all frames, and then every second one.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import edgesdk as edge
+from edgesdk.models import ModelRegistry
 from edgesdk.programs import watch
 
 RATE = 5
@@ -31,7 +35,6 @@ HEIGHT = 1080
 EARLY_S = 0.7  # how long a count may precede its crossing
 LATE_S = 1.5  # and how long it may follow it
 MARGIN_S = 0.6  # crossings this near to either end of a clip are optional
-SETTINGS: dict[str, dict[str, str]] = {"defaults": {}, "whole frame": {"regions": "frame"}}
 COLUMNS = "crossings", "missed", "extra", "objects", "lacking", "surplus"
 
 Scene = dict[str, Any]
@@ -116,11 +119,12 @@ def score(scene: Scene, crossings: Crossings, events: int) -> Counter[str]:
 
 
 def measure(
-    scene: Scene, source: Any, model: Path, delay_s: float = 0, **params: Any
+    scene: Scene, source: Any, model: Path, delay_s: float = 0, better: str = "", **params: Any
 ) -> Counter[str]:
     """Runs watch on *source*, and returns its score with the numbers of frames and inferences."""
     lines = {name: line["points"] for name, line in scene["lines"].items()}
-    app = watch.with_params(model=str(model), classes=scene["classes"], lines=lines, **params)
+    models = [better, str(model)] if better else str(model)
+    app = watch.with_params(model=models, classes=scene["classes"], lines=lines, **params)
 
     crossings: Crossings = defaultdict(list)
     track_ids = set()
@@ -138,7 +142,7 @@ def measure(
 
 
 def measure_settings(
-    scene: Scene, footage: Path, model: Path, phases: int, scratch: Path
+    scene: Scene, footage: Path, model: Path, phases: int, scratch: Path, better: str = ""
 ) -> dict[str, Counter[str]]:
     """Returns the figures of each setting, summed over evenly spaced sampling phases."""
     clip = scratch / "clip.mp4"
@@ -147,8 +151,16 @@ def measure_settings(
         # Numbered images have no frames between the sampled ones.
         delay_s = 0 if "images" in scene else phase / phases / RATE
         encode_clip(scene, footage, clip, delay_s)
-        for setting, params in SETTINGS.items():
-            sums[setting] += measure(scene, clip, model, delay_s, **params)
+        sums["defaults"] += measure(scene, clip, model, delay_s)
+        if not better:
+            sums["whole frame"] += measure(scene, clip, model, delay_s, regions="frame")
+            continue
+
+        from better_detector import capacity_for_one_frame_in
+
+        for setting, period in (("better", 1), ("half better", 2)):
+            with capacity_for_one_frame_in(period):
+                sums[setting] += measure(scene, clip, model, delay_s, better)
     return sums
 
 
@@ -169,6 +181,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--phases", type=int, default=1, help="the number of sampling phases")
     parser.add_argument("--only", nargs="+", default=[], metavar="SCENE")
     parser.add_argument("--jpeg", type=int, metavar="QUALITY", help="compress as for offloading")
+    parser.add_argument("--better", default="", metavar="MODEL", help="the first model of a list")
+    parser.add_argument("--cache", type=Path, metavar="DIR", help="keep that model's outputs here")
     arguments = parser.parse_args()
 
     if shutil.which("ffmpeg") is None:
@@ -192,6 +206,10 @@ def main() -> None:
         from as_offloaded import compress_inputs
 
         compress_inputs(arguments.jpeg)
+    if arguments.better and arguments.cache:
+        from better_detector import cache_outputs
+
+        cache_outputs(ModelRegistry().resolve(arguments.better).digest, arguments.cache)
 
     scenes = read_scenes(arguments.folder)
     model = arguments.model.resolve()
@@ -207,7 +225,9 @@ def main() -> None:
                 print(f"{name:16}skipped: there is no clone of {scene['repository']}")
                 continue
 
-            by_setting = measure_settings(scene, footage, model, arguments.phases, scratch)
+            by_setting = measure_settings(
+                scene, footage, model, arguments.phases, scratch, arguments.better
+            )
             for setting, sums in by_setting.items():
                 print_figures(name, setting, sums, arguments.phases)
                 totals[setting] += sums
