@@ -106,7 +106,6 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
             With a list of models, the position of the one that *provenance* names.
         accuracy: The measured fraction of rung 0's detections that this rung finds. It is 1 for a
             list of models, which is not measured.
-        model_shares: Only with a list of models: each one's share of the last 100 analysed frames.
     """
 
     schema: SchemaVersion = 1
@@ -125,7 +124,6 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
     timings_ns: StageTimes = StageTimes()
     rung: Count = 0
     accuracy: Share = 1.0
-    model_shares: dict[str, Share] | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if not self.id:
@@ -142,6 +140,18 @@ class UnreliableRecord(ResultRecord, frozen=True, kw_only=True):
     """
 
     counts_unreliable: bool = True
+
+
+class ModelListRecord(ResultRecord, frozen=True, kw_only=True):
+    """A record from a list of models, with each one's share of the last 100 analysed frames."""
+
+    model_shares: dict[str, Share]
+
+
+class UnreliableModelListRecord(UnreliableRecord, frozen=True, kw_only=True):
+    """An :class:`UnreliableRecord` with the field of a :class:`ModelListRecord`."""
+
+    model_shares: dict[str, Share]
 
 
 class FrameCounts(msgspec.Struct, frozen=True, kw_only=True):

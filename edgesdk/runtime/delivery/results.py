@@ -32,10 +32,12 @@ from edgesdk.sinks import Sink
 from edgesdk.support.images.opencv import active_wheel
 from edgesdk.support.records import (
     CaptureTime,
+    ModelListRecord,
     Offload,
     Provenance,
     ResultRecord,
     StageTimes,
+    UnreliableModelListRecord,
     UnreliableRecord,
     encode,
 )
@@ -285,9 +287,10 @@ class ResultStream:
         result_record = record(app, camera, task.info, end, outputs, provenance, times, rungs)
         if outputs is not None and any(rung.model for rung in rungs):
             self.model_use.add(rungs)
-            shares = self.model_use.shares
-            result_record = msgspec.structs.replace(result_record, model_shares=shares)
-        if self.count_rates.problem:
+            record_type = UnreliableModelListRecord if self.count_rates.problem else ModelListRecord
+            fields = msgspec.structs.asdict(result_record)
+            result_record = record_type(**fields, model_shares=self.model_use.shares)
+        elif self.count_rates.problem:
             result_record = UnreliableRecord(**msgspec.structs.asdict(result_record))
         sink_records = _sink_records(result_record, requested, values)
         result = FrameResult(result_record, outputs, sink_records, task.regions_of(app))
