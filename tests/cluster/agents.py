@@ -156,6 +156,7 @@ class Cluster:
         card: str | None = None,
         uri: str = "",
         more: str = "",
+        cluster_keys: str = "",
     ) -> Agent:
         """An agent that is not started yet; *seeds* are all that there were before it."""
         folder = self.folder / name
@@ -187,6 +188,7 @@ listen = "{host}:{port}"
 seeds = {json.dumps(known)}
 site = "{site}"
 discovery = {json.dumps(discovery)}
+{cluster_keys}
 [cameras.{name}]
 uri = "{uri}"
 frames = "{frames}"

@@ -87,7 +87,7 @@ def cluster(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
     time and another version of the operator."""
     with Cluster(tmp_path_factory.mktemp("own"), cards.cells) as made:
         own(made.add("cam", fps=FPS))
-        own(made.add("loose", fps=FPS), exact=False)
+        own(made.add("loose", fps=FPS, cluster_keys="min_jpeg_quality = 95"), exact=False)
         own(made.add("private", fps=FPS, frames="node"), exact=False)
         without_camera(own(made.add("same")))
         own(made.add("newer", fps=1), version=2, pause=0.0)

@@ -23,7 +23,7 @@ def cluster(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
     """Two cameras that see more than their accelerators can do, and one node that has time."""
     with Cluster(tmp_path_factory.mktemp("exact"), cards.large_cells) as made:
         made.add("exact", fps=20, service_ms=100, exact=True)
-        made.add("plain", fps=20, service_ms=100)
+        made.add("plain", fps=20, service_ms=100, cluster_keys="min_jpeg_quality = 95")
         made.add("idle", fps=1, service_ms=15)
         made.start()
         yield made
