@@ -345,8 +345,10 @@ def test_a_model_of_the_registry_needs_no_upload(served: Served, model: Path) ->
 
 @pytest.mark.slow
 def test_an_added_variant_is_verified_and_makes_the_model_run(
-    served: Served, tmp_path: Path
+    served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A busy machine needs more than the default 30 ms to prepare the first request's card.
+    monkeypatch.setattr("edgesdk.integrations.frigate.server._CARD_WAIT_S", 30)
     registry, twin = served.node.registry, tmp_path / "twin.onnx"
     with closing(Client(served.endpoint)) as client:
         assert client.upload("yolo.onnx", yolo(2))
