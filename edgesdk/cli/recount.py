@@ -210,7 +210,7 @@ class _Recounter:
             duration_ns = estimate.duration_ns() if estimate.frames else 0
 
         if not estimate.runs:
-            return  # the report says what is missing
+            return  # the recount reports missing video or counters
         text = f"No frame of this period is left for {card.name} to analyse."
         if estimate.frames:
             text = (

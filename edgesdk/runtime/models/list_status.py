@@ -76,10 +76,10 @@ class ListStatus:
             if stream.model_use.fallback_ns < _WARN_AFTER_NS or camera not in self._pipelines.feeds:
                 continue
             if shares := self.shares(app, camera):
-                reasons = ". ".join(f"{one.model}: {one.reason}" for one in shares if one.reason)
+                reasons = [f"{share.model}: {share.reason}" for share in shares if share.reason]
                 warnings[app, camera] = (
                     f"{app} on camera {camera} has used only {shares[-1].model} for over an hour. "
-                    + reasons
+                    + ". ".join(reasons)
                 )
 
         logged, self._logged = self._logged, set(warnings)
