@@ -14,6 +14,8 @@ __all__ = ["RingMonitor"]
 POLL_SECONDS = 1.0
 MIN_POLL_SECONDS = 0.2
 RATE_WINDOW_SECONDS = 2.0
+# A writer replaces its deleted ring with one of its next frames, so one poll may miss the ring.
+RECOVERY_SECONDS = 1.5 * POLL_SECONDS
 
 
 class RingMonitor:
@@ -55,11 +57,18 @@ class RingMonitor:
             with RingReader(self._ring) as reader:
                 return self._read_status(reader, now, status)
         except RingMissing:
+            if self._may_be_recovering(now, status):
+                return status
             return self._disconnected_status(
                 status, f"ring {self._ring!r} does not exist; waiting for its writer"
             )
         except RingError as error:
             return self._disconnected_status(status, str(error))
+
+    def _may_be_recovering(self, now: float, status: CameraStatus) -> bool:
+        """Returns whether the writer of a missing ring may still create it again unnoticed."""
+        is_streaming = status.state is CameraState.STREAMING
+        return is_streaming and now - (self._last_frame_at or 0.0) < RECOVERY_SECONDS
 
     def _read_status(self, reader: RingReader, now: float, status: CameraStatus) -> CameraStatus:
         sequence = reader.sequence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.core._native import ffi, lib
@@ -40,6 +41,11 @@ class Bell:
         readers = [self._readers.get(tag) for tag in self._tags[0:tag_count]]
         self._rung = [reader for reader in readers if reader is not None]
         return bool(self._rung)
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether its file is gone, so that a writer that starts later cannot signal it."""
+        return not os.path.exists(f"/dev/shm/edgesdk.bell.{self.name}")  # noqa: S108
 
     def rung(self) -> list[RingReader]:
         """Returns the distinct readers that were signalled in the last :meth:`wait`."""

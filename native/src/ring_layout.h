@@ -164,6 +164,9 @@ uint64_t ring_holds(struct ring_control *control);
  * readers. */
 uint64_t ring_holds_and_seen(struct ring_control *control, uint64_t *seen);
 
+/* How often a writer, and a reader without frames, check whether their segment was deleted. */
+#define RING_DELETION_PERIOD UINT64_C(250000000)
+
 /* Wakes readers that wait for others to hold fewer slots, after a hold was cleared. A system call
  * only if there are any. */
 void ring_wake_blocked(struct ring_control *control);

@@ -23,6 +23,8 @@ struct edge_ring_reader {
     uint64_t overruns;
     enum edge_take mode; /* of the last take() */
     edge_ns reaped;
+    edge_ns next_deletion_check;
+    int abandoned;
     edge_word refs[EDGE_RING_SLOTS_MAX]; /* views of each slot in this process */
     edge_long held[EDGE_RING_SLOTS_MAX]; /* sequence of the frame they view */
 };
@@ -234,10 +236,24 @@ static int hold(edge_ring_reader *reader, uint64_t sequence, edge_frame *frame)
     return 1;
 }
 
-/* The result of take() and wait() when there is no unseen frame. */
-static int nothing_left(const edge_ring_reader *reader)
+/* Returns the segment's flags. One that was deleted and has no writer is stale, although nobody has
+ * marked it: the next writer cannot find it. */
+static uint32_t read_flags(edge_ring_reader *reader)
 {
+    edge_ns now = clock_coarse();
+    if (!reader->abandoned && now >= reader->next_deletion_check) {
+        int fd = reader->at.fd;
+        reader->next_deletion_check = now + RING_DELETION_PERIOD;
+        reader->abandoned = shm_deleted(fd) && !shm_locked(fd, RING_WRITER_LOCK);
+    }
     uint32_t flags = order_flags_read(&reader->at.state->flags);
+    return reader->abandoned ? flags | RING_STALE : flags;
+}
+
+/* The result of take() and wait() when there is no unseen frame. */
+static int nothing_left(edge_ring_reader *reader)
+{
+    uint32_t flags = read_flags(reader);
     if (flags == 0 || order_head_read(&reader->at.state->head) > reader->seen) {
         return 0;
     }
@@ -448,7 +464,7 @@ int edge_ring_get_info(edge_ring_reader *reader, edge_ring_info *info)
         return error != 0 ? error : -EINVAL;
     }
     const struct ring_header *header = &reader->at.header;
-    uint32_t flags = order_flags_read(&reader->at.state->flags);
+    uint32_t flags = read_flags(reader);
     struct ring_control *control = reader->at.control;
     uint64_t holds = order_holds_scan(&control->place[reader->place].holds);
     *info = (edge_ring_info){

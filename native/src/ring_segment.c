@@ -1,9 +1,12 @@
-/* ring_segment.c - creates a writer's segment, reuses a dead writer's, or moves to a larger one. */
+/* ring_segment.c - creates a writer's segment, reuses a dead writer's, or moves to a new one. */
 #include "ring_writer.h"
 
 #include <errno.h>
 #include <string.h>
 #include <unistd.h>
+
+#define RECOVERY_RETRY_PERIOD UINT64_C(2000000000)
+#define READERS_FOLLOW_PERIOD UINT64_C(3000000000)
 
 static int make(struct ring_mapping *made, const struct ring_header *header, uint32_t mode)
 {
@@ -32,8 +35,11 @@ int writer_make_segment(edge_ring_writer *writer, const struct ring_header *head
     struct ring_header *shared = (void *)made.base;
     *shared = *header;
     order_magic_publish(&shared->magic, RING_MAGIC);
-    if (old.fd < 0) {
+    if (old.fd < 0 || shm_deleted(old.fd)) {
         error = shm_publish(made.fd, writer->path);
+        if (error == 0 && old.base != NULL) {
+            order_flags_set(&old.state->flags, RING_STALE);
+        }
     } else {
         /* Mark the old segment first. If this process dies in between, the name still refers to the
          * old segment, and its next writer clears the mark. */
@@ -51,13 +57,61 @@ int writer_make_segment(edge_ring_writer *writer, const struct ring_header *head
     }
     if (old.base != NULL) {
         writer_wake(writer);
-        writer_drop_bells(writer);
+        writer_retire_bells(writer);
     }
-    ring_unmap(&old);
+    if (writer->begun != 0) { /* the caller, or a driver, is writing to these slots */
+        writer->recovery.deleted = old;
+        writer->recovery.begun = writer->begun;
+    } else {
+        ring_unmap(&old);
+    }
     writer->at = made;
     writer->head_slot = EDGE_RING_SLOTS_MAX;
     memset(writer->in_slot, 0, sizeof writer->in_slot);
     return 0;
+}
+
+void writer_recover(edge_ring_writer *writer, edge_ns now)
+{
+    struct writer_recovery *recovery = &writer->recovery;
+    if (now < recovery->next_check || recovery->begun != 0) {
+        return;
+    }
+    recovery->next_check = now + RING_DELETION_PERIOD;
+    if (!shm_deleted(writer->at.fd)) {
+        return;
+    }
+    uint32_t places = order_places_scan(&writer->at.control->places);
+    struct ring_header header = writer->at.header;
+
+    /* Another writer may have taken the name. It keeps it for as long as it lives. */
+    int error = ring_unlink_paths(writer->path, writer->next_path);
+    if (error == 0 || error == -ENOENT) {
+        error = writer_make_segment(writer, &header);
+    }
+    if (error != 0) {
+        recovery->next_check = now + RECOVERY_RETRY_PERIOD;
+        return;
+    }
+    recovery->head = writer->head;
+    recovery->readers = (uint32_t)__builtin_popcount(places);
+    recovery->expected_until = now + READERS_FOLLOW_PERIOD;
+}
+
+void writer_carry_frame(edge_ring_writer *writer, uint32_t slot, uint64_t bytes)
+{
+    struct writer_recovery *recovery = &writer->recovery;
+    if ((recovery->begun >> slot & 1) == 0) {
+        return;
+    }
+    const struct ring_header *header = &writer->at.header;
+    uint64_t offset = header->frames_offset + (uint64_t)slot * header->slot_stride;
+    memcpy(writer->at.base + offset, recovery->deleted.base + offset, (size_t)bytes);
+
+    recovery->begun &= ~(UINT64_C(1) << slot);
+    if (recovery->begun == 0) {
+        ring_unmap(&recovery->deleted);
+    }
 }
 
 /* Repairs the state that a previous writer left, possibly in the middle of a commit. */

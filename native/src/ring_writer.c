@@ -37,6 +37,7 @@ int ring_writer_open(edge_ring_writer **out, const char *name, uint32_t kind,
         return -ENOMEM;
     }
     writer->at.fd = -1;
+    writer->recovery.deleted.fd = -1;
     writer->mode = config->mode != 0 ? config->mode : 0600;
     error = shm_path(writer->path, "ring", name);
     error = error != 0 ? error : shm_path(writer->next_path, "next", name);
@@ -75,13 +76,31 @@ static uint32_t choose(const edge_ring_writer *writer, uint64_t taken, uint64_t 
     return warm != EDGE_RING_SLOTS_MAX ? warm : oldest;
 }
 
-static void reap_now_and_then(edge_ring_writer *writer)
+static void reap_now_and_then(edge_ring_writer *writer, edge_ns now)
 {
-    edge_ns now = clock_coarse();
     if (now - writer->reaped >= REAP_PERIOD) {
         writer->reaped = now;
         ring_reap(writer->at.control, writer->at.fd, EDGE_RING_READERS_MAX);
     }
+}
+
+/* Like ring_holds_and_seen(). The readers of a deleted segment count until they have followed, so
+ * that a recovery costs them no frame. */
+static uint64_t holds_and_seen(edge_ring_writer *writer, uint64_t *seen)
+{
+    struct writer_recovery *recovery = &writer->recovery;
+    if (recovery->readers != 0) {
+        uint32_t places = order_places_scan(&writer->at.control->places);
+        if ((uint32_t)__builtin_popcount(places) >= recovery->readers ||
+            clock_coarse() >= recovery->expected_until) {
+            recovery->readers = 0;
+        }
+    }
+    uint64_t holds = ring_holds_and_seen(writer->at.control, seen);
+    if (recovery->readers != 0) {
+        *seen = recovery->head;
+    }
+    return holds;
 }
 
 static int try_to_claim(edge_ring_writer *writer)
@@ -89,7 +108,7 @@ static int try_to_claim(edge_ring_writer *writer)
     uint64_t lost = 0;
     for (int tries = 0; tries < BEGIN_TRIES; tries++) {
         uint64_t seen;
-        uint64_t taken = ring_holds_and_seen(writer->at.control, &seen) | writer->begun | lost;
+        uint64_t taken = holds_and_seen(writer, &seen) | writer->begun | lost;
         uint32_t slot = choose(writer, taken, seen);
         if (slot == EDGE_RING_SLOTS_MAX) {
             lost = 0;
@@ -134,7 +153,8 @@ static int grow(edge_ring_writer *writer, uint64_t bytes)
     };
     struct ring_header header;
     int error = ring_header_make(&header, now->kind, &config);
-    return error != 0 ? error : writer_make_segment(writer, &header);
+    error = error != 0 ? error : writer_make_segment(writer, &header);
+    return error == -EEXIST ? -EDGE_E_WRITER : error;
 }
 
 int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
@@ -145,6 +165,9 @@ int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
     if (shm_guard_forked(&writer->guard)) {
         return -EDGE_E_FORKED;
     }
+    edge_ns now = clock_coarse();
+    reap_now_and_then(writer, now);
+    writer_recover(writer, now);
     if (bytes > writer->at.header.slot_bytes) {
         int error = grow(writer, bytes);
         if (error != 0) {
@@ -154,7 +177,6 @@ int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
     if ((uint32_t)__builtin_popcountll(writer->begun) >= writer->at.header.max_begun) {
         return -EBUSY;
     }
-    reap_now_and_then(writer);
     int slot = claim(writer);
     if (slot < 0) {
         return slot;
@@ -195,6 +217,7 @@ int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
     if (error != 0) {
         return error;
     }
+    writer_carry_frame(writer, frame->slot, frame->bytes);
     struct ring_state *state = writer->at.state;
     struct ring_slot *slot = &state->slot[frame->slot];
     uint64_t sequence = writer->head + 1;
@@ -230,21 +253,36 @@ int edge_ring_abort(edge_ring_writer *writer, edge_frame *frame)
 {
     int error = begun(writer, frame);
     if (error == 0) {
+        writer_carry_frame(writer, frame->slot, 0);
         writer->begun &= ~(UINT64_C(1) << frame->slot);
     }
     return error;
 }
 
-static void update_bell(struct writer_bell *bell, struct ring_place *place, uint32_t serial)
+/* Opens a bell. One that was deleted with the ring is still mapped from the previous segment. */
+static struct bell_segment *find_bell(edge_ring_writer *writer, const char *name)
 {
-    char name[SHM_NAME_MAX + 1];
-    memcpy(name, place->bell_name, sizeof name);
-    name[SHM_NAME_MAX] = '\0';
-    uint32_t tag = plain_word(&place->bell_tag);
+    struct bell_segment *segment = bell_map(name);
+    for (int i = 0; segment == NULL && i < EDGE_RING_READERS_MAX; i++) {
+        struct writer_bell *earlier = &writer->earlier_bell[i];
+        if (strcmp(earlier->name, name) == 0) {
+            segment = earlier->segment;
+            earlier->segment = NULL;
+        }
+    }
+    return segment;
+}
+
+static void update_bell(edge_ring_writer *writer, int index, uint32_t serial)
+{
+    struct writer_bell *bell = &writer->bell[index];
+    struct ring_place *place = &writer->at.control->place[index];
+    memcpy(bell->name, place->bell_name, sizeof bell->name);
+    bell->name[SHM_NAME_MAX] = '\0';
+    bell->tag = plain_word(&place->bell_tag);
     bell_unmap(bell->segment);
     /* A bell that cannot be opened is not rung; its reader falls back on its timeouts. */
-    bell->segment = serial & 1U ? bell_map(name) : NULL;
-    bell->tag = tag;
+    bell->segment = serial & 1U ? find_bell(writer, bell->name) : NULL;
     bell->serial = serial;
 }
 
@@ -261,7 +299,7 @@ void writer_wake(edge_ring_writer *writer)
         uint32_t serial = order_bell_read(&at->control->place[i].bell_serial);
         struct writer_bell *bell = &writer->bell[i];
         if (serial != bell->serial) {
-            update_bell(bell, &at->control->place[i], serial);
+            update_bell(writer, i, serial);
         }
         if (bell->segment != NULL) {
             bell_ring(bell->segment, bell->tag);
@@ -269,10 +307,11 @@ void writer_wake(edge_ring_writer *writer)
     }
 }
 
-void writer_drop_bells(edge_ring_writer *writer)
+void writer_retire_bells(edge_ring_writer *writer)
 {
     for (int i = 0; i < EDGE_RING_READERS_MAX; i++) {
-        bell_unmap(writer->bell[i].segment);
+        bell_unmap(writer->earlier_bell[i].segment);
+        writer->earlier_bell[i] = writer->bell[i];
         writer->bell[i] = (struct writer_bell){0};
     }
 }
@@ -309,7 +348,7 @@ int edge_ring_wait_taken(edge_ring_writer *writer, edge_ns timeout)
     for (;;) {
         uint32_t word = order_word_check(&control->taken);
         uint64_t seen;
-        ring_holds_and_seen(control, &seen);
+        holds_and_seen(writer, &seen);
         if (seen >= writer->head) {
             return 1;
         }
@@ -325,7 +364,7 @@ int edge_ring_wait_taken(edge_ring_writer *writer, edge_ns timeout)
             futex_sleep(&control->taken, word, end - now < slice ? end - now : slice);
         }
         plain_set_word(&control->waiting, 0);
-        reap_now_and_then(writer);
+        reap_now_and_then(writer, clock_coarse());
     }
 }
 
@@ -342,8 +381,12 @@ void edge_ring_writer_close(edge_ring_writer *writer, int unlink_name)
             order_flags_set(&writer->at.state->flags, RING_STALE);
             writer_wake(writer);
         }
-        writer_drop_bells(writer);
+        for (int i = 0; i < EDGE_RING_READERS_MAX; i++) {
+            bell_unmap(writer->bell[i].segment);
+            bell_unmap(writer->earlier_bell[i].segment);
+        }
     }
+    ring_unmap(&writer->recovery.deleted);
     ring_unmap(&writer->at);
     shm_guard_close(&writer->guard);
     free(writer);
@@ -372,15 +415,17 @@ int edge_ring_unlink(const char *name)
     }
     int error = shm_path(path, "ring", name);
     error = error != 0 ? error : shm_path(next_path, "next", name);
-    if (error != 0) {
-        return error;
-    }
+    return error != 0 ? error : ring_unlink_paths(path, next_path);
+}
+
+int ring_unlink_paths(const char *path, const char *next_path)
+{
     uint64_t bytes;
     int fd = shm_open_named(path, 0, &bytes);
     if (fd < 0) {
         return fd;
     }
-    error = shm_lock(fd, RING_WRITER_LOCK);
+    int error = shm_lock(fd, RING_WRITER_LOCK);
     if (error == 0 && shm_names(path, fd)) {
         error = unlink(path) != 0 ? -errno : 0;
         unlink(next_path);

@@ -141,6 +141,12 @@ int shm_names(const char *path, int fd)
            by_name.st_dev == by_fd.st_dev;
 }
 
+int shm_deleted(int fd)
+{
+    struct stat status;
+    return fstat(fd, &status) == 0 && status.st_nlink == 0;
+}
+
 static int lock_call(int fd, int command, short type, struct flock *lock, uint32_t byte)
 {
     *lock = (struct flock){.l_type = type, .l_whence = SEEK_SET, .l_start = byte, .l_len = 1};

@@ -37,6 +37,9 @@ int shm_open_named(const char *path, int any_user, uint64_t *bytes);
 /* Returns 1 if `path` still names the file of `fd`, else 0. */
 int shm_names(const char *path, int fd);
 
+/* Returns 1 if the file of `fd` was deleted, else 0. Linux cannot name such a file again. */
+int shm_deleted(int fd);
+
 /* One-byte open file description locks. They also conflict between two opens in one process, and
  * end with the description's last descriptor. Returns 0, or -EAGAIN if the lock is held. */
 int shm_lock(int fd, uint32_t byte);

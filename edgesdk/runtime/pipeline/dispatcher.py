@@ -52,6 +52,8 @@ class FrameDispatcher:
         self._sweep = sweep
         self._inbox: deque[Callable[[], object]] = deque()
         self._next_sweep_ns = 0
+        self._is_bell_deleted = False
+        self._next_bell_check_ns = 0
         self._is_stopping = False
         # The bell is shared memory: this lock keeps it mapped while another thread rings it.
         self._lock = threading.Lock()
@@ -115,6 +117,7 @@ class FrameDispatcher:
             now_ns = time.monotonic_ns()
             next_poll_ns = self._poll_feeds(signalled_readers, bell, now_ns)
             self._sweep_if_due(now_ns)
+            self._check_bell(bell, now_ns)
 
             signalled_readers = ()
             if not self._inbox:
@@ -138,7 +141,7 @@ class FrameDispatcher:
                 if feed.touched:
                     next_poll_ns = now_ns
             elif feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
-                feed.interval_ns = feed.poll_interval_ns
+                feed.interval_ns = self._poll_interval_ns(feed)
             next_poll_ns = min(next_poll_ns, feed.polled_ns + feed.interval_ns)
         return next_poll_ns
 
@@ -147,8 +150,27 @@ class FrameDispatcher:
             feed.poll(now_ns, bell, self._wake)
         except Exception as error:
             feed.on_poll_error(error)
-        feed.interval_ns = feed.poll_interval_ns
+        feed.interval_ns = self._poll_interval_ns(feed)
         feed.polled_ns = now_ns
+
+    def _poll_interval_ns(self, feed: CameraFeed) -> int:
+        if self._is_bell_deleted and feed.reader is not None:
+            return min(feed.poll_interval_ns, BUSY_POLL_NS)
+        return feed.poll_interval_ns
+
+    def _check_bell(self, bell: Bell, now_ns: int) -> None:
+        """Notices a deleted bell. A new one would be lost on writers with an older library."""
+        if self._is_bell_deleted or now_ns < self._next_bell_check_ns:
+            return
+
+        self._next_bell_check_ns = now_ns + SECOND
+        self._is_bell_deleted = bell.is_deleted
+        if self._is_bell_deleted:
+            log.warning(
+                "this node's files in /dev/shm were deleted, so it polls its cameras until its "
+                "next start; systemd deletes them at a logout, unless you run: "
+                "sudo loginctl enable-linger $USER"
+            )
 
     def _sweep_if_due(self, now_ns: int) -> None:
         # Early if the thread is awake anyway, so that a poll needs no second wake-up for its sweep.

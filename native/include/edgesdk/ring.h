@@ -12,6 +12,11 @@
  * Resizing: a frame larger than the slots moves the ring to a new segment with the same name.
  * Readers receive the remaining frames, then -ESTALE, and must reopen the ring.
  *
+ * Deletion: if another process deletes the ring's file, as systemd-logind does at a logout, begin()
+ * moves the ring in the same way within 0.25 s. Begun frames stay valid, and sequence numbers and
+ * the epoch continue. This needs room for both segments; until then the ring keeps its readers, and
+ * cannot be opened. Readers of a deleted ring without a writer get -ESTALE from their next calls.
+ *
  * Threads: use a writer from one thread at a time, and likewise a reader's open, take, wait and
  * close. Any thread may call edge_ring_release() and edge_ring_retain(). take, release, retain and
  * abort may be called from a signal handler on the handle's thread.
@@ -214,7 +219,7 @@ typedef struct edge_ring_info {
     uint32_t writer;  /* 1: a writer is alive */
 } edge_ring_info;
 
-/* Reports the state of the ring. Makes one system call, to check whether the writer is alive. */
+/* Reports the state of the ring. Makes a system call to check whether the writer is alive. */
 EDGE_API int edge_ring_get_info(edge_ring_reader *reader, edge_ring_info *info);
 
 /* Closes a reader. NULL is allowed. Frames still held are released and their data is unmapped. */
