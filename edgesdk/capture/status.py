@@ -14,6 +14,8 @@ __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 
 NEXT_TRY = "; next try in "
 """Separates the stable part of a reason from the part that changes with each retry."""
+HUNG_EXIT_CODE = 70
+"""The exit code of a worker that a library call has kept beyond its source's timeout."""
 
 
 class CameraState(str, Enum):

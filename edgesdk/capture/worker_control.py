@@ -14,7 +14,7 @@ import msgspec
 
 from edgesdk.capture.demand import DetailRequest, FrameDemand
 from edgesdk.capture.frames import Reader
-from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
+from edgesdk.capture.status import HUNG_EXIT_CODE, CameraState, CameraStatus, WorkerConfig
 from edgesdk.core.heap import RELEASE_INTERVAL_S, release_memory
 from edgesdk.support.time_units import SECOND
 
@@ -26,7 +26,6 @@ STOP_GRACE_S = 0.3
 _DISMISSAL_WAIT_MS = 1000 * STOP_GRACE_S / 3
 # A call that lasts this much longer than twice the source's timeout is considered hung.
 _HANG_GRACE_S = 10.0
-_HUNG_EXIT_CODE = 70
 # A thread that wakes this much too late shows that the process was paused.
 _PAUSE_S = 2.0
 _MIN_WAIT_S = 0.001
@@ -256,7 +255,7 @@ class WorkerControl(threading.Thread):
         if silence_s > timeout_s * 2 + _HANG_GRACE_S:
             reason = f"hung for {silence_s:.0f} s in a library call; restarting the worker"
             self.update_status(reason=reason)
-            os._exit(_HUNG_EXIT_CODE)
+            os._exit(HUNG_EXIT_CODE)
         if silence_s > timeout_s:
             self.report_stall()
 

@@ -14,7 +14,7 @@ import msgspec
 
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.source import Source
-from edgesdk.capture.status import CameraStatus, WorkerConfig
+from edgesdk.capture.status import HUNG_EXIT_CODE, CameraStatus, WorkerConfig
 
 __all__ = ["WorkerProcess"]
 
@@ -130,6 +130,8 @@ class WorkerProcess:
         return self._kill_reason or self._describe_exit(exit_code)
 
     def _describe_exit(self, exit_code: int) -> str:
+        if exit_code == HUNG_EXIT_CODE:
+            return "the source sent no frame, and its worker hung while waiting for one"
         if exit_code < 0:
             with contextlib.suppress(ValueError):
                 return f"the worker was killed by {signal.Signals(-exit_code).name}"

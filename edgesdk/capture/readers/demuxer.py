@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_with_udp_fallback
+from edgesdk.capture.readers.ffmpeg_open import (
+    ffmpeg_log,
+    only_damaged_frames,
+    open_with_udp_fallback,
+)
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.readers.tcp_probe import TcpProbe, probed_locations
 from edgesdk.capture.source import Kind, Source
@@ -36,7 +40,7 @@ class Demuxer:
     Attributes:
         is_real_time: Whether the video is produced now. A file behind an HTTP URL is not.
         is_udp_fallback: Whether the video comes over UDP because the camera has refused TCP.
-        damaged: How often the container was found damaged.
+        damaged: How often the container was found damaged, or a device marked a frame as damaged.
     """
 
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
@@ -136,6 +140,8 @@ class Demuxer:
         import av
 
         packets = self.container.demux(stream)
+        if self._source.kind is Kind.V4L2:
+            packets = self._intact_buffers(packets)
         is_rtsp = self._source.kind is Kind.RTSP
         # Capturing the log makes every trace message of FFmpeg take the GIL.
         may_lose_packets = is_rtsp and self._source.transport == "udp"
@@ -161,6 +167,26 @@ class Demuxer:
                 raise
             # The file is damaged, but the frames that are buffered in the decoder are valid.
             yield self._wrap(av.Packet())
+
+    def _intact_buffers(self, packets: Iterator[Packet[Any]]) -> Iterator[Packet[Any]]:
+        """Leaves out a device's damaged frames. Raises CaptureError if there are no others.
+
+        FFmpeg passes each on as an empty packet, which a decoder would take for the end.
+        """
+        intact_s = time.monotonic()
+        consecutive_damaged = 0
+        for packet in packets:
+            if packet.size:
+                yield packet
+                intact_s = time.monotonic()
+                consecutive_damaged = 0
+                continue
+
+            self.damaged += 1
+            consecutive_damaged += 1
+            damaged_s = time.monotonic() - intact_s
+            if consecutive_damaged > 1 and damaged_s > 2 * self._source.timeout:
+                raise only_damaged_frames(self._source, damaged_s)
 
     def _wrap(self, packet: Packet[Any]) -> ReceivedPacket[Packet[Any]]:
         stamp = packet.dts if packet.dts is not None else packet.pts

@@ -30,7 +30,7 @@ from edgesdk.capture.readers.decoder import (
     interfaces_here,
 )
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
-from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log
+from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log, only_damaged_frames
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
@@ -530,6 +530,7 @@ class FFmpegReader:
         step = self._step_to(packet)
         if self._codec == "mjpeg" and packet.size and not self._jpeg_check.is_whole(bytes(packet)):
             self._note_broken(packet)
+            self._require_recent_intact_frame()
             return []
 
         log_level = av.logging.DEBUG if self._may_be_gap(step) else av.logging.ERROR
@@ -596,7 +597,8 @@ class FFmpegReader:
             self._broken_packet = None  # it was counted with its packet
             return None
         if not self._check_intact(frame):
-            self._count_damaged_frame()
+            self._damaged_frames += 1
+            self._require_recent_intact_frame()
             return None
 
         self._last_intact_s = time.monotonic()
@@ -611,15 +613,11 @@ class FFmpegReader:
         decoded_frame.key = bool(frame.key_frame if place is None else place.key)
         return decoded_frame
 
-    def _count_damaged_frame(self) -> None:
-        """Counts a frame. Raises CaptureError if a live source has long had no intact one."""
-        self._damaged_frames += 1
+    def _require_recent_intact_frame(self) -> None:
+        """Raises CaptureError if a live source has long had no intact frame."""
         damaged_s = time.monotonic() - self._last_intact_s
         if self._source.live and damaged_s > self._max_damage_s + _DAMAGED_SECONDS:
-            raise CaptureError(
-                f"{self._source.redacted}: only damaged frames for {damaged_s:.0f} s; check the "
-                "network for packet loss"
-            )
+            raise only_damaged_frames(self._source, damaged_s)
 
     def _with_timestamps(
         self, decoded_frame: DecodedFrame, pts: int | None, arrival_ns: int

@@ -42,6 +42,12 @@ _SUPPORTED_CHALLENGE = re.compile(
     r"(?i:digest) (?!.*algorithm=)|(?i:digest) .*algorithm=\"?MD5|(?i:basic) +realm="
 )
 
+# Begins its line about a V4L2 device's damaged frame.
+_DAMAGED_BUFFER_LINE = "Dequeued v4l2 buffer contains"
+DAMAGED_DEVICE_ADVICE = (
+    "check the camera's cable and power, use another USB port, or lower its size or frame rate"
+)
+
 _UNSUPPORTED_TRANSPORT = 461
 # Cameras refuse a transport with various statuses, but these have other causes.
 _NOT_ABOUT_TRANSPORT = (401, 403, 404, 429, 453, 503)
@@ -242,8 +248,9 @@ def _open_with_login_retries(source: Source, options: dict[str, str]) -> InputCo
 
     while True:
         start_s = time.monotonic()
-        # An RTSP camera's responses are available only from FFmpeg's log.
-        with ffmpeg_log(source.kind is Kind.RTSP, av.logging.DEBUG, this_thread=True) as log:
+        # Only FFmpeg's log has an RTSP camera's responses and a device's first damaged frames.
+        needs_log = source.kind in (Kind.RTSP, Kind.V4L2)
+        with ffmpeg_log(needs_log, av.logging.DEBUG, this_thread=True) as log:
             try:
                 return av.open(url, format=container_format, options=options, timeout=timeouts)
             except av.error.FFmpegError as error:
@@ -328,11 +335,13 @@ def capture_error(
     """Converts FFmpeg's error, whose text includes the URL and password, to an edgesdk error.
 
     *silent_since_s* is the monotonic time of the last packet, or of the attempt to connect. *log*
-    holds FFmpeg's log of an RTSP camera's responses.
+    holds FFmpeg's log of that attempt.
     """
     error_name = type(error).__name__
     silence_s = time.monotonic() - silent_since_s
     if error_name == "ExitError":  # PyAV's timeout has interrupted FFmpeg
+        if any(line.startswith(_DAMAGED_BUFFER_LINE) for line in log):
+            return only_damaged_frames(source, silence_s)
         return Silent(f"{source.redacted}: connected, but silent for {silence_s:.1f} s")
     if (
         source.kind is Kind.RTSP
@@ -359,6 +368,13 @@ def capture_error(
     else:
         message = _ERROR_MESSAGES.get(error_name) or source.conceal(str(error.strerror or error))
     return CaptureError(f"{source.redacted}: {message}")
+
+
+def only_damaged_frames(source: Source, seconds: float) -> CaptureError:
+    """Returns the error for a live *source* that has had no intact frame for *seconds*."""
+    is_device = source.kind is Kind.V4L2
+    advice = DAMAGED_DEVICE_ADVICE if is_device else "check the network for packet loss"
+    return CaptureError(f"{source.redacted}: only damaged frames for {seconds:.0f} s; {advice}")
 
 
 def _refuses_transport(refusal: CameraRefusal | None, log: Sequence[str]) -> bool:

@@ -44,14 +44,21 @@ def open_pipeline(source: Source) -> Reader:
     Raises:
         CaptureError: GStreamer is not installed, or the pipeline fails to start.
     """
+    gst = load_gstreamer()
+    return _OpenCvReader(source) if gst is None else _GObjectReader(source, gst)
+
+
+def load_gstreamer() -> Any:
+    """Returns PyGObject's module Gst, or None. A user's first call scans all plugins."""
     try:
         import gi  # type: ignore[import-not-found]
 
         gi.require_version("Gst", "1.0")
         from gi.repository import Gst  # type: ignore[import-not-found]
     except (ImportError, ValueError):
-        return _OpenCvReader(source)
-    return _GObjectReader(source, Gst)
+        return None
+    Gst.init(None)
+    return Gst
 
 
 class _GObjectReader:
@@ -61,7 +68,6 @@ class _GObjectReader:
         self.damaged = 0
         self._source = source
         self._gst = gst
-        gst.init(None)
 
         # Drop old buffers: the pipeline's clock keeps running, so unfetched frames are stale.
         sink = "appsink name=edgesdk max-buffers=2 drop=true sync=false"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+import signal
 import socket
 import ssl
 import time
@@ -13,6 +15,13 @@ import msgspec
 from edgesdk.errors import RingError, RingStale, UsageError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import UDP_ADVICE, StreamProbe, at_host, login_of, open_ports
+from edgesdk.support.child import (
+    Child,
+    ChildFailure,
+    ChildTimeout,
+    send_reply,
+    signal_on_parent_exit,
+)
 from edgesdk.support.records import Check, CheckState
 from edgesdk.support.redaction import split_url
 
@@ -22,6 +31,12 @@ if TYPE_CHECKING:
     from edgesdk.capture.onvif import OnvifCamera
 
 WATCH_SECONDS = 5.0
+_PROCESS_START_S = 120.0
+# A reader needs up to three of the source's timeouts to report damaged frames by itself.
+_DEVICE_TIMEOUTS = 4
+_SILENT_DEVICE_ADVICE = (
+    "check the device's cable, power and input signal, and close other programs that use it"
+)
 
 # RTSP status codes (RFC 2326).
 _NOT_ENOUGH_BANDWIDTH = 453
@@ -60,7 +75,46 @@ def diagnose_camera(uri: str) -> CameraDoctorDocument:
     if source.kind is Kind.RING:
         step = _check_ring(source.location)
         return CameraDoctorDocument(camera=source.redacted, ready=step.state == "ok", steps=[step])
+    if source.kind in (Kind.V4L2, Kind.GST):
+        return _examine_device(source)
     return _Examination(source).run()
+
+
+def _examine_device(source: Source) -> CameraDoctorDocument:
+    """Tests a device in another process, because only a kill ends a wait inside its driver."""
+    limit_s = _DEVICE_TIMEOUTS * source.timeout + WATCH_SECONDS
+    with closing(Child(f"{__name__}:_examine_in_child")) as child:
+        try:
+            child.send(msgspec.json.encode(source))
+            child.receive(time.monotonic() + _PROCESS_START_S)
+            reply = child.receive(time.monotonic() + limit_s)
+            return msgspec.json.decode(reply, type=CameraDoctorDocument)
+        except ChildTimeout:
+            detail = f"the device sends no frames; the test was ended after {limit_s:g} s"
+            step = Check("pictures", "broken", detail, _SILENT_DEVICE_ADVICE)
+        except ChildFailure as failure:
+            step = Check("stream", "broken", f"the test failed: {source.conceal(str(failure))}")
+        finally:
+            child.kill()
+    return CameraDoctorDocument(camera=source.redacted, ready=False, steps=[step])
+
+
+def _examine_in_child(request: bytes) -> bytes:
+    """Sends an empty reply once the libraries are loaded, which takes a slow board long."""
+    from edgesdk.capture import Kind, Source
+
+    signal_on_parent_exit(signal.SIGKILL)  # or it would hold the device for ever
+    source = msgspec.json.decode(request, type=Source)
+    importlib.import_module("edgesdk.capture.worker")
+    if source.kind is Kind.GST:
+        from edgesdk.capture.readers.gstreamer import load_gstreamer
+
+        load_gstreamer()
+    else:
+        importlib.import_module("av")
+
+    send_reply(b"")
+    return msgspec.json.encode(_Examination(source).run())
 
 
 def _check_ring(name: str) -> Check:
@@ -227,6 +281,8 @@ class _Examination:
             advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
                 advice += f"; {UDP_ADVICE}"
+            elif not self._is_network:
+                advice = _SILENT_DEVICE_ADVICE
             return self._step("pictures", "broken", error_text(error), advice)
         except CaptureError as error:
             advice = "check whether another program (VLC, ffplay) can play this URL"
@@ -272,6 +328,9 @@ class _Examination:
         return self._step("stream", "broken", message, advice)
 
     def _watch(self, reader: Reader) -> bool:
+        from edgesdk.capture import Kind
+        from edgesdk.capture.readers.ffmpeg_open import DAMAGED_DEVICE_ADVICE
+
         start_s = time.monotonic()
         count = 0
         size = ""
@@ -293,6 +352,8 @@ class _Examination:
                 "the network is losing data: use a cable, or lower the bit rate in the camera's "
                 "settings"
             )
+            if self._source.kind is Kind.V4L2:
+                advice = DAMAGED_DEVICE_ADVICE
             self._step("pictures", "limited", detail, advice)
             return count > 0
         return self._step("pictures", "ok" if count else "broken", detail)
