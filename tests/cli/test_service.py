@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from edgesdk.config import load_config
+from edgesdk.errors import UsageError
 from edgesdk.node.host import service
 from edgesdk.node.host.service import service_unit
 from edgesdk.node.host.unit import example_unit
@@ -165,3 +166,76 @@ def test_download_settings_reach_the_service_and_a_password_stays_private(tmp_pa
     assert r'https_proxy="http://me:s3cret\$%40\"@proxy:3128"' in secrets.read_text()
     for written in tmp_path.rglob("edgesdk-agent.*"):
         assert "s3cret" not in written.read_text() or not written.stat().st_mode & 0o077
+
+
+@pytest.fixture
+def config_file(tmp_path):
+    file = tmp_path / "node.toml"
+    file.write_text('[node]\nstate = "own"\ncache = "own"\n')
+    return file
+
+
+def test_the_service_of_python_m_edgesdk_starts_in_the_same_way(config_file, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["/site-packages/edgesdk/__main__.py"])
+    unit = service_unit("agent", config_file, load_config(config_file))
+    assert f'\nExecStart="{sys.executable}" "-m" "edgesdk" "agent" ' in unit
+
+
+class MockCommands:
+    """Records commands instead of running them. Those with the word in ``failing`` fail."""
+
+    def __init__(self):
+        self.lines = []
+        self.failing = None
+
+    def run(self, command):
+        self.lines.append(shlex.join(command))
+        return subprocess.CompletedProcess(command, int(self.failing in command))
+
+
+@pytest.fixture
+def mock_commands(monkeypatch):
+    """The commands of the ordinary user pi, on a machine with sudo."""
+    commands = MockCommands()
+    monkeypatch.setattr(subprocess, "run", commands.run)
+    monkeypatch.setattr(shutil, "which", lambda name: f"/usr/bin/{name}")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setenv("LOGNAME", "pi")
+    return commands
+
+
+@pytest.mark.parametrize("command", ["agent", "serve", "join"])
+def test_the_user_of_each_service_lingers(command, config_file, mock_commands, capsys):
+    service.install_service(command, config_file)
+    assert "sudo loginctl enable-linger pi" in mock_commands.lines
+    assert not capsys.readouterr().err
+
+
+def test_the_user_lingers_even_if_the_first_start_fails(config_file, mock_commands):
+    mock_commands.failing = "restart"
+    with pytest.raises(UsageError, match="restart edgesdk-agent failed"):
+        service.install_service("agent", config_file)
+    assert "sudo loginctl enable-linger pi" in mock_commands.lines
+
+
+def test_without_lingering_the_service_starts_with_a_warning(config_file, mock_commands, capsys):
+    mock_commands.failing = "loginctl"
+    service.install_service("agent", config_file)
+
+    warning = capsys.readouterr().err
+    assert warning.startswith("warning: sudo loginctl enable-linger pi failed")
+    assert "RemoveIPC=no" in warning
+    assert mock_commands.lines[-1] == "sudo systemctl restart edgesdk-agent"
+
+
+def test_root_does_not_linger(config_file, mock_commands, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    service.install_service("agent", config_file)
+    assert not any("loginctl" in line for line in mock_commands.lines)
+
+
+def test_the_commands_to_run_without_sudo_enable_lingering(config_file, mock_commands, monkeypatch):
+    monkeypatch.setattr(shutil, "which", lambda name: None)
+    with pytest.raises(UsageError, match="run: loginctl enable-linger pi; "):
+        service.install_service("agent", config_file)
+    assert not mock_commands.lines

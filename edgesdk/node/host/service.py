@@ -68,7 +68,8 @@ def install_service(command: str, file: Path) -> None:
     """Installs and starts the agent of the configuration *file*, as the caller's user.
 
     command: ``agent``, ``serve`` or ``join``. Asks for the password of sudo if the caller is not
-    root. Raises UsageError where a step fails.
+    root. Raises UsageError where a step fails. Prints a warning if it cannot protect the user's
+    shared memory from a logout.
     """
     from edgesdk.config import load_config
     from edgesdk.runtime.node_spec import state_directory
@@ -97,11 +98,37 @@ def install_service(command: str, file: Path) -> None:
     ]
     sudo = [] if os.geteuid() == 0 else ["sudo"]
     if sudo and shutil.which("sudo") is None:
-        lines = "; ".join(map(shlex.join, steps))
+        lines = "; ".join(map(shlex.join, [_linger_command(), *steps]))
         raise UsageError(f"there is no sudo on this machine: become root (su) and run: {lines}")
+
+    # This comes first, because a service whose first start fails stays installed. Root is exempt
+    # from logind's clean-up.
+    if sudo:
+        _enable_lingering()
+
     for step in steps:
         if subprocess.run([*sudo, *step]).returncode:
             raise UsageError(f"{shlex.join([*sudo, *step])} failed; see journalctl -u {unit.stem}")
+
+
+def _linger_command() -> list[str]:
+    return ["loginctl", "enable-linger", getpass.getuser()]
+
+
+def _enable_lingering() -> None:
+    """Keeps systemd-logind from deleting the user's rings in ``/dev/shm`` at the last logout.
+
+    A running service does not count as a login. A failure is only a warning, because a system
+    without logind deletes nothing.
+    """
+    command = ["sudo", *_linger_command()]
+    if subprocess.run(command).returncode:
+        print(
+            f"warning: {shlex.join(command)} failed. If systemd-logind runs on this machine, it "
+            "deletes the cameras' shared memory in /dev/shm when you log out. Repeat that "
+            "command, or set RemoveIPC=no in /etc/systemd/logind.conf and reboot.",
+            file=sys.stderr,
+        )
 
 
 def service_unit(command: str, file: Path, config: Config) -> str:
@@ -124,7 +151,7 @@ def service_unit(command: str, file: Path, config: Config) -> str:
         if command == "agent":
             capabilities += ["CAP_SETFCAP"]  # for root to enter the sandbox of scripts
 
-    program = [os.path.abspath(sys.argv[0]), "agent", "--config", os.path.abspath(file)]
+    program = [*_edgesdk_command(), "agent", "--config", os.path.abspath(file)]
     variables, secrets = inherited_variables()
     settings = [f"Environment={quoted(f'{name}={value}')}" for name, value in variables.items()]
     if secrets:
@@ -150,6 +177,12 @@ def service_unit(command: str, file: Path, config: Config) -> str:
         folders=map(str, folders),
         capabilities=capabilities,
     )
+
+
+def _edgesdk_command() -> list[str]:
+    if Path(sys.argv[0]).name == "__main__.py":  # python -m edgesdk; that file is not executable
+        return [sys.executable, "-m", "edgesdk"]
+    return [os.path.abspath(sys.argv[0])]
 
 
 def _create_writable_folders(

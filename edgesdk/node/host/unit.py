@@ -37,7 +37,6 @@ TimeoutStartSec=15min
 TimeoutStopSec=15s
 WatchdogSec=30s
 KillMode=mixed
-OOMPolicy=continue
 LimitNOFILE=65536
 LimitCORE=0
 
