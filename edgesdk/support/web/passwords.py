@@ -67,15 +67,19 @@ class Passwords:
             )
         hashed = _scrypt(password, os.urandom(16))
         with self._database.write() as rows:
+            # RETURNING needs SQLite 3.35. The transaction's write lock keeps the link single-use.
             user_row = rows.execute(
-                "UPDATE user SET password = ?, invitation = NULL, token = NULL "
-                "WHERE invitation = ? RETURNING id",
-                [hashed, hash_secret(secret)],
+                "SELECT id FROM user WHERE invitation = ?", [hash_secret(secret)]
             ).fetchone()
             if user_row is None:
                 raise PortalError(
                     "this link has already been used, or was replaced by a newer one", status=403
                 )
+
+            rows.execute(
+                "UPDATE user SET password = ?, invitation = NULL, token = NULL WHERE id = ?",
+                [hashed, user_row[0]],
+            )
             rows.execute("DELETE FROM session WHERE user = ?", [user_row[0]])
         with self._lock:
             self._throttle.reset(user_row[0])

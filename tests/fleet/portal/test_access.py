@@ -136,6 +136,20 @@ def test_a_new_password_ends_every_earlier_credential(portal: RunningPortal) -> 
 
 
 @pytest.mark.slow
+def test_a_link_is_checked_and_used_in_one_transaction(portal: RunningPortal) -> None:
+    accounts = portal.parts.accounts
+    link = accounts.add("anna", "viewer")
+    statements: list[str] = []
+    accounts._database.read.set_trace_callback(statements.append)
+    accounts.accept(link, PASSWORD)
+
+    begin, *transaction = statements[: statements.index("COMMIT")]
+    assert begin == "BEGIN IMMEDIATE"
+    assert any("invitation = NULL" in statement for statement in transaction)
+    assert "RETURNING" not in "".join(statements)  # SQLite lacks it before 3.35
+
+
+@pytest.mark.slow
 def test_a_token_can_be_revoked_by_its_owner_and_by_an_admin(portal: RunningPortal) -> None:
     owner, admin = sign_up(portal, "anna", "viewer"), portal.client("admin")
     for client, path in ((owner, "/api/token"), (admin, "/api/users/1/token")):
