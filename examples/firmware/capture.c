@@ -211,7 +211,8 @@ static int dequeue(struct capture *c, struct planes *frame)
         frame->chroma = locate(c, 0, luma_offset + luma_bytes, chroma_bytes);
     else
         frame->chroma = locate(c, 1, reply.planes[1].data_offset, chroma_bytes);
-    if (frame->luma && frame->chroma)
+    /* A driver returns a damaged frame like any other, and only sets this flag. */
+    if (frame->luma && frame->chroma && !(reply.buffer.flags & V4L2_BUF_FLAG_ERROR))
         return 0;
     capture_release(c);
     return -EIO;

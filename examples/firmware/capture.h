@@ -39,7 +39,7 @@ int capture_open(struct capture *capture, const char *path, unsigned width, unsi
 int capture_open_file(struct capture *capture, const char *path, unsigned width, unsigned height);
 
 /* Waits for the next frame, which stays valid until capture_release(). Returns 0 or -errno:
- * -EAGAIN if there is none within a second, and -ENODATA at the end of a file. */
+ * -EAGAIN if there is none within a second, -EIO if it is damaged, and -ENODATA at a file's end. */
 int capture_next(struct capture *capture, struct planes *frame);
 int capture_release(struct capture *capture);
 

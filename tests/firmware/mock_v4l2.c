@@ -1,7 +1,8 @@
 /* A mock V4L2 driver around the example's capture.c: mock_v4l2 FILE single|nv12|nv12m
  *
- * It follows the kernel's "Single- and multi-planar APIs". FILE holds its buffers. Prints one
- * frame, whose luma is Y and whose chroma is C; padding is a dot. Link with -Wl,--wrap=ioctl. */
+ * It follows the kernel's "Single- and multi-planar APIs". FILE holds its buffers. The first
+ * frame is damaged. Prints the second, whose luma is Y and whose chroma is C; padding is a dot.
+ * Link with -Wl,--wrap=ioctl. */
 #include "capture.h"
 
 #include <errno.h>
@@ -11,6 +12,8 @@
 
 enum { WIDTH = 4, HEIGHT = 2, STRIDE = 6, CHROMA_STRIDE = 8, OFFSET = 16, PAGE = 65536 };
 static const char *mode;
+static unsigned sequence;
+static int queued;
 
 static int set_format(struct v4l2_format *format, unsigned planes)
 {
@@ -70,9 +73,15 @@ int __wrap_ioctl(int fd, unsigned long command, void *argument)
         return ((struct v4l2_requestbuffers *)argument)->type == type ? 0 : -1;
     case VIDIOC_STREAMON:
         return *(unsigned *)argument == type ? 0 : -1;
-    default:
-        return ((struct v4l2_buffer *)argument)->type == type ? describe(fd, argument, planes) : -1;
+    case VIDIOC_QBUF:
+        queued++;
+        break;
+    case VIDIOC_DQBUF:
+        queued--;
+        ((struct v4l2_buffer *)argument)->flags = sequence++ == 0 ? V4L2_BUF_FLAG_ERROR : 0;
+        break;
     }
+    return ((struct v4l2_buffer *)argument)->type == type ? describe(fd, argument, planes) : -1;
 }
 
 int main(int argc, char **argv)
@@ -80,7 +89,9 @@ int main(int argc, char **argv)
     char frame[] = "..................";
     struct capture capture;
     mode = argv[argc - 1];
-    if (capture_open(&capture, argv[1], 640, 480) < 0 || capture_frame(&capture, frame) < 0)
+    if (capture_open(&capture, argv[1], 640, 480) < 0 || capture_frame(&capture, frame) != -EIO)
+        return 1;
+    if (capture_frame(&capture, frame) < 0 || queued != CAPTURE_BUFFERS)
         return 1;
     capture_close(&capture);
     return puts(frame) < 0;
