@@ -300,13 +300,30 @@ def test_a_pipeline_is_recorded_with_and_without_an_application(tmp_path):
     assert np.allclose(record_across_reloads(tmp_path, uri), (0, 0, 255), atol=6)
 
 
-# A mock of a V4L2 device: each connection delivers a file of raw YUYV frames.
+# A mock of a V4L2 device. Like a driver, it delivers raw YUYV frames at their rate, and never ends.
 MOCK_V4L2 = """
+import time
+from pathlib import Path
+
 import av
+
+FPS = 20
+MODE = {"video_size": "64x48", "pixel_format": "yuyv422", "framerate": str(FPS)}
+
+class Device:
+    pending = b""
+
+    def read(self, size):
+        if not self.pending:
+            time.sleep(1 / FPS)
+            self.pending = Path(__file__).with_name("frame.yuyv").read_bytes()
+        data = self.pending[:size]
+        self.pending = self.pending[size:]
+        return data
 
 def open_mock(*arguments, original=av.open, **options):
     if options.get("format") == "v4l2":
-        return original(__file__.replace("sitecustomize.py", "raw.nut"))
+        return original(Device(), format="rawvideo", options=MODE)
     return original(*arguments, **options)
 
 av.open = open_mock
@@ -315,14 +332,8 @@ av.open = open_mock
 
 @pytest.fixture
 def mock_v4l2(monkeypatch, tmp_path):
-    with av.open(str(tmp_path / "raw.nut"), "w") as output:
-        stream = output.add_stream("rawvideo", rate=20)
-        stream.codec_context.width = 64
-        stream.codec_context.height = 48
-        stream.codec_context.pix_fmt = "yuyv422"
-        for _ in range(20):
-            image = np.full((48, 64, 3), ORANGE, np.uint8)
-            output.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))
+    frame = av.VideoFrame.from_ndarray(np.full((48, 64, 3), ORANGE, np.uint8), "bgr24")
+    (tmp_path / "frame.yuyv").write_bytes(frame.to_ndarray(format="yuyv422").tobytes())
     (tmp_path / "sitecustomize.py").write_text(MOCK_V4L2)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
 
