@@ -41,6 +41,8 @@ static void describe_format(struct v4l2_pix_format *format)
     format->width = WIDTH;
     format->height = HEIGHT;
     format->field = V4L2_FIELD_NONE;
+    format->colorspace = V4L2_COLORSPACE_REC709;
+    format->quantization = V4L2_QUANTIZATION_FULL_RANGE;
     memcpy(&format->pixelformat, getenv("WEBCAM_FORMAT"), sizeof format->pixelformat);
 }
 

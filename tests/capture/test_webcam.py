@@ -59,3 +59,10 @@ def test_doctor_ends_on_a_silent_device_and_releases_it(webcam, monkeypatch):
     assert not report.ready
     assert "sends no frames" in report.steps[0].detail
     assert set(psutil.Process().children()) <= children
+
+
+def test_raw_frames_have_the_colours_that_the_driver_states(webcam, cameras):
+    camera = cameras.add(webcam("i"))
+
+    (properties,) = cameras.read(camera, count=1, visit=lambda frame: frame.properties)[:1]
+    assert (properties.colour_space.name, properties.colour_range.name) == ("BT709", "FULL")

@@ -30,6 +30,7 @@ from edgesdk.capture.readers.decoder import (
     interfaces_here,
 )
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
+from edgesdk.capture.readers.device_colours import apply_device_colours
 from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log, only_damaged_frames
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -161,6 +162,7 @@ class FFmpegReader:
             if source.is_raw(self._codec):  # the node records it from the ring
                 self._recorder = None
                 self._is_copying = False
+                apply_device_colours(source.location, self._stream.codec_context)
             self._decoder = self._create_decoder(keys_only=keys_only)
         except BaseException:
             self._demuxer.close()

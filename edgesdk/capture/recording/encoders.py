@@ -8,6 +8,7 @@ from typing import Any
 import av
 import numpy as np
 
+from edgesdk.capture.colour_tags import FULL_RANGE_TAG, LIMITED_RANGE_TAG, tag_colours
 from edgesdk.capture.readers.ring_images import RingImage
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.core.yuv import Plane, YuvImage
@@ -24,12 +25,6 @@ _X264_OPTIONS = {
 _NOMINAL_FPS = 5
 _MAX_GOP_FRAMES = 50  # a thumbnail decodes up to this many
 _JPEG_QUALITY = 80
-
-# FFmpeg's AVColorSpace and AVColorRange.
-_MATRIX_TAGS: dict[int, int] = {ColourSpace.BT709: 1, ColourSpace.BT2020: 9}
-_BT601_TAG = 6
-_LIMITED_RANGE_TAG = 1
-_FULL_RANGE_TAG = 2
 
 
 class H264Encoder:
@@ -54,7 +49,8 @@ class H264Encoder:
         context.framerate = Fraction(_NOMINAL_FPS)
         context.gop_size = _MAX_GOP_FRAMES
         context.thread_count = 1
-        context.colorspace, context.color_range = _colour_tags(first_image)
+        space = first_image.colour_space if isinstance(first_image, YuvImage) else ColourSpace.BT601
+        tag_colours(context, space)
         self._context = context
 
     def encode(self, image: RingImage, *, is_rgb: bool, as_keyframe: bool) -> av.Packet[Any]:
@@ -74,16 +70,20 @@ class H264Encoder:
             for plane, pixels in zip(frame.planes, planes, strict=True):
                 rows = np.frombuffer(plane, np.uint8).reshape(plane.height, plane.line_size)
                 rows[:, : plane.width] = pixels
-            return frame
+            if image.colour_range != ColourRange.FULL:
+                return frame
+        else:
+            colour_format = "rgb24" if is_rgb else "bgr24"
+            pixel_format = "gray" if image.ndim == 2 else colour_format
+            frame = av.VideoFrame.from_ndarray(_padded_to_even(image), pixel_format)
 
-        colour_format = "rgb24" if is_rgb else "bgr24"
-        pixel_format = "gray" if image.ndim == 2 else colour_format
         return self._reformatter.reformat(
-            av.VideoFrame.from_ndarray(_padded_to_even(image), pixel_format),
+            frame,
             format="yuv420p",
+            src_colorspace="ITU601",  # equal matrices leave that of a YUV image as it is
             dst_colorspace="ITU601",
-            src_color_range=_FULL_RANGE_TAG,
-            dst_color_range=_LIMITED_RANGE_TAG,
+            src_color_range=FULL_RANGE_TAG,
+            dst_color_range=LIMITED_RANGE_TAG,
             threads=1,
         )
 
@@ -118,14 +118,6 @@ def open_encoder(first_image: RingImage) -> H264Encoder | JpegEncoder:
     if "libx264" in av.codecs_available:
         return H264Encoder(first_image)
     return JpegEncoder(first_image)
-
-
-def _colour_tags(image: RingImage) -> tuple[int, int]:
-    """Returns the matrix and the range in which *image* is encoded."""
-    if not isinstance(image, YuvImage):
-        return _BT601_TAG, _LIMITED_RANGE_TAG
-    range_tag = _FULL_RANGE_TAG if image.colour_range == ColourRange.FULL else _LIMITED_RANGE_TAG
-    return _MATRIX_TAGS.get(image.colour_space, _BT601_TAG), range_tag
 
 
 def _padded_to_even(pixels: Plane) -> Plane:

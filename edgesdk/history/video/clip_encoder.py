@@ -6,12 +6,13 @@ import colorsys
 import weakref
 from collections.abc import Callable
 from fractions import Fraction
-from typing import Any, NamedTuple
+from typing import Any
 
 import av
 import cv2
 import numpy as np
 
+from edgesdk.capture.colour_tags import LIMITED_RANGE_TAG, MATRIX_TAGS, tag_colours
 from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
 from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry
 from edgesdk.core.limits import available_bytes
@@ -24,16 +25,7 @@ from edgesdk.support.images.captions import draw_caption
 CLOCK = Fraction(1, 90_000)
 """The time base of clips."""
 
-
-class _Matrix(NamedTuple):
-    """A colour matrix as FFmpeg numbers it for the scaler (SWS_CS_*) and in a stream's tags."""
-
-    scaler_id: int
-    tag: int
-
-
-_MATRICES = {ColourSpace.BT709: _Matrix(1, 1), ColourSpace.BT601: _Matrix(5, 6)}
-_LIMITED_RANGE = 1  # AVColorRange
+_SCALER_MATRICES = {ColourSpace.BT709: 1, ColourSpace.BT601: 5}  # FFmpeg's SWS_CS_*
 _KEYFRAME_SECONDS = 2
 _ROUNDING_PX = 2  # a frame that lacks no more than this fills the clip, without bars
 _GOLDEN_RATIO = 0.618034  # as a step in hue, it gives neighbouring ids distinct colours
@@ -97,8 +89,7 @@ class ClipEncoder:
         context.time_base = CLOCK
         context.gop_size = max(1, round(_KEYFRAME_SECONDS * rate))
         context.thread_count = 2
-        context.colorspace = _MATRICES[self._space].tag
-        context.color_range = _LIMITED_RANGE
+        tag_colours(context, self._space)
         return stream
 
     def begin(
@@ -129,7 +120,7 @@ class ClipEncoder:
         if is_unchanged and space is self._space and not is_rotated:
             frame = _as_yuv(self._scaler, frame, self._size, space, source_range)
         else:
-            is_plain = space in _MATRICES and not (frame.interlaced_frame or is_rotated)
+            is_plain = space in _SCALER_MATRICES and not (frame.interlaced_frame or is_rotated)
             if is_plain and frame.height > self._inner[1]:  # conversion costs more than scaling
                 frame = _as_yuv(self._shrinker, frame, self._inner, space, source_range)
             frame = self._composed(frame, utc_us)
@@ -176,7 +167,7 @@ def _as_yuv(
     scaler: Any, frame: Any, size: tuple[int, int], space: ColourSpace, source_range: str
 ) -> Any:
     """Converts an RGB frame, or one in *space*, to limited-range 4:2:0 of *size* in *space*."""
-    matrix, tag = _MATRICES[space]
+    matrix = _SCALER_MATRICES[space]
     converted = scaler.reformat(
         frame,
         *size,
@@ -187,8 +178,8 @@ def _as_yuv(
         dst_color_range="MPEG",
         interpolation="AREA",
     )
-    converted.colorspace = tag
-    converted.color_range = _LIMITED_RANGE
+    converted.colorspace = MATRIX_TAGS[space]
+    converted.color_range = LIMITED_RANGE_TAG
     return converted
 
 

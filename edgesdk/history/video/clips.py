@@ -16,18 +16,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.readers.geometry import (
-    AS_STATED,
     TAG_KEY,
     recorded_geometry,
-    stated_pixel_aspect,
 )
 from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.ownership import read_mark
 from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
+from edgesdk.history.video.copied_stream import CopiedStream
 from edgesdk.history.video.frame_times import FrameTimes
-from edgesdk.history.video.frames import displayed_size, stated_rotation
+from edgesdk.history.video.frames import displayed_size
 from edgesdk.history.video.open_gop import preceding_gop
 from edgesdk.history.video.overlay import Overlay
 from edgesdk.history.video.reader import open_video
@@ -264,11 +263,12 @@ def _write_segments(
 ) -> _ClipClock:
     """Copies *segments* to *output*, or passes them to *encoder*. Adds bad files to *damaged*."""
     clock = _ClipClock()
+    copied_stream = CopiedStream(output)
     for number, segment in enumerate(segments):
         progress(number / len(segments))
         with _open_video(segment, damaged) as video:
             if encoder is None:
-                _copy(video, segment, output, clock, damaged)
+                _copy(video, segment, copied_stream, clock, damaged)
             else:
                 _encode(video, segment, encoder, clock, damaged)
 
@@ -395,35 +395,14 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
         damaged.append(str(segment.path))
 
 
-def _add_copied_stream(video: Any, path: Path, output: Any) -> None:
-    """Adds a stream like that of *video*, whose header makes players apply its geometry."""
-    source = video.streams.video[0]
-    stream = output.add_stream_from_template(source, opaque=True)
-    stream.time_base = CLOCK
-    if source.codec_context.codec.canonical_name == "hevc":
-        stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
-
-    geometry = recorded_geometry(video)
-    coded = source.codec_context
-    width = geometry.scaled_width(coded.width, coded.height, stated_pixel_aspect(source))
-    if coded.width and (geometry.aspect != AS_STATED.aspect or source.sample_aspect_ratio):
-        stream.codec_context.sample_aspect_ratio = Fraction(width, coded.width)
-    if geometry.rotate:
-        stream.set_display_rotation(stated_rotation(path) - geometry.rotate)
-    if geometry != AS_STATED:
-        # Clips of several nodes can be joined by stream copy only if this is equal.
-        output.metadata[TAG_KEY] = f"applied {geometry.tag}"
-
-
 def _copy(
-    video: Any, segment: VideoSegment, output: Any, clock: _ClipClock, damaged: list[str]
+    video: Any, segment: VideoSegment, stream: CopiedStream, clock: _ClipClock, damaged: list[str]
 ) -> None:
     first_us = None
     is_continued = clock.continues(segment)
     for packet in _packets(video, segment, damaged):
         source = video.streams.video[0]
-        if not output.streams:
-            _add_copied_stream(video, segment.path, output)
+        stream.begin(video, segment.path)
 
         shown_us = _microseconds(packet.pts, source.time_base)
         decoding_time = packet.pts if packet.dts is None else packet.dts
@@ -436,14 +415,9 @@ def _copy(
 
         dts = clock.ticks(_microseconds(decoding_time, source.time_base), is_displayed=False)
         clock.last_tick = max(dts, clock.last_tick + 1)
-        packet_copy = av.Packet(bytes(packet))  # the reader still needs the original's times
-        packet_copy.stream = output.streams[0]
-        packet_copy.time_base = CLOCK
-        packet_copy.dts = clock.last_tick
-        packet_copy.pts = max(clock.ticks(shown_us), clock.last_tick)
-        packet_copy.duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
-        packet_copy.is_keyframe = packet.is_keyframe
-        output.mux_one(packet_copy)
+        pts = max(clock.ticks(shown_us), clock.last_tick)
+        duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
+        stream.write(packet, clock.last_tick, pts, duration)
 
 
 def _encode(
