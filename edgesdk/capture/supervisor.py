@@ -26,6 +26,7 @@ from edgesdk.capture.demand import (
     private_ring,
 )
 from edgesdk.capture.fork_server import ForkServer
+from edgesdk.capture.readers.decoder import warn_of_unused_decoders
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.ring_watch import RingWatch
 from edgesdk.capture.source import Kind, Source
@@ -210,6 +211,7 @@ class CaptureSupervisor:
             "min_slots": min_slots,
         }
         camera = _Camera(name, source, ring, slots, worker_settings, monitor, demand=demand)
+        warn_of_unused_decoders(name, source, is_recorded=bool(record) and not copy)
         if record and source.is_raw():
             _prepare_raw_recording(camera, Path(record), incarnations_before + 1, copy=copy)
 

@@ -10,6 +10,7 @@ import pytest
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.readers import decoder
+from edgesdk.capture.readers.decoder import INTERFACES, warn_of_unused_decoders
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
 from .conftest import Cameras
@@ -109,3 +110,14 @@ def test_interfaces_that_are_not_here_open_nothing(videos: dict[str, Path]) -> N
         tried = decoder.VideoDecoder(context, lambda _: None, decoder.INTERFACES)
         count = sum(len(tried.decode(packet)) for packet in container.demux(video=0))
     assert count == FRAMES
+
+
+def test_the_log_names_the_hardware_decoders_that_keep_rules_out(monkeypatch, caplog):
+    monkeypatch.setattr("edgesdk.capture.readers.decoder.interfaces_here", lambda: INTERFACES)
+    source = parse_source("rtsp://camera/live?edge.decode=auto")
+    warn_of_unused_decoders("door", source, is_recorded=False)
+    warn_of_unused_decoders("door", parse_source("rtsp://camera/live"), is_recorded=True)
+    assert not caplog.text
+
+    warn_of_unused_decoders("door", source, is_recorded=True)
+    assert "qsv or rkmpp or v4l2m2m is not used: with keep" in caplog.text

@@ -8,10 +8,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+from edgesdk.capture.source import Kind, Source
+
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
-
-    from edgesdk.capture.source import Source
 
 __all__ = [
     "INTERFACES",
@@ -59,6 +59,22 @@ def interfaces_here(root: Path = Path("/")) -> list[Interface]:
     """Returns the interfaces whose driver is present. Only decoding shows whether one works."""
     devices = root / "dev"
     return [interface for interface in INTERFACES if any(devices.glob(interface.device_glob))]
+
+
+def warn_of_unused_decoders(camera: str, source: Source, *, is_recorded: bool) -> None:
+    """Logs the hardware decoders that ``decode = "auto"`` does not try for *camera*."""
+    if source.decode != "auto" or source.kind in (Kind.RING, Kind.GST):
+        return
+
+    if source.substream is not None or source.idle:
+        unused = interfaces_here()
+        reason = "with substream or idle, frames are decoded only on demand"
+    else:
+        unused = [interface for interface in interfaces_here() if interface.suffix and is_recorded]
+        reason = "with keep, a decoder must tell each frame's place in the recording"
+    if unused:
+        names = " or ".join(interface.name for interface in unused)
+        log.warning("camera %s: hardware decoding by %s is not used: %s", camera, names, reason)
 
 
 class VideoDecoder:
