@@ -7,7 +7,9 @@ time, and replies with a *token*. Only then does the origin send the frames, wit
 Start reading at :mod:`~edgesdk.balance.balancer`, which combines the components.
 """
 
-from edgesdk.balance.balancer import Balancer
+import importlib
+from typing import TYPE_CHECKING, Any
+
 from edgesdk.balance.interface import (
     Action,
     CancelGroup,
@@ -26,6 +28,9 @@ from edgesdk.balance.interface import (
 )
 from edgesdk.balance.ladder import LadderPolicy, Pressure, Rung
 from edgesdk.balance.settings import Settings
+
+if TYPE_CHECKING:
+    from edgesdk.balance.balancer import Balancer
 
 __all__ = [
     "Action",
@@ -48,3 +53,10 @@ __all__ = [
     "group_size",
     "key_of",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    # On first use, because a node without a cluster needs only the ladders.
+    if name == "Balancer":
+        return importlib.import_module("edgesdk.balance.balancer").Balancer
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -39,7 +39,8 @@ _STANDARD_STREAMS = 3
 _REQUEST_DESCRIPTORS = _STANDARD_STREAMS + 1
 _READ_BYTES = 4096
 _START = (
-    "from edgesdk.capture.fork_server import serve; serve();"
+    "import gc; gc.disable();"  # imports create no garbage
+    "from edgesdk.capture.fork_server import serve; serve(); gc.enable();"
     "from edgesdk.capture.worker import main; sys.exit(main())"
 )
 # Each reader's imports, including lazy ones. GStreamer is excluded because it starts threads.

@@ -14,6 +14,7 @@ import importlib
 import os
 import sys
 from collections.abc import Collection
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -197,17 +198,11 @@ def main() -> None:
 
 def _end(arguments: list[str]) -> int:
     """Runs the command line and returns its exit code."""
-    completion_words = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
     code = 1
     log_to_stderr(verbose=False)
 
     try:
-        command_name = next(
-            (argument for argument in arguments if not argument.startswith("-")), ""
-        )
-        result = command_line({command_name, *completion_words.split()})(
-            args=arguments, prog_name="edgesdk", standalone_mode=False
-        )
+        result = _run_command(arguments)
         code = result if isinstance(result, int) else 0
         sys.stdout.flush()
     except KeyboardInterrupt:
@@ -224,6 +219,21 @@ def _end(arguments: list[str]) -> int:
     except OSError:
         _discard_output()
     return code
+
+
+def _run_command(arguments: list[str]) -> object:
+    match arguments:
+        case ["agent", "--config", file]:
+            # A service's command needs no parser, which would load pydantic for good.
+            from edgesdk.cli.agent import agent
+
+            agent(Path(file))
+            return None
+
+    completion_words = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
+    command_name = next((argument for argument in arguments if not argument.startswith("-")), "")
+    command = command_line({command_name, *completion_words.split()})
+    return command(args=arguments, prog_name="edgesdk", standalone_mode=False)
 
 
 def _discard_output() -> None:

@@ -1,4 +1,4 @@
-"""Writes files atomically or into memory, and recognises a full disk."""
+"""Writes files atomically or into memory, and recognises a full or failed disk."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from pathlib import Path
 
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
+# EUCLEAN and EBADMSG are ext4's errors for a corrupt structure and a wrong checksum.
+_DISK_FAULTS = (errno.EROFS, errno.EIO, errno.EUCLEAN, errno.EBADMSG, errno.ESTALE, errno.ENOTCONN)
 
 
 def is_disk_full(error: OSError) -> bool:
@@ -20,10 +22,40 @@ def is_disk_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
+def is_disk_fault(error: OSError) -> bool:
+    """Returns whether *error* is due to a disk that has failed, is gone or is read-only."""
+    return error.errno in _DISK_FAULTS
+
+
+def is_disk_unavailable(error: OSError, folder: Path) -> bool:
+    """Returns whether a write below *folder* failed because of its disk, and not of a wrong path.
+
+    A node then runs from memory. A folder that a read-only disk lacks is taken for a wrong path.
+    """
+    if error.errno == errno.EROFS:
+        return os.path.isdir(folder)
+    return is_disk_full(error) or is_disk_fault(error)
+
+
+def check_writable(file: Path) -> None:
+    """Raises OSError if the existing *file* cannot be changed. It writes nothing.
+
+    It drops this process's POSIX locks on the file, so never pass an open SQLite database.
+    """
+    os.close(os.open(file, os.O_WRONLY | os.O_CLOEXEC))
+
+
 def free_bytes(path: Path) -> int:
     """Returns the free space of the disk on which *path* is, or would be created."""
     existing = next(place for place in (path, *path.absolute().parents) if place.exists())
     return shutil.disk_usage(existing).free
+
+
+def can_write(folder: Path, needed_bytes: int) -> bool:
+    """Returns whether *folder* is writable, and its disk has *needed_bytes* free."""
+    with suppress(OSError):
+        return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= needed_bytes
+    return False
 
 
 def memory_file(name: str) -> int:

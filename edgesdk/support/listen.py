@@ -1,4 +1,4 @@
-"""Validates listen addresses.
+"""Validates listen addresses, and opens their sockets.
 
 A server without authentication is restricted to loopback. The ``[cluster]`` port requires mutual
 TLS and ``[web] remote`` requires sign-in, so they may listen on any address, as may
@@ -28,6 +28,10 @@ MEMBER_LISTEN_FORM = (
     "support IPv4 only"
 )
 
+ANOTHER_PORT = "choose another port, or port 0 for any free one"
+
+_BACKLOG = 64
+_SEND_BYTES = 128 << 10
 _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d{1,5})")
 _MAX_RESERVED = 128
 _reserved: deque[int] = deque()  # file descriptors
@@ -71,6 +75,32 @@ def parse_member_listen(text: str) -> tuple[str, int]:
         return str(ipaddress.IPv4Address(host)), port
     except ValueError:
         raise UsageError(f"cannot listen on {text!r}: expected {MEMBER_LISTEN_FORM}") from None
+
+
+def open_listener(host: str, port: int, listen: str, remedy: str = ANOTHER_PORT) -> socket.socket:
+    """Returns the listening socket of an HTTP server, which the caller owns.
+
+    Raises UsageError, with the user's text *listen* and the *remedy*.
+    """
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
+        # viewer.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
+        # Also inherited. Without it, the body waits 40 ms for the ACK of the headers.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        listener.bind((host, port))
+        listener.listen(_BACKLOG)
+    except OSError as error:
+        listener.close()
+        raise UsageError(f"cannot listen on {listen!r}: {error.strerror}; {remedy}") from None
+    return listener
+
+
+def server_url(scheme: str, host: str, port: int) -> str:
+    """Returns a URL such as ``http://127.0.0.1:8080`` or ``http://[::1]:8080``."""
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
 def is_loopback_url(url: str) -> bool:

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk.capture.authentication import RtspLogin
 from edgesdk.capture.frames import CameraRefusal, SetupFailure, Silent, TcpRefusal
-from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
 from edgesdk.errors import CaptureError
@@ -173,6 +171,8 @@ def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> Inp
     """Opens *source* for demuxing, as HLS if it has a *hls_fetcher*. Raises CaptureError, including
     CameraRefusal and Silent."""
     if source.kind is Kind.RTSP and (source.verify_rtsps or not source.private):
+        from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp  # it loads httpx
+
         return open_relayed_rtsp(source, open_container)
     if hls_fetcher is not None:
         return _open_hls(source, hls_fetcher)
@@ -322,6 +322,8 @@ def _url_for_login_retry(source: Source, failed_url: str, log: Sequence[str]) ->
         return None
     if len(challenges) == 1 and _SUPPORTED_CHALLENGE.match(challenges[0]):
         return None
+
+    from edgesdk.capture.authentication import RtspLogin  # it loads httpx
 
     # Log in through a proxy: with Digest if FFmpeg could not answer that, and otherwise with Basic.
     digests = [challenge for challenge in challenges if challenge.lower().startswith("digest")]

@@ -434,10 +434,12 @@ class ModelManager:
             return
         initial = self._sessions.initial_threads
         self._threads = {
-            model: self._threads.get(model, initial) for model in self.adjustable_models
+            model: self._threads.get(model, model.threads or initial)
+            for model in self.adjustable_models
         }
         outdated = [model for model, count in self._threads.items() if count != threads]
         if not outdated:
+            self._sessions.active_threads = threads  # for their smaller inputs and batches
             return
 
         def work() -> None:

@@ -55,6 +55,7 @@ from edgesdk.runtime.models.runtime_comparison import (
     may_spare_an_import,
 )
 from edgesdk.runtime.models.runtime_records import RuntimeRecords
+from edgesdk.runtime.models.thread_count import fewest_threads
 from edgesdk.runtime.models.workload import LARGE_RUNTIMES, InferenceWorkload, weighted_work_ns
 
 log = logging.getLogger(__name__)
@@ -138,7 +139,7 @@ class LoadedModel(KnownModel):
     *others* holds the same model on the node's other devices. If larger batches were deferred,
     *load_batched* loads a second, independent instance with them, on any thread; its argument
     cancels that. If it *is_adjustable*, :meth:`revive` applies the loader's ``active_threads``,
-    and *work_ns* is the CPU time of an inference.
+    *work_ns* is the CPU time of an inference, and *threads* the count that it was loaded with.
     On a CPU, *load_resized* loads another instance with an input of the given height, and
     *smaller_inputs* holds those that are in use.
     """
@@ -157,6 +158,7 @@ class LoadedModel(KnownModel):
     load_resized: Callable[[int, threading.Event], LoadedModel] | None = None
     smaller_inputs: list[LoadedModel] = field(default_factory=list)
     work_ns: int = 0
+    threads: int = 0
     settled = True  # it is warmed up during loading
 
     @property
@@ -301,6 +303,7 @@ class ModelLoader:
         self.initial_threads = threads or cores()
         self.active_threads = self.initial_threads
         """The thread count of adjustable sessions that are renewed from now on."""
+        self._has_fixed_threads = bool(threads)
         self._parallel = parallel
         self.serial_ns = 0
         """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in
@@ -558,6 +561,9 @@ class ModelLoader:
     def _work_key(self, card: ModelCard, option: _RunOption) -> str:
         return f"{self._speed_key(card, option)} work"
 
+    def _last_work_key(self, card: ModelCard, option: _RunOption) -> str:
+        return f"{self._speed_key(card, option)} last work"
+
     def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
         backend = option.backend
         device = option.device
@@ -642,7 +648,7 @@ class ModelLoader:
         # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
         # fast as float32. Provenance records the precision.
         options = LoadOptions(
-            threads=self.initial_threads,
+            threads=self._starting_threads(card, option, request),
             batches=tuple(request.batches),
             precision="fast",
             store=self._store,
@@ -658,6 +664,9 @@ class ModelLoader:
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
             session, costs = self._open_and_warm_up(option, file, options, request)
+        if options.threads < self.initial_threads:  # costs are those of the whole device
+            scaled_ns = costs[1] * options.threads // self.initial_threads
+            costs = {1: max(scaled_ns, self._speeds.get(self._speed_key(card, option)) or 0)}
 
         try:
             spec = session.describe()
@@ -673,6 +682,7 @@ class ModelLoader:
             work_ns = 0
             if request.is_adjustable:
                 work_ns = self._speeds.get(self._work_key(card, option)) or cpu_time_ns(session, 1)
+                self._speeds.put(self._last_work_key(card, option), work_ns)
 
             def load_batched(cancel: threading.Event) -> LoadedModel:
                 return self._open(card, option, deferred_request._replace(cancel=cancel))
@@ -705,10 +715,24 @@ class ModelLoader:
                 is_adjustable=request.is_adjustable,
                 load_resized=load_resized if on_cpu and backend.name in _RESIZING else None,
                 work_ns=work_ns,
+                threads=options.threads,
             )
         except BaseException:
             session.unload()
             raise
+
+    def _starting_threads(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> int:
+        """Returns the count that the node is about to choose, if an earlier start has timed
+        *option*, so that it need not load the model twice."""
+        workload = self.records.workload
+        is_first_load = request.is_adjustable and not request.single_ns
+        if workload is None or self._has_fixed_threads or not is_first_load:
+            return self.initial_threads
+
+        work_ns = self._speeds.get(self._last_work_key(card, option))
+        if not work_ns or max(request.batches) > 1:
+            return self.initial_threads
+        return fewest_threads(work_ns, workload.deadline_ns, self.initial_threads)
 
     def _may_batch_on_cpu(self, card: ModelCard, file: ModelFile, batches: Sequence[int]) -> bool:
         values = sum(abs(math.prod(shape)) for shape in file.inputs.values())
@@ -744,6 +768,8 @@ class ModelLoader:
         try:
             if request.single_ns:
                 return session, costs_under_load(session, request.single_ns, request.check)
+            if options.threads < self.initial_threads:  # an earlier start has timed it
+                return session, session.warm(rounds=1)
             return session, warm_up(session) if on_cpu else session.warm()
         except BaseException:
             session.unload()

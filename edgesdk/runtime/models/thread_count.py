@@ -24,6 +24,12 @@ _CALM_NS = 60 * SECOND
 _MIN_IDLE_CORES = 0.4
 
 
+def fewest_threads(work_ns: int, deadline_ns: int, cores: int) -> int:
+    """Returns the thread count of a calm node, whose inferences take *work_ns* of CPU time."""
+    needed_threads = math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns))
+    return min(cores, max(1, needed_threads))
+
+
 class ThreadPolicy:
     """Holds the thread count for *cores* cores; it begins with all. Pure."""
 
@@ -43,8 +49,7 @@ class ThreadPolicy:
         deadline. *utilisation* is the share of time in which inferences ran, at the present count.
         *idle_cores* is the machine's mean since the last call.
         """
-        min_threads = max(1, math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns)))
-        min_threads = min(self._cores, min_threads)
+        min_threads = fewest_threads(work_ns, deadline_ns, self._cores)
         # The utilisation also covers the period before, so the cores must have been idle in both.
         has_idle_cores = min(idle_cores, self._last_idle_cores) >= _MIN_IDLE_CORES
         self._last_idle_cores = idle_cores

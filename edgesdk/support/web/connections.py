@@ -51,8 +51,14 @@ class BoundedListener(socket.socket):
     answers 503. Uvicorn alone would not count a client that never finishes its TLS handshake.
     """
 
-    def __init__(self, family: socket.AddressFamily, limit: int, per_client: int | None) -> None:
-        super().__init__(family, socket.SOCK_STREAM)
+    def __init__(
+        self,
+        family: socket.AddressFamily,
+        limit: int,
+        per_client: int | None,
+        fileno: int | None = None,
+    ) -> None:
+        super().__init__(family, socket.SOCK_STREAM, fileno=fileno)
         self._limit = limit
         self._per_client = per_client or 2 * limit
         self.connections: dict[int, _Connection] = {}  # by descriptor

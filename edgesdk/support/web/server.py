@@ -16,15 +16,19 @@ import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.server import ServerState
 
-from edgesdk.errors import UsageError
-from edgesdk.support.listen import parse_listen, parse_open_listen
+from edgesdk.support.listen import (
+    ANOTHER_PORT,
+    open_listener,
+    parse_listen,
+    parse_open_listen,
+    server_url,
+)
 from edgesdk.support.web.connections import BoundedListener, PatientProtocol
 
 _CONNECTIONS = 64
 _EXPOSED_CONNECTIONS = 128
 _CONNECTIONS_PER_CLIENT = 48
 _HEAD_BYTES = 16 << 10
-_SEND_BYTES = 128 << 10
 _KEEP_ALIVE_S = 5
 _CLOSE_S = 1.0
 # Setting up or aborting a connection takes fewer iterations of the event loop than this.
@@ -54,7 +58,7 @@ class HttpServer:
         proxied: bool = False,
         per_client: int = _CONNECTIONS_PER_CLIENT,
         keep_alive_s: int = _KEEP_ALIVE_S,
-        remedy: str = "choose another port, or port 0 for any free one",
+        remedy: str = ANOTHER_PORT,
     ) -> None:
         self._app = app
         self._listen = listen
@@ -72,12 +76,15 @@ class HttpServer:
     @property
     def url(self) -> str:
         """Returns the server's address, once started: ``http://127.0.0.1:8080``."""
-        host = f"[{self._host}]" if ":" in self._host else self._host
-        return f"{'http' if self._tls is None else 'https'}://{host}:{self._port}"
+        return server_url("http" if self._tls is None else "https", self._host, self._port)
 
-    def start(self) -> None:
-        """Starts to listen; when this returns, requests are answered."""
-        listener = self._bind()
+    def start(self, listening: socket.socket | None = None) -> None:
+        """Starts to listen, or takes over a socket that is *listening* on its address. When this
+        returns, requests are answered."""
+        listening = listening or open_listener(self._host, self._port, self._listen, self._remedy)
+        limits = self._connections, self._per_client
+        listener = BoundedListener(listening.family, *limits, fileno=listening.detach())
+        listener.setblocking(False)
         self._port = listener.getsockname()[1]
         protocol: Any = partial(PatientProtocol, listener=listener)
         config = uvicorn.Config(
@@ -117,26 +124,6 @@ class HttpServer:
             self._server.force_exit = True
             self._thread.join(_CLOSE_S)
         self._server = None
-
-    def _bind(self) -> BoundedListener:
-        family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
-        listener = BoundedListener(family, self._connections, self._per_client)
-        try:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            # Inherited by connections. A small buffer keeps stale frames from queuing for a slow
-            # viewer.
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BYTES)
-            # Also inherited. Without it, the body waits 40 ms for the ACK of the headers.
-            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            listener.bind((self._host, self._port))
-            listener.listen(_CONNECTIONS)
-        except OSError as error:
-            listener.close()
-            raise UsageError(
-                f"cannot listen on {self._listen!r}: {error.strerror}; {self._remedy}"
-            ) from None
-        listener.setblocking(False)
-        return listener
 
     def _serve(self, server: uvicorn.Server, listener: socket.socket) -> None:
         async def serve() -> None:

@@ -222,3 +222,23 @@ def test_a_further_model_is_refused_without_spare_memory(cards, monkeypatch):
     assert isinstance(results.get(timeout=PATIENCE), OutOfMemory)
     assert list(bench.manager.models) == [bench.model.digest]
     bench.close()
+
+
+def test_a_later_start_loads_a_model_with_the_threads_that_it_will_use(
+    cards, tmp_path, monkeypatch
+):
+    mock_timings(monkeypatch, onnxruntime=[20])
+    monkeypatch.setattr(session, "cores", lambda: 2)
+
+    def threads_at_start(workload, **options):
+        speeds = tmp_path / "speeds.json"
+        loader = ModelLoader(backends=["onnxruntime"], speeds=speeds, workload=workload, **options)
+        model = loader.load(load_card(cards.cells))
+        loader.close()
+        assert model.costs_ns[0] >= 20 * 10**6
+        return model.spec.threads
+
+    assert [threads_at_start(LIGHT), threads_at_start(LIGHT)] == [2, 1]
+    assert threads_at_start(LIGHT, threads=2) == 2
+    assert threads_at_start(InferenceWorkload(5, 50 * 10**6)) == 2
+    assert threads_at_start(None) == 2
