@@ -76,6 +76,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """The encoded width and height of frames that are widened by default."""
     udp_fallbacks: tuple[str, ...] = ()
     """The streams, such as ``sub-stream``, that are read over UDP because TCP was refused."""
+    is_frozen: bool = False
+    """In the state `streaming`: whether the frames only repeat one image."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -6,7 +6,6 @@ import errno
 import json
 import logging
 import os
-import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -43,7 +42,7 @@ from edgesdk.runtime.node_spec import node_name, state_directory
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space
-from edgesdk.support.files import is_disk_full
+from edgesdk.support.files import can_write, is_disk_full, is_disk_unavailable
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import mark_folder
 from edgesdk.support.time_units import DAY, HOUR
@@ -99,7 +98,9 @@ class LiveHistory(BlankHistory):
         state = state_directory(self._config.node)
         space = free if isinstance(free, DiskSpace) else DiskSpace(share=free)
         settings = RetentionSettings(dict(keep_ns), results_ns, space, _own_periods(self._config))
-        owner = read_owner_id(state) or new_owner_id()
+        owner = new_owner_id()
+        with self._unless_state_is_unavailable():
+            owner = read_owner_id(state) or owner
         self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
         self._store_owner()
         self._has_note = True  # the note tells commands where the history is
@@ -107,7 +108,7 @@ class LiveHistory(BlankHistory):
 
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
-        self.sink = HistorySink(root, self._folders.folder, plan)
+        self.sink: HistorySink = HistorySink(root, self._folders.folder, plan)
         self._writer = ValueWriter(self._folders.folder)
 
         self._incarnations: dict[str, int] = {}
@@ -133,30 +134,39 @@ class LiveHistory(BlankHistory):
                 self._ask_disk(self._make_room)
         except OSError as error:
             # A folder that never worked is more likely a wrong path. A service sees the mount
-            # point of an absent disk as read-only.
+            # point of an absent disk as read-only, unlike its state.
             note = read_note(self._config)
             has_worked = note is not None and Path(note.path) == self.root.absolute()
-            if error.errno != errno.EROFS and not has_worked:
+            has_writable_state = os.access(state_directory(self._config.node), os.W_OK)
+            may_be_unmounted = error.errno == errno.EROFS and has_writable_state
+            if not may_be_unmounted and not has_worked:
                 raise
             self._is_absent = True
             log.error("nothing is recorded until %s can be written: %s", self.root, error.strerror)
         self._has_note = self._config.history is None
         self._store_state()
 
+    @contextmanager
+    def _unless_state_is_unavailable(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if not is_disk_unavailable(error, state_directory(self._config.node)):
+                raise
+
     def _store_owner(self) -> None:
         folders = self._folders
         folders.is_owner_stored = False
-        with _unless_full():
+        with self._unless_state_is_unavailable():
             folders.owner = owner_id(state_directory(self._config.node), folders.owner)
-
             folders.is_owner_stored = True
 
     def _store_state(self) -> None:
-        """Writes what a full disk has prevented so far. Raises OSError for other faults."""
+        """Writes what the disk has prevented so far. Raises OSError for other faults."""
         if not self._folders.is_owner_stored:
             self._store_owner()
         if not self._has_note:
-            with _unless_full():
+            with self._unless_state_is_unavailable():
                 config = self._config
                 leave_note(config, _note_of(config, self._folders.owner))
                 self._has_note = config is self._config
@@ -311,7 +321,6 @@ class LiveHistory(BlankHistory):
         return not self._is_stuck
 
     def _mark_root(self) -> None:
-
         with _unless_full():
             self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
@@ -329,7 +338,7 @@ class LiveHistory(BlankHistory):
             self._observe_clock()
         with suppress(OSError):
             self._store_state()
-        self.is_writable = not self._is_absent and _can_write(self.root)
+        self.is_writable = not self._is_absent and can_write(self.root, _MIN_FREE_BYTES)
 
         if self._is_absent:
             with suppress(OSError, HistoryError):
@@ -376,12 +385,6 @@ class LiveHistory(BlankHistory):
         child = Child("edgesdk.history.tuning.idle_work:run", priority="idle", share_stderr=True)
         child.start(msgspec.msgpack.encode(request))
         return child
-
-
-def _can_write(folder: Path) -> bool:
-    with suppress(OSError):
-        return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= _MIN_FREE_BYTES
-    return False
 
 
 @contextmanager

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from importlib.util import find_spec
@@ -13,6 +15,7 @@ import msgspec
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, SinkError
 from edgesdk.history.events.zones import trackers_of
+from edgesdk.history.store.file_syncer import FileSyncer
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
@@ -22,11 +25,15 @@ from edgesdk.support.records import ResultRecord, encode, map_images
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
 
+# Begins a list of a record's line crossings or zone entries that is not empty.
+_NEW_COUNTS = re.compile(rb'"(?:crossed|entries)":\[[^]]')
+_CLOSING_SYNC_S = 0.5
+
 
 class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
     in which its frame was captured. *folder_of* returns a camera's folder, and may wait. *plan*
-    returns what the node runs now."""
+    returns what the node runs now. A file is synced soon after a record that adds to a count."""
 
     def __init__(
         self,
@@ -38,6 +45,14 @@ class HistorySink(Sink):
         self._folder_of = folder_of
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
+
+    def fault(self, hang_s: float) -> str:
+        """Returns why records do not reach the disk, or an empty string. A write that has taken
+        *hang_s* counts as failed. Never waits."""
+        start_s = self._files.write_start_s
+        if start_s is not None and time.monotonic() - start_s > hang_s:
+            return "the disk does not respond"
+        return self._files.error or self._files.syncer.error
 
     def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
         lines: list[bytes] = []
@@ -57,6 +72,9 @@ class _HourFiles(RecordWriter):
         self, root: Path, folder_of: Callable[[str], Path], plan: Callable[[], ExecutionPlan | None]
     ) -> None:
         self.target = str(root)
+        self.syncer = FileSyncer(root)
+        self.error = ""  # of the last delivery
+        self.write_start_s: float | None = None
         self._folder_of = folder_of
         self._current_plan = plan
         self._plan: ExecutionPlan | None = None
@@ -94,24 +112,34 @@ class _HourFiles(RecordWriter):
             by_file.setdefault(entry.route, []).append(entry)
 
         report = DeliveryReport()
+        fault = ""
         for route, lines in by_file.items():
+            self.write_start_s = time.monotonic()
             try:
                 report.done += self._append(route, lines)
-            except WriterUnavailable as error:  # noqa: PERF203
-                report.away = error
+            except (OSError, HistoryError, SinkError, WriterUnavailable) as error:
+                report.away = WriterUnavailable(f"cannot write {route}: {error}")
+                fault = getattr(error, "strerror", None) or str(error).rpartition(": ")[2]
+            finally:
+                self.write_start_s = None
+        self.error = fault
         return report
+
+    def close(self) -> None:
+        self.syncer.close(_CLOSING_SYNC_S)
 
     def _append(self, route: str, lines: Sequence[OutboxEntry]) -> list[int]:
         """Keeps no file open between calls, so that retention can reclaim its space."""
         camera, _, name = route.partition("/")
-        try:
-            path = self._folder_of(camera) / name
-            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            file = LineFile(path, sync=False, is_own=True)
-            with locked_folder(path.parent), closing(file):
-                return file.deliver(lines).done
-        except (OSError, HistoryError, SinkError) as error:
-            raise WriterUnavailable(f"cannot write {route}: {error}") from None
+        path = self._folder_of(camera) / name
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        file = LineFile(path, sync=False, is_own=True)
+        with locked_folder(path.parent), closing(file):
+            done = file.deliver(lines).done
+
+        if any(_NEW_COUNTS.search(line.payload) for line in lines):
+            self.syncer.add(path)
+        return done
 
 
 def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | None] | None:

@@ -21,6 +21,7 @@ from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.config_warnings import ConfigWarnings
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
+from edgesdk.node.disk_monitor import DiskMonitor
 from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
@@ -109,6 +110,7 @@ class NodeServices(NodeHost):
         self._notifications = NotificationService(agent, self._problems, member)
         self._config_warnings = ConfigWarnings(node, self.source)
         self._idle_accelerators = IdleAccelerators(node)
+        self._disks = DiskMonitor(node)
         overview = ClusterOverview(node, member, self._pool.latency)
         editor = WatchEditor(agent, self.source, member)
         self.web = WebListeners(node, overview, editor)
@@ -129,6 +131,7 @@ class NodeServices(NodeHost):
         if member is not None and node.config.history is not None:
             services += self._create_count_services(member)
         services += [
+            self._disks,
             self._home_assistant,  # after the deployments, or it would remove their entities
             self._notifications,
             overview,
@@ -245,6 +248,9 @@ class NodeServices(NodeHost):
             *self._idle_accelerators.current(),
             *self._notifications.warnings(),
         )
+
+    def disk_problems(self) -> tuple[str, ...]:
+        return self._disks.problems()
 
     def publish_error(self) -> str:
         return self._home_assistant.problem()

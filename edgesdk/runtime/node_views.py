@@ -115,6 +115,7 @@ def take_snapshot(
             problem for listed in node.host.listed_nodes().values() for problem in listed.problems
         ),
         fallbacks=node.fallbacks,
+        disk_problems=node.host.disk_problems(),
     )
 
 
@@ -181,6 +182,8 @@ def _camera(
     status = node.pipelines.status(camera)
     error = feed.error if feed else ""
     state: str = status.state.value
+    if status.is_frozen and state == "streaming":
+        state = "stalled"
     reason = status.reason or error or status.disk_error
     shared = node.host.shared_cameras().get(camera, SharedCameraView())
     if shared.problem:

@@ -114,6 +114,10 @@ class NodeHost:
         """Returns a warning, with its remedy, for each setting that does not have its effect."""
         return ()
 
+    def disk_problems(self) -> tuple[str, ...]:
+        """Returns why the history or the node's state cannot be written, with the remedy."""
+        return ()
+
     def publish_error(self) -> str:
         """Returns why publishing to Home Assistant fails; empty if it does not."""
         return ""

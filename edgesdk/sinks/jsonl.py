@@ -334,7 +334,7 @@ def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
     torn = tail[tail.rfind(b"\n") + 1 :]
     if not torn:
         return size
-    if not is_own and not torn.startswith(b"{"):
+    if not is_own and not torn.startswith(b"{") and not _is_unwritten(file, torn, size):
         raise _foreign_file_error(path)
 
     try:
@@ -344,6 +344,12 @@ def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:
         return size - len(torn)
     os.write(file, b"\n")
     return size + 1
+
+
+def _is_unwritten(file: int, tail: bytes, size: int) -> bool:
+    """Returns whether *tail* is the zeros that a power cut leaves in place of the last records."""
+    follows_records = os.pread(file, 2, 0) == b'{"'
+    return not tail.strip(b"\0") and (follows_records or len(tail) == size)
 
 
 def _foreign_file_error(path: Path) -> SinkError:

@@ -23,7 +23,7 @@ from typing import Any
 
 from edgesdk.errors import SinkError
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.files import is_disk_full
+from edgesdk.support.files import check_writable, is_disk_fault, is_disk_unavailable
 from edgesdk.support.locks import lock_descriptor
 from edgesdk.support.redaction import redact
 from edgesdk.support.stores import check_database
@@ -229,8 +229,8 @@ class DiskOutbox(Outbox):
     """An outbox stored in the file *path*, which only one process can use at a time.
 
     A corrupt or non-database file is renamed and replaced. Raises SinkError if another process uses
-    the file, the file has a newer format, or its directory cannot be created. A full disk does not
-    raise; it is reported by :meth:`counts`.
+    the file, the file has a newer format, or its directory cannot be created. A full or failed disk
+    does not raise; it is reported by :meth:`counts`.
     """
 
     def __init__(
@@ -262,6 +262,7 @@ class DiskOutbox(Outbox):
         # Start above any sequence number of an earlier run, even if the file is unreadable now.
         self._sequence = time.time_ns()
         self._error: str | None = None
+        self._has_disk_failed = False
 
         with self._disk:
             self._try_open()
@@ -271,7 +272,7 @@ class DiskOutbox(Outbox):
     def peek(self, records: int, size: int) -> list[OutboxEntry]:
         entries: list[OutboxEntry] = []
         with self._disk:
-            if self._database is not None and self._stored:
+            if self._database is not None and self._stored and self._disk_works():
                 try:
                     entries = self._read(self._database, records, size)
                 except sqlite3.Error as error:
@@ -286,7 +287,7 @@ class DiskOutbox(Outbox):
         to_remove = set(sequences)
         with self._disk:
             removed = 0
-            if self._database is not None and to_remove:
+            if self._database is not None and to_remove and self._disk_works():
                 try:
                     removed = self._forget(self._database, to_remove)
                 except sqlite3.Error as error:
@@ -322,7 +323,8 @@ class DiskOutbox(Outbox):
                 self._lock_file = -1
 
     def _has_entries(self) -> bool:
-        return self._stored > 0 or (self._error is not None and len(self._queue) > 0)
+        can_read_stored = self._stored > 0 and not self._has_disk_failed
+        return can_read_stored or (self._error is not None and len(self._queue) > 0)
 
     def _write(self) -> None:
         """Waits for records, and moves them to the disk. The last ones end the writer thread."""
@@ -345,6 +347,8 @@ class DiskOutbox(Outbox):
         """Moves the oldest in-memory records to the disk. Returns False if the write fails."""
         with self._disk:
             if self._database is None and not self._try_open():
+                return False
+            if not self._disk_works():
                 return False
             assert self._database is not None
             with self._changed:
@@ -451,6 +455,21 @@ class DiskOutbox(Outbox):
             self._note_recovery()
         return len(sizes)
 
+    def _disk_works(self) -> bool:
+        """Returns whether the database may be used. Requires _disk.
+
+        SQLite stores to a mapped file even to read, which a failed disk answers with SIGBUS.
+        """
+        has_failed = False
+        try:
+            check_writable(_lock_file_of(self._path))
+        except OSError as error:
+            has_failed = is_disk_fault(error)
+            if has_failed:
+                self._fail(error)
+        self._has_disk_failed = has_failed
+        return not has_failed
+
     def _try_open(self) -> bool:
         try:
             self._open()
@@ -462,7 +481,7 @@ class DiskOutbox(Outbox):
         if self._lock_file < 0:
             self._lock_file = _lock(self._path)
         if self._lock_file < 0:
-            raise SinkError("the disk is full")
+            raise SinkError("the disk is full or cannot be written")
         check_database(self._path, _FORMAT, SinkError)  # again: the disk may have been unavailable
 
         os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
@@ -526,15 +545,19 @@ class DiskOutbox(Outbox):
             self._note(f"outbox {self._path}: writing to the disk works again")
 
 
+def _lock_file_of(path: Path) -> Path:
+    return path.with_name(path.name + ".lock")
+
+
 def _lock(path: Path) -> int:
     """Locks *path* until the returned descriptor is closed or the process dies. Returns -1 if the
-    disk has no room for the lock."""
-    lock = path.with_name(path.name + ".lock")
+    disk is full, read-only or has failed."""
+    lock = _lock_file_of(path)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        if is_disk_full(error):
+        if is_disk_unavailable(error, path.parent.parent):
             return -1
         raise SinkError(
             f"cannot create an outbox in {path.parent}: {error.strerror}; configure another state "

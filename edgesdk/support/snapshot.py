@@ -330,6 +330,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         warnings: A warning, with its remedy, for each unused camera, notification rule that cannot
             fire, and rule whose last image was dropped.
         node_problems: What the nodes of shared cameras cannot do for them, each with its remedy.
+        disk_problems: Why the history or the node's state cannot be written, with the remedy.
     """
 
     name: str
@@ -354,6 +355,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     publish_error: str = ""
     warnings: tuple[str, ...] = ()
     node_problems: tuple[str, ...] = ()
+    disk_problems: tuple[str, ...] = ()
 
     def frames_of(self, camera: str) -> dict[str, CameraFrames]:
         """Returns the counts and outputs of each application that has run on *camera*."""

@@ -189,3 +189,13 @@ def test_putting_never_waits_for_a_reader_that_does_not_read(tmp_path, record):
             os.read(drain, 1 << 20)
         sink._loop.join(0.01)
     os.close(drain)
+
+
+@pytest.mark.parametrize("records", [b"", b'{"id":"a"}\n'])
+def test_the_zeros_that_a_power_cut_leaves_are_removed(tmp_path, records):
+    file = tmp_path / "results.jsonl"
+    file.write_bytes(records + bytes(5000))
+    sink = JsonLinesSink(file)
+    sink.start()
+    sink.close()
+    assert file.read_bytes() == records

@@ -9,6 +9,8 @@ from enum import IntEnum
 from itertools import count
 from queue import PriorityQueue
 
+from edgesdk.errors import EdgeError
+
 log = logging.getLogger(__name__)
 
 
@@ -45,6 +47,8 @@ class PriorityWorker:
                 return
             try:
                 work()
+            except EdgeError as error:  # such as a registry on a disk that has failed
+                log.error("%s: %s", self._name, error)
             except Exception:
                 log.exception("unexpected error in thread %s (a bug in edgesdk)", self._name)
             del work  # release its references before waiting

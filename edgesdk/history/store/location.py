@@ -141,4 +141,4 @@ def leave_note(config: Config, note: HistoryNote) -> None:
     if default != own:
         with suppress(OSError):  # a service may not have a home
             write_atomically(default / _NOTE, msgspec.json.encode(note))
-    write_atomically(own / _NOTE, msgspec.json.encode(note))
+    write_atomically(own / _NOTE, msgspec.json.encode(note), durable=True)

@@ -303,7 +303,7 @@ def _alarms(
     all_streams_fail = bool(problems) and all(problems.values())
     return {
         "blind": "; ".join(of_pool + of_cameras if all_streams_fail else of_pool),
-        "problem": "; ".join(of_pool + of_cameras + of_shared),
+        "problem": "; ".join([*of_pool, *of_cameras, *of_shared, *now.disk_problems]),
         "cameras": cameras,
     }
 

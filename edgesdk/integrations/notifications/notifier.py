@@ -51,6 +51,8 @@ _MAX_UNENCODED = 64
 # In place of a camera's name, which has no colon.
 _POOL = ""
 _TASKS = ":tasks"
+_DISKS = ":disks"
+_OWN_SUBJECTS = (_TASKS, _DISKS)
 
 
 class _Destination(NamedTuple):
@@ -247,9 +249,13 @@ class Notifier:
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
-        reasons = self._reasons() | self._node_reasons() | {_TASKS: _task_problems()}
+        reasons = self._reasons() | self._node_reasons()
+        reasons[_DISKS] = "\n".join(self._node.host.disk_problems())
+        if not reasons[_DISKS]:  # or the tasks that write would repeat that problem
+            reasons[_TASKS] = _task_problems()
         for change in self._problems.update(rules, reasons, loop_time_ns(), now, self._cameras_of):
-            subject = NODE_PREFIX + self._node.name if change.subject == _TASKS else change.subject
+            is_own = change.subject in _OWN_SUBJECTS
+            subject = NODE_PREFIX + self._node.name if is_own else change.subject
             is_node = subject.startswith(NODE_PREFIX)
             message = f"Problem at {now:%H:%M}: {change.reason}"
             notification = Notification(
@@ -265,7 +271,7 @@ class Notifier:
         self._notified.save()
 
     def _cameras_of(self, subject: str) -> Sequence[str]:
-        if subject == _TASKS:
+        if subject in _OWN_SUBJECTS:
             return [_POOL, *self._node.spec.cameras]
         if not subject.startswith(NODE_PREFIX):
             return [subject]

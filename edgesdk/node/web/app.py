@@ -75,7 +75,7 @@ def node_routes(
                 "devices": snapshot.devices,
                 "sinks": snapshot.sinks,
                 "publish_error": snapshot.publish_error,
-                "warnings": snapshot.warnings,
+                "warnings": (*snapshot.disk_problems, *snapshot.warnings),
                 "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
             }

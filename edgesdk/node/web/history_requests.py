@@ -24,7 +24,7 @@ _Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 def reporting(endpoint: _Endpoint) -> _Endpoint:
-    """Answers an invalid request with status 400, and any other EdgeError with 503."""
+    """Answers an invalid request with status 400, and any other EdgeError or OSError with 503."""
 
     @functools.wraps(endpoint)
     async def answer(request: Request) -> Response:
@@ -34,6 +34,8 @@ def reporting(endpoint: _Endpoint) -> _Endpoint:
             return PlainTextResponse(f"{error}\n", 400)
         except EdgeError as error:
             return PlainTextResponse(f"{error}\n", 503)
+        except OSError as error:
+            return PlainTextResponse(f"the history cannot be read: {error.strerror}\n", 503)
         except asyncio.CancelledError:  # the server would log a traceback
             return PlainTextResponse("the node is stopping\n", 503)
 

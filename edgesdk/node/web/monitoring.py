@@ -41,9 +41,9 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
         with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
         problem, with the operator, each camera that is analysed at well under its configured rate,
-        each shared camera that no node runs, each node that could not take one over, and each
-        background task that keeps failing. The node stays ready while it has other work that it can
-        do.
+        each shared camera that no node runs, each node that could not take one over, each disk that
+        cannot be written, and each background task that keeps failing. The node stays ready while
+        it has other work that it can do.
         """
         snapshot = view.snapshot()
         not_ready = list(snapshot.not_ready)
@@ -69,6 +69,7 @@ def monitoring_routes(view: NodeView) -> list[Route]:
             not_ready += degraded
         degraded += snapshot.slow_analyses()
         degraded += snapshot.node_problems
+        degraded += snapshot.disk_problems
         for task, error in sorted(failing_loops().items()):
             degraded.append(f"background task {task!r} keeps failing: {error}")
 

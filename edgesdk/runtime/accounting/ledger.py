@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import logging
 import math
-import mmap
 import os
 import re
 import struct
@@ -29,8 +28,9 @@ import msgspec
 
 from edgesdk.errors import SinkError
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.runtime.accounting.mirrored_file import MirroredFile
 from edgesdk.sinks.jsonl import last_lines
-from edgesdk.support.files import is_disk_full, write_atomically
+from edgesdk.support.files import is_disk_unavailable, write_atomically
 from edgesdk.support.locks import open_locked
 from edgesdk.support.records import FrameState, ResultRecord
 from edgesdk.support.stores import check_version
@@ -264,9 +264,9 @@ class UnfinishedEntry(NamedTuple):
 class Journal:
     """Writes the open entries of one run to a memory-mapped file that survives ``kill -9``.
 
-    Each open entry has a 64-byte slot, written and cleared by plain stores into the page cache, so
-    there is no system call per frame. After a power failure the file holds whatever the kernel had
-    written back, and a checksum per slot detects torn writes.
+    Each open entry has a 64-byte slot, which is written and cleared in the page cache. After a
+    power failure the file holds whatever the kernel had written back, and a checksum per slot
+    detects torn writes.
 
     The files are in *directory*, named after *name*, and locked by one process at a time.
     ``unfinished`` lists the entries that the previous process left open. ``incarnations`` has each
@@ -274,7 +274,7 @@ class Journal:
     be opened and closed on one thread.
 
     *recover* gets ``unfinished`` before the file is cleared, so that a second crash loses nothing.
-    On a full disk, entries are kept in memory until :meth:`retry` succeeds.
+    While the disk is full or has failed, entries are kept in memory until :meth:`retry` succeeds.
 
     Raises SinkError if the files cannot be written, have a newer format, or are locked.
     """
@@ -287,12 +287,11 @@ class Journal:
     ) -> None:
         self._channels: list[tuple[str, str]] = []
         self._lock = threading.Lock()  # guards the names file
-        self._slots_path = directory / f"{name}.open"
+        self.path = directory / f"{name}.open"
         self._names_path = directory / f"{name}.names.json"
         self._fd = -1
-        self._map = mmap.mmap(-1, _FILE_BYTES)
-        self._map[: len(_MAGIC)] = _MAGIC
-        self._is_mapped = False
+        self._slots = MirroredFile(_FILE_BYTES)
+        self._slots.write(0, _MAGIC)
         self._has_names = False  # whether the names file is up to date
         self._has_own_names = False  # whether this run has ever written it
         self._retry_at = 0.0
@@ -308,16 +307,16 @@ class Journal:
         except BaseException:
             self.close()
             raise
-        if not (self._is_mapped and self._has_names):
+        if not (self._slots.is_attached and self._has_names):
             log.warning(
-                "%s: the disk is full; until it has room, frames that a crash interrupts get no "
-                "record",
+                "%s: the disk is full or cannot be written; meanwhile, frames that a crash "
+                "interrupts get no record",
                 directory,
             )
 
     def retry(self) -> None:
-        """Writes what a full disk has prevented, at most every ten seconds. Never raises."""
-        if (self._is_mapped and self._has_names) or time.monotonic() < self._retry_at:
+        """Writes what the disk has prevented, at most every ten seconds. Never raises."""
+        if (self._slots.is_attached and self._has_names) or time.monotonic() < self._retry_at:
             return
         self._retry_at = time.monotonic() + _RETRY_S
         with suppress(SinkError), self._lock:
@@ -327,21 +326,21 @@ class Journal:
             self._write_names()
 
     def _open_file(self) -> bytes:
-        """Opens and locks the file if the disk has room for it, and returns its content."""
+        """Opens and locks the file if the disk allows that, and returns its content."""
         descriptor = -1
         try:
-            self._slots_path.parent.mkdir(parents=True, exist_ok=True)
-            descriptor = open_locked(self._slots_path, wait=False)
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            descriptor = open_locked(self.path, wait=False)
             content = os.pread(descriptor, _FILE_BYTES, 0)
             if magic := _ANY_MAGIC.match(content):
-                check_version(self._slots_path, int(magic[1]), _FORMAT, SinkError)
+                check_version(self.path, int(magic[1]), _FORMAT, SinkError)
             self._fd, descriptor = descriptor, -1
         except BlockingIOError:
             raise SinkError(
-                f"{self._slots_path}: another edgesdk process uses this file; {_ANOTHER_FOLDER}"
+                f"{self.path}: another edgesdk process uses this file; {_ANOTHER_FOLDER}"
             ) from None
         except OSError as error:
-            self._raise_unless_full(self._slots_path, error)
+            self._raise_unless_disk_error(self.path, error)
             return b""
         finally:
             if descriptor >= 0:
@@ -349,25 +348,17 @@ class Journal:
         return content
 
     def _map_file(self) -> None:
-        """Moves the entries from memory into the file, if the disk has room."""
-        if self._is_mapped or self._fd < 0:
+        """Moves the entries from memory into the file, if the disk allows that."""
+        if self._slots.is_attached or self._fd < 0:
             return
         try:
-            # Reserve the space now, or a full disk would cause SIGBUS on a later store.
-            os.ftruncate(self._fd, 0)
-            os.posix_fallocate(self._fd, 0, _FILE_BYTES)
-            mapped = mmap.mmap(self._fd, _FILE_BYTES)
+            self._slots.attach(self._fd)
         except OSError as error:
-            self._raise_unless_full(self._slots_path, error)
-            return
-        mapped[:] = self._map[:]
-        self._map.close()
-        self._map = mapped
-        self._is_mapped = True
+            self._raise_unless_disk_error(self.path, error)
 
-    @staticmethod
-    def _raise_unless_full(path: Path, error: OSError) -> None:
-        if not is_disk_full(error):
+    def _raise_unless_disk_error(self, path: Path, error: OSError) -> None:
+        state = self.path.parent.parent
+        if not is_disk_unavailable(error, state):
             raise SinkError(f"{path}: {error.strerror}; {_ANOTHER_FOLDER}") from None
 
     def add(self, channels: Iterable[tuple[str, str]]) -> None:
@@ -392,13 +383,13 @@ class Journal:
         )
         offset = _HEADER + slot * _SLOT
         entry = fields + zlib.crc32(fields).to_bytes(_CHECKSUM_BYTES, "little")
-        self._map[offset : offset + len(entry)] = entry
+        self._slots.write(offset, entry)
         return slot
 
     def closed(self, slot: int) -> None:
         """Clears the *slot* of an entry."""
         offset = _HEADER + slot * _SLOT
-        self._map[offset : offset + 4] = b"\0\0\0\0"  # the channel field
+        self._slots.write(offset, b"\0\0\0\0")  # the channel field
         self._free.append(slot)
 
     def note_incarnation(self, camera: str, incarnation: int) -> None:
@@ -415,11 +406,12 @@ class Journal:
         self._retry_at = math.inf
         if self._fd >= 0:
             if clean:
-                self._slots_path.unlink(missing_ok=True)
-                self._names_path.unlink(missing_ok=True)
+                with suppress(OSError):  # the disk has failed
+                    self.path.unlink(missing_ok=True)
+                    self._names_path.unlink(missing_ok=True)
             os.close(self._fd)
             self._fd = -1
-        self._map.close()
+        self._slots.close()
 
     def _read_names(self) -> _Names:
         try:
@@ -435,9 +427,10 @@ class Journal:
             write_atomically(self._names_path, data)
             self._has_names = True
         except OSError as error:
-            self._raise_unless_full(self._names_path, error)
+            self._raise_unless_disk_error(self._names_path, error)
             if not self._has_own_names:  # they would misname the entries of this run
-                self._names_path.unlink(missing_ok=True)
+                with suppress(OSError):
+                    self._names_path.unlink()
         self._has_own_names |= self._has_names
 
 

@@ -21,7 +21,7 @@ import msgspec
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.files import write_atomically
+from edgesdk.support.files import is_disk_unavailable, write_atomically
 from edgesdk.support.locks import open_locked
 from edgesdk.support.stores import DamagedDocument, read_document
 
@@ -144,7 +144,11 @@ class TotalsStore:
                 self._folder,
             )
         except (OSError, UsageError) as error:
-            log.warning("totals start at 0 and are not saved: %s", error)
+            may_pass = isinstance(error, OSError) and is_disk_unavailable(error, self._folder)
+            if may_pass and self._read_without_lock():
+                self._loop.start()
+            else:
+                log.warning("totals start at 0 and are not saved: %s", error)
         else:
             self._saved = self.totals()
             with suppress(EdgeError):  # the loop reports it
@@ -205,16 +209,27 @@ class TotalsStore:
         with self._lock:
             return list(self._totals.values())
 
+    def _lock_folder(self) -> int:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        return open_locked(self._folder / _LOCK, wait=False)
+
     def _take_ownership(self) -> int:
         """Locks and reads the folder. Returns the lock's descriptor. Raises OSError, UsageError."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        descriptor = open_locked(self._folder / _LOCK, wait=False)
+        descriptor = self._lock_folder()
         try:
             self._totals = {total.name: total for total in self._read()}
         except BaseException:
             os.close(descriptor)
             raise
         return descriptor
+
+    def _read_without_lock(self) -> bool:
+        """Continues from the totals on a read-only disk. Returns False if they are unreadable."""
+        with suppress(OSError, UsageError):
+            self._saved = self._read()
+            self._totals = {total.name: total for total in self._saved}
+            return True
+        return False
 
     def _read(self) -> list[Total]:
         file = self._folder / _FILE
@@ -235,11 +250,15 @@ class TotalsStore:
         try:
             self._save()
         finally:
-            os.close(self._lock_descriptor)
+            if self._lock_descriptor >= 0:
+                os.close(self._lock_descriptor)
 
     def _save(self) -> None:
         """Carries out resets, and writes the totals if they have changed. Raises EdgeError."""
         try:
+            if self._lock_descriptor < 0:
+                self._lock_descriptor = self._lock_folder()
+
             requests = _requests(self._folder)
             for request, selection in requests.items():
                 if request not in self._carried_out:  # it remains while the disk is full

@@ -1,0 +1,101 @@
+"""Notices when a node's history or state cannot be written."""
+
+from __future__ import annotations
+
+import logging
+import os
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from edgesdk.config import state_directory
+from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.files import check_writable, is_disk_fault, is_disk_full
+from edgesdk.support.stores import FOLDER_MARK
+
+if TYPE_CHECKING:
+    from edgesdk.history.node_history import LiveHistory
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+_CHECK_S = 5.0
+_HANG_S = 30.0  # more than a hard disk needs to spin up
+
+
+class DiskMonitor(NodeService):
+    """Checks the disks of *node* in the background, without writing to them. Thread-safe."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._problems: tuple[str, ...] = ()
+        self._open_check: tuple[str, float] | None = None  # its subject, and when it began
+        self._loop = BackgroundLoop("disk monitor", self._check, _CHECK_S)
+
+    def start(self) -> None:
+        self._loop.start()
+
+    def reload(self) -> None:
+        self._loop.wake()
+
+    def close(self) -> None:
+        self._loop.stop()
+
+    def problems(self) -> tuple[str, ...]:
+        """Returns a description of each fault, with its remedy. Never waits."""
+        open_check = self._open_check
+        if open_check is not None:
+            subject, start_s = open_check
+            if time.monotonic() - start_s > _HANG_S:
+                return (_describe(subject, "the disk does not respond"),)
+        return self._problems
+
+    def _check(self) -> None:
+        problems = []
+        history = cast("LiveHistory | None", self._node.inference.history)
+        if history is not None:
+            subject = f"the history in {history.root}"
+            fault = self._fault_of(subject, history.root / FOLDER_MARK)
+            if fault := fault or history.sink.fault(_HANG_S):
+                problems.append(_describe(subject, fault))
+
+        journal = self._node.result_store.journal
+        if journal is not None:
+            subject = f"the node's state in {state_directory(self._node.config.node)}"
+            if fault := self._fault_of(subject, journal.path):
+                problems.append(_describe(subject, fault))
+
+        for problem in problems:
+            if problem not in self._problems:
+                log.error("%s", problem)
+        if self._problems and not problems:
+            log.warning("the node's disks can be written again")
+        self._problems = tuple(problems)
+
+    def _fault_of(self, subject: str, file: Path) -> str:
+        self._open_check = subject, time.monotonic()
+        try:
+            _check_disk_of(file)
+        except OSError as error:
+            return str(error.strerror) if is_disk_fault(error) or is_disk_full(error) else ""
+        finally:
+            self._open_check = None
+        return ""
+
+
+def _check_disk_of(file: Path) -> None:
+    """Raises OSError if *file* can be neither changed nor created."""
+    try:
+        check_writable(file)
+    except FileNotFoundError:
+        nearest_folder = next(filter(os.path.exists, file.absolute().parents))
+        tempfile.TemporaryFile(dir=nearest_folder).close()
+
+
+def _describe(subject: str, fault: str) -> str:
+    return (
+        f"{subject} cannot be written ({fault}), so new counts are only in memory; check that its "
+        "disk is mounted, has room and works"
+    )

@@ -1,0 +1,225 @@
+"""A node on a real ext4 file system that fails, loses power or is read-only."""
+
+import fcntl
+import json
+import os
+import struct
+import subprocess
+import threading
+
+import httpx
+import pytest
+
+import edgesdk
+from edgesdk.errors import EdgeError
+from edgesdk.history.results import HistorySink
+from edgesdk.history.store import file_syncer
+from edgesdk.integrations.notifications.notifier import Notifier
+from edgesdk.node import disk_monitor
+from edgesdk.runtime.accounting.totals import TotalName, TotalsStore, saved_totals
+from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.support.listen import free_port
+from tests.waiting import PATIENCE, wait_for
+
+pytestmark = pytest.mark.slow
+
+# From linux/ext4.h: EXT4_IOC_SHUTDOWN and EXT4_GOING_FLAGS_NOLOGFLUSH.
+SHUT_DOWN = 0x8004587D
+WITHOUT_FLUSH = struct.pack("I", 2)
+
+
+class Card:
+    def __init__(self, folder):
+        self.path = folder / "card"
+        self.path.mkdir()
+        self._image = folder / "card.img"
+        subprocess.run(["/sbin/mkfs.ext4", "-q", "-b", "4096", self._image, "64M"], check=True)
+        if self.mount("loop").returncode:
+            pytest.skip("needs the right to mount a file system")
+
+    def mount(self, options):
+        return subprocess.run(["mount", "-o", options, self._image, self.path], check=False)
+
+    def remount(self, mode):
+        subprocess.run(["mount", "-o", f"remount,{mode}", self.path], check=True)
+
+    def flush(self):
+        """Cleans the mapped pages, so that the next store to them asks the file system."""
+        subprocess.run(["sync", "--file-system", self.path], check=True)
+
+    def fail(self):
+        descriptor = os.open(self.path, os.O_RDONLY)
+        assert os.fstat(descriptor).st_dev != self._image.stat().st_dev
+        fcntl.ioctl(descriptor, SHUT_DOWN, WITHOUT_FLUSH)
+        os.close(descriptor)
+
+    def cut_power(self):
+        """Boots from a copy, because another test's mount namespace may still hold the card."""
+        self.fail()
+        self.unmount()
+        copy = self._image.with_suffix(".copy")
+        subprocess.run(["cp", self._image, copy], check=True)
+        self._image = copy
+        self.mount("loop").check_returncode()
+
+    def unmount(self):
+        subprocess.run(["umount", "--lazy", self.path], check=True)
+
+
+@pytest.fixture
+def card(tmp_path):
+    mounted = Card(tmp_path)
+    yield mounted
+    mounted.unmount()
+
+
+@pytest.fixture
+def notifications(monkeypatch):
+    sent = []
+    monkeypatch.setattr(Notifier, "_send", lambda self, notification: sent.append(notification))
+    return sent
+
+
+@edgesdk.operator(version=1)
+def mean_level(frame) -> edgesdk.Measurement:
+    return edgesdk.Measurement("level", {"mean": float(frame.mean())})
+
+
+@edgesdk.app(deadline="30s")
+def brightness(camera):
+    return {"mean": camera.apply(mean_level)}
+
+
+def start(folder, state="state", history="history"):
+    file = folder.parent / "node.toml"
+    file.write_text(f"""
+        node.state = "{folder / state}"
+        history = {{ path = "{folder / history}", free = "0%" }}
+        web.listen = "127.0.0.1:0"
+        cameras.door.uri = "synthetic:?width=64&height=64&fps=10"
+        notifications.faults = {{ url = "http://127.0.0.1:{free_port()}/", problems = true }}
+    """)
+    return edgesdk.start_node(file, [brightness], buffer_results=False)
+
+
+def get(node, route):
+    return httpx.get(node.url + route, timeout=PATIENCE, trust_env=False)
+
+
+def await_results(node):
+    def analysed():
+        return node.node.ledger.channel("brightness", "door").counts.ok
+
+    before = analysed()
+    wait_for(lambda: analysed() >= before + 3, "more results")
+
+
+def await_message(notifications, event):
+    def messages():
+        return [sent.message for sent in notifications if sent.event == event and not sent.camera]
+
+    return wait_for(messages, f"the notification {event!r}", skip_s=5)[0]
+
+
+def test_a_failed_disk_is_reported_without_keep_and_analysis_continues(card, notifications):
+    with start(card.path) as node:
+        await_results(node)
+        assert not node.node.snapshot().disk_problems
+        assert node.node.dispatcher.call(lambda: (card.flush(), card.fail()), PATIENCE)
+
+        await_results(node)
+        assert "Input/output error" in await_message(notifications, "problem")
+        problem = f"the history in {card.path}/history cannot be written"
+        assert problem in str(get(node, "/readyz").raise_for_status().json()["degraded"])
+        assert problem in str(get(node, "/cameras").json()["warnings"])
+        assert get(node, "/past/counts").status_code == 503
+
+
+def test_a_node_starts_on_a_read_only_card_and_stores_its_results_later(card, notifications):
+    start(card.path).close()
+    card.flush()
+    card.cut_power()
+    card.remount("ro")
+    with start(card.path) as node:
+        await_results(node)
+        assert "Read-only file system" in await_message(notifications, "problem")
+
+        card.remount("rw")
+        await_message(notifications, "resolved")
+        wait_for(lambda: node.node.snapshot().sinks["history"].delivered >= 3)
+        assert node.node.snapshot().sinks["history"].discarded == 0
+
+
+@pytest.mark.parametrize("setting", ["state", "history"])
+def test_a_mistyped_path_on_a_read_only_card_is_an_error(card, setting):
+    (card.path / "state").mkdir()
+    card.remount("ro")
+    with pytest.raises(EdgeError, match=r"typo.*Read-only"):
+        start(card.path, **{setting: "typo"})
+
+
+def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):
+    responds = threading.Event()
+    monkeypatch.setattr(disk_monitor, "_HANG_S", 0.1)
+    monkeypatch.setattr(disk_monitor, "check_writable", lambda file: responds.wait())
+    with start(tmp_path / "disk") as node:
+        (problem,) = wait_for(node.node.host.disk_problems)
+        responds.set()
+    assert "does not respond" in problem
+
+
+def test_totals_continue_on_a_read_only_card(card):
+    name = TotalName("door", "app", "line", "line_count")
+    earlier = TotalsStore(card.path)
+    earlier.open()
+    earlier.add(name, {"in": 5}, 0)
+    earlier.close(PATIENCE)
+    card.remount("ro")
+
+    totals = TotalsStore(card.path)
+    totals.open()
+    assert totals.add(name, {"in": 1}, 0) == {"in": 6}
+    card.remount("rw")
+    totals.close(PATIENCE)
+    assert saved_totals(card.path)[0].counts == {"in": 6}
+
+
+def test_an_outbox_delivers_from_memory_after_its_disk_has_failed(card):
+    outbox = DiskOutbox(card.path / "outbox.sqlite", OutboxLimits())
+    outbox.put("before", "", b"{}")
+    wait_for(lambda: outbox.settled() == 1)
+    card.flush()
+    card.fail()
+
+    outbox.put("after", "", b"{}")
+    (entry,) = wait_for(lambda: outbox.peek(10, 1000))
+    assert entry.id == "after"
+    assert outbox.remove([entry.sequence]) == 1
+    outbox.close(PATIENCE)
+
+
+def test_only_new_counts_are_synced_and_they_survive_a_power_cut(card, monkeypatch):
+    synced = []
+    sync_path = file_syncer._sync_path
+    monkeypatch.setattr(
+        file_syncer, "_sync_path", lambda path: synced.append(sync_path(path) or path)
+    )
+    outputs = {
+        "quiet": {"crossed": [], "entries": []},
+        "line": {"crossed": [7]},
+        "zone": {"entries": [{"track_id": 7}]},
+    }
+    sink = HistorySink(card.path, card.path.joinpath)
+    for camera, output in outputs.items():
+        line = json.dumps(output, separators=(",", ":")).encode()
+        sink.outbox.put(camera, f"{camera}/day/hour/app.jsonl", line)
+    sink.start()
+
+    wait_for(lambda: {card.path / "line", card.path / "zone"} <= set(synced), skip_s=1)
+    card.cut_power()
+    sink.close()
+    assert not any("quiet" in path.parts for path in synced)
+    for camera in "line", "zone":
+        assert (
+            json.loads((card.path / camera / "day/hour/app.jsonl").read_text()) == outputs[camera]
+        )
