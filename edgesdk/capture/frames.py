@@ -156,6 +156,8 @@ class DecodedFrame:
     """The frame of a sub-stream whose pixels are published in place of this one's."""
     has_detail: bool = False
     """Whether the pixels that ``reduced`` stands in for can be requested."""
+    is_snapshot: bool = False
+    """Whether it was requested on its own, so that a server may have answered from a cache."""
 
     @property
     def size(self) -> tuple[int, int]:

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, i420_bytes
+from edgesdk.capture.policies.repetition import RepetitionDetector
 from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind
@@ -46,6 +47,10 @@ _PIPE_SLOTS = 4
 # The node copies small frames at once, and they grow to full size if the sub-stream fails.
 _SUBSTREAM_SLOTS = 6
 _FULL_HD_BYTES = i420_bytes(1920, 1080)
+_FROZEN_REASON = (
+    "the image is frozen: the stream only repeats one frame; check the camera behind its relay, or "
+    "set edge.frozen=off in the URI if that is normal"
+)
 
 
 class Publisher:
@@ -105,6 +110,8 @@ class Publisher:
         self._last_status_ns = 0
         self.notice: str | None = None
         """The status's reason while frames arrive."""
+        self._repetition = RepetitionDetector(self._source.frozen)
+        self._is_snapshot = False
 
         self.recorder: Recorder | None = None
         if config.record:
@@ -169,6 +176,10 @@ class Publisher:
         self._control.note_progress()
         if self._is_interrupted:
             self._end_interruption(decoded)
+
+        self._is_snapshot = decoded.is_snapshot
+        if not decoded.key:
+            self._repetition.note_predicted_frame()
 
         capture_ns = self._wait_for_capture_time(decoded)
         if self._config.copy and not self._source.is_raw(self._control.status.codec):
@@ -329,6 +340,7 @@ class Publisher:
             return False
         try:
             write_pixels(slot, properties.stride)
+            self._check_repetition(slot, properties)
             self._apply_backpressure()
         except BaseException:
             writer.abort()
@@ -340,6 +352,15 @@ class Publisher:
         self._ring_sequence = writer.commit(properties, frame_bytes)
         self._tagged_shed_frames = tag.shed
         return True
+
+    def _check_repetition(self, slot: NDArray[np.uint8], properties: FrameProperties) -> None:
+        if not self._source.is_network_camera or self._source.frozen == 0:
+            return
+
+        channels = 3 if properties.format is PixelFormat.BGR else 1
+        padded_rows = slot[: properties.height * properties.stride].reshape(properties.height, -1)
+        rows = padded_rows[:, : channels * properties.width]
+        self._repetition.observe(rows, properties.capture_mono_ns, is_snapshot=self._is_snapshot)
 
     def _prepare_new_segment(self, frame_bytes: int) -> None:
         """Prepares for a frame that is so large that the ring moves to another segment."""
@@ -489,7 +510,8 @@ class Publisher:
     def _report_streaming(self, decoded: DecodedFrame) -> None:
         self._control.update_status(
             state=CameraState.STREAMING,
-            reason=self.notice,
+            reason=_FROZEN_REASON if self._repetition.is_frozen else self.notice,
+            is_frozen=self._repetition.is_frozen,
             frames=self.frames,
             sequence=self._sequence,
             published=self._ring_sequence,

@@ -119,6 +119,10 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The clockwise rotation in degrees, if the user has set one."""
     aspect: str = ""
     """The aspect of :attr:`geometry`, if the user has set one."""
+    frozen: float | None = None
+    """Seconds of one repeated image until the camera is reported, or 0 for never. None reports only
+    streams in which that cannot be a still scene.
+    """
 
     @property
     def geometry(self) -> CameraGeometry:
@@ -480,6 +484,15 @@ def _pixel_format_name(text: str) -> str:
     return text
 
 
+def _frozen_seconds(text: str) -> float:
+    if text.lower() in ("off", "0", "false", "no"):
+        return 0.0
+    try:
+        return float(_seconds(1, 86400)(text))
+    except ValueError:
+        raise ValueError("expected off, or a time of 1s to 24h, such as 5m") from None
+
+
 _TIMEOUT = _seconds(0.1, 3600)
 _GEOMETRY_OPTIONS: dict[str, _OptionParser] = {"rotate": _degrees, "aspect": parse_aspect}
 _DECODER_OPTIONS: dict[str, _OptionParser] = {
@@ -492,7 +505,12 @@ _DECODER_OPTIONS: dict[str, _OptionParser] = {
 }
 _PACE = _one_of("real", "fast")
 _FILE_OPTIONS = {**_DECODER_OPTIONS, "pace": _PACE, "loop": _switch, "fps": _rate}
-_NETWORK_OPTIONS = {**_DECODER_OPTIONS, "private": _switch, "verify": _switch}
+_NETWORK_OPTIONS = {
+    **_DECODER_OPTIONS,
+    "private": _switch,
+    "verify": _switch,
+    "frozen": _frozen_seconds,
+}
 _RTSP_OPTIONS = {**_NETWORK_OPTIONS, "transport": _one_of("tcp", "udp")}
 _HTTP_OPTIONS = {**_NETWORK_OPTIONS, "interval": _seconds(0.01, 86400)}
 _V4L2_OPTIONS = {

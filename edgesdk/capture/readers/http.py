@@ -423,6 +423,7 @@ class HttpReader:
                 )
             frame.taken_ns = image.arrived_ns
             frame.delay_ns = image.delay_ns
+            frame.is_snapshot = self._is_snapshot_camera
             frame.frame_rate = 1.0 / self._source.interval if self._is_snapshot_camera else 0.0
             yield frame
 

@@ -1,0 +1,94 @@
+"""Decides whether a stream only repeats an image, as a relay does after its camera has died. Pure.
+
+A sensor's noise makes each image differ from the last, even in a still scene. Three things remove
+that noise, so by default they are not judged: video codecs that skip what has not changed, a view
+that is black or blank, and snapshots that their server renews only now and then.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.support.time_units import SECOND
+
+_DEFAULT_LIMIT_NS = 60 * SECOND
+_SAMPLE_INTERVAL_NS = SECOND
+_ROW_STEP = 4  # which still meets the digits of a clock
+# An encoder turns one image into slightly different frames, which recur in each of its GOPs.
+_REMEMBERED_VIDEO_FRAMES = 1024
+_MIN_REPEATS = 3
+_LIVE_SNAPSHOTS = 5  # this many different ones in a row show that the server renews each
+# A view is blank if this share of it is darker than this level, or has one level. The rest allows
+# for a caption or a lamp.
+_BLANK_SHARE = 0.8
+_BLACK_LEVEL = 24
+_BLANK_TEST_STEP = 9  # a multiple of three, so that it meets one colour of BGR
+
+
+class RepetitionDetector:
+    """Judges one camera, across its connections. Not thread-safe.
+
+    *limit_s* is the user's setting. It applies to every kind of stream, and None is the default.
+
+    Attributes:
+        is_frozen: Whether the image has been repeated for too long.
+    """
+
+    def __init__(self, limit_s: float | None) -> None:
+        self.is_frozen = False
+        self._is_default = limit_s is None
+        self._limit_ns = _DEFAULT_LIMIT_NS if limit_s is None else limit_s * SECOND
+        remembered_frames = 1 if self._is_default else _REMEMBERED_VIDEO_FRAMES
+        self._checksums: deque[int] = deque(maxlen=remembered_frames)
+        self._has_predicted_frames = False  # since the last observed frame
+        self._is_each_renewed = False
+        self._next_sample_ns = 0
+        self._changed_ns = 0
+        self._changes = 0  # in a row
+        self._repeats = 0
+
+    def note_predicted_frame(self) -> None:
+        """Notes that the stream has a frame that is no keyframe."""
+        self._has_predicted_frames = True
+
+    def observe(self, rows: NDArray[np.uint8], time_ns: int, *, is_snapshot: bool) -> None:
+        """Takes a frame's luma, (height, width), or its BGR pixels, (height, 3 * width)."""
+        if self._is_default and self._has_predicted_frames:
+            self.is_frozen = False
+            self._has_predicted_frames = False
+            self._checksums.clear()
+            return
+        if self._is_default and time_ns < self._next_sample_ns:
+            return
+        self._next_sample_ns = time_ns + _SAMPLE_INTERVAL_NS
+
+        sample = np.ascontiguousarray(rows[::_ROW_STEP])
+        checksum = zlib.crc32(sample.data)
+        if checksum not in self._checksums:
+            self._note_change(checksum, time_ns)
+            return
+
+        self._changes = 0
+        self._repeats += 1
+        is_too_long = self._repeats >= _MIN_REPEATS and time_ns - self._changed_ns >= self._limit_ns
+        may_be_cached = self._is_default and is_snapshot and not self._is_each_renewed
+        self.is_frozen = is_too_long and not may_be_cached and not _is_blank(sample)
+
+    def _note_change(self, checksum: int, time_ns: int) -> None:
+        self.is_frozen = False
+        self._checksums.append(checksum)
+        self._changed_ns = time_ns
+        self._repeats = 0
+        self._changes += 1
+        if self._changes >= _LIVE_SNAPSHOTS:
+            self._is_each_renewed = True
+
+
+def _is_blank(rows: NDArray[np.uint8]) -> bool:
+    levels = rows[:, ::_BLANK_TEST_STEP].ravel()
+    shares = np.bincount(levels) / len(levels)
+    return bool(max(shares[:_BLACK_LEVEL].sum(), shares.max()) >= _BLANK_SHARE)

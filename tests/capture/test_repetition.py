@@ -1,0 +1,94 @@
+"""A relay that repeats a dead camera's frame, and the still scenes that resemble it."""
+
+import threading
+from contextlib import ExitStack
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import cv2
+import numpy as np
+import pytest
+
+import edgesdk
+from edgesdk.capture import parse_source
+from edgesdk.capture.policies.repetition import RepetitionDetector
+from edgesdk.errors import UsageError
+from edgesdk.support.time_units import SECOND
+from tests.node.test_disk_faults import brightness
+
+SCENE = np.random.default_rng(0).integers(30, 200, (36, 64), np.uint8)
+
+
+def noisy(second):
+    return SCENE + np.random.default_rng(second).integers(0, 2, SCENE.shape, np.uint8)
+
+
+def captioned(level):
+    image = np.full_like(SCENE, level)
+    image[:4, :32] = SCENE[:4, :32]
+    return image
+
+
+def frozen_seconds(image_at, limit_s=None, *, is_snapshot=False, video_until=0):
+    detector = RepetitionDetector(limit_s)
+    seconds = []
+    for second in range(300):
+        if second < video_until:
+            detector.note_predicted_frame()
+        detector.observe(image_at(second), second * SECOND, is_snapshot=is_snapshot)
+        if detector.is_frozen:
+            seconds.append(second)
+    return seconds
+
+
+@pytest.mark.parametrize("stream", [{}, {"is_snapshot": True}, {"video_until": 20}])
+def test_a_repeated_image_is_reported_after_a_minute_until_it_changes(stream):
+    def relayed(second):
+        return noisy(20 if 20 <= second < 200 else second)
+
+    assert frozen_seconds(relayed, **stream) == list(range(80, 200))
+
+
+@pytest.mark.parametrize("limit_s", [None, 10])
+@pytest.mark.parametrize(
+    "image_at",
+    [noisy, lambda _: captioned(16), lambda _: captioned(128), lambda _: SCENE // 10],
+    ids=["still", "black", "blank", "dark"],
+)
+def test_a_still_or_empty_view_is_not_reported(image_at, limit_s):
+    assert not frozen_seconds(image_at, limit_s)
+
+
+def test_snapshots_that_are_seldom_renewed_are_not_reported():
+    assert not frozen_seconds(lambda second: noisy(second // 120), is_snapshot=True)
+
+
+def test_video_is_judged_only_with_the_setting():
+    assert not frozen_seconds(lambda _: SCENE, video_until=300)
+    assert frozen_seconds(lambda second: noisy(second % 5), 30, video_until=300)[0] == 34
+
+
+def test_the_setting_is_a_time_or_off():
+    uri = "rtsp://camera/live?edge.frozen="
+    assert [parse_source(uri + value).frozen for value in ("5m", "90", "off")] == [300, 90, 0]
+    with pytest.raises(UsageError, match="expected off, or a time"):
+        parse_source(uri + "soon")
+
+
+@pytest.mark.slow
+def test_a_node_shows_a_frozen_camera_as_stalled(tmp_path, wait_for):
+    cv2.imwrite(str(tmp_path / "last.jpg"), SCENE)
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as relay, ExitStack() as closing:
+        threading.Thread(target=relay.serve_forever).start()
+        closing.callback(relay.shutdown)
+        uri = f"http://127.0.0.1:{relay.server_port}/last.jpg?edge.interval=100ms&edge.frozen="
+        cameras = {"door": uri + "1s", "screen": uri + "off"}
+        node = closing.enter_context(
+            edgesdk.start_node(None, [brightness], cameras, standing=False)
+        )
+
+        wait_for(lambda: "frozen" in (node.node.snapshot().cameras["door"].reason or ""))
+        wait_for(lambda: node.node.snapshot().cameras["screen"].frames > 15)
+        states = {name: view.state for name, view in node.node.snapshot().cameras.items()}
+        assert states == {"door": "stalled", "screen": "streaming"}
