@@ -26,7 +26,8 @@ SupplementaryGroups={groups}
 ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0
 ExecStartPre=-+/usr/bin/nvidia-modprobe -c 0 -u
 ExecStart={program}
-ExecReload=/bin/kill -HUP $MAINPID
+# A minimal system has no /bin/kill.
+ExecReload=/bin/sh -c 'kill -HUP $$MAINPID'
 Restart=always
 # The kernel kills a query before the node, which must then go on.
 OOMPolicy=continue
