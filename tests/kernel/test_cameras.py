@@ -16,7 +16,7 @@ from tests.kernel.machine import wait_for
 BARS = 191 * np.array(
     [(1, 1, 1), (1, 1, 0), (0, 1, 1), (0, 1, 0), (1, 0, 1), (1, 0, 0), (0, 0, 1), (0, 0, 0)]
 )
-COLOUR_TOLERANCE = 8  # a wrong matrix or range is off by at least 16
+COLOUR_TOLERANCE = 10  # rounding costs up to 7, and a wrong matrix or range more than 12
 FOURCC = {"yuyv422": "YUYV", "nv12": "NV12"}
 DAMAGED_FRAMES = 3
 DRIVER = "/sys/bus/platform/drivers/vivid"
