@@ -20,8 +20,8 @@ from edgesdk.errors import DamagedBundle, EdgeError
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.config_warnings import ConfigWarnings
+from edgesdk.node.diagnostics.disk_monitor import DiskMonitor
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
-from edgesdk.node.disk_monitor import DiskMonitor
 from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of

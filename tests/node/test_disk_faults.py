@@ -15,7 +15,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.history.results import HistorySink
 from edgesdk.history.store import file_syncer
 from edgesdk.integrations.notifications.notifier import Notifier
-from edgesdk.node import disk_monitor
+from edgesdk.node.diagnostics import disk_monitor
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore, saved_totals
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
 from edgesdk.support.listen import free_port
@@ -156,6 +156,15 @@ def test_a_mistyped_path_on_a_read_only_card_is_an_error(card, setting):
     card.remount("ro")
     with pytest.raises(EdgeError, match=r"typo.*Read-only"):
         start(card.path, **{setting: "typo"})
+
+
+def test_a_disk_that_is_unmounted_is_reported_until_it_returns(card, notifications):
+    with start(card.path, state=card.path.parent / "state") as node:
+        wait_for(lambda: card.path in node._services._disks._mount_points)
+        card.unmount()
+        assert "is not mounted" in await_message(notifications, "problem")
+        card.mount("loop").check_returncode()
+        await_message(notifications, "resolved")
 
 
 def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):

@@ -19,6 +19,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
+from edgesdk.capture.colours.device import apply_device_colours
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, FrameConverter, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
@@ -30,7 +31,6 @@ from edgesdk.capture.readers.decoder import (
     interfaces_here,
 )
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
-from edgesdk.capture.readers.device_colours import apply_device_colours
 from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log, only_damaged_frames
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import FramePlace, Recorder

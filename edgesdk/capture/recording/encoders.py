@@ -8,7 +8,7 @@ from typing import Any
 import av
 import numpy as np
 
-from edgesdk.capture.colour_tags import FULL_RANGE_TAG, LIMITED_RANGE_TAG, tag_colours
+from edgesdk.capture.colours.tags import FULL_RANGE_TAG, LIMITED_RANGE_TAG, tag_colours
 from edgesdk.capture.readers.ring_images import RingImage
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.core.yuv import Plane, YuvImage

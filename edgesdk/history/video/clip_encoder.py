@@ -12,7 +12,7 @@ import av
 import cv2
 import numpy as np
 
-from edgesdk.capture.colour_tags import LIMITED_RANGE_TAG, MATRIX_TAGS, tag_colours
+from edgesdk.capture.colours.tags import LIMITED_RANGE_TAG, MATRIX_TAGS, tag_colours
 from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
 from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry
 from edgesdk.core.limits import available_bytes

@@ -263,7 +263,7 @@ def _write_segments(
 ) -> _ClipClock:
     """Copies *segments* to *output*, or passes them to *encoder*. Adds bad files to *damaged*."""
     clock = _ClipClock()
-    copied_stream = CopiedStream(output)
+    copied_stream = CopiedStream(output, CLOCK)
     for number, segment in enumerate(segments):
         progress(number / len(segments))
         with _open_video(segment, damaged) as video:

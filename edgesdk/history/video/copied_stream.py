@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from contextlib import suppress
 from fractions import Fraction
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import av
 from av.bitstream import BitStreamFilterContext
 
-from edgesdk.capture.colour_tags import BT709_TAG, FULL_RANGE_TAG, MATRIX_TAGS, UNSPECIFIED_TAG
+from edgesdk.capture.colours.tags import BT709_TAG, FULL_RANGE_TAG, MATRIX_TAGS, UNSPECIFIED_TAG
 from edgesdk.capture.frames import default_colour_space
 from edgesdk.capture.readers.geometry import (
     AS_STATED,
@@ -19,21 +20,22 @@ from edgesdk.capture.readers.geometry import (
     stated_pixel_aspect,
 )
 from edgesdk.core.ring import ColourSpace
-from edgesdk.history.video.clip_encoder import CLOCK
 from edgesdk.history.video.frames import stated_rotation
 
-_CODECS_WITH_PARAMETER_SETS = ("h264", "hevc")
+# MP4 precedes each NAL unit with its length, in this many bytes.
+_HEADER_LENGTH_BYTES = 2
+_PACKET_LENGTH_BYTES = 4
+_START_CODE = b"\0\0\1"
 _HD_ROWS = 720  # from which Chromium assumes BT.709
 
 
 class CopiedStream:
     """Writes the packets of recorded files, which have one format, to PyAV's *output*."""
 
-    def __init__(self, output: Any) -> None:
+    def __init__(self, output: Any, time_base: Fraction) -> None:
+        self._time_base = time_base
         self._output = output
-        # Both are set if parameter sets are rewritten, whose filter writes the Annex B form.
-        self._to_annex_b: BitStreamFilterContext | None = None
-        self._rewriter: BitStreamFilterContext | None = None
+        self._rewritten_sets: dict[bytes, bytes] = {}
 
     def begin(self, video: Any, path: Path) -> None:
         """Adds a stream like that of *video*, the open file *path*, unless there is one."""
@@ -43,7 +45,7 @@ class CopiedStream:
         source = video.streams.video[0]
         coded = source.codec_context
         stream = self._output.add_stream_from_template(source, opaque=True)
-        stream.time_base = CLOCK
+        stream.time_base = self._time_base
 
         geometry = recorded_geometry(video)
         width = geometry.scaled_width(coded.width, coded.height, stated_pixel_aspect(source))
@@ -54,10 +56,10 @@ class CopiedStream:
             if pixel_aspect != 1 or (coded.sample_aspect_ratio or 1) != 1:
                 fields["sample_aspect_ratio"] = pixel_aspect  # Firefox ignores the container's
 
-        codec = coded.codec.canonical_name
-        if fields and codec in _CODECS_WITH_PARAMETER_SETS:
-            self._rewrite_parameter_sets(source, stream, fields)
-        if codec == "hevc":
+        self._rewritten_sets = _rewritten_parameter_sets(source, fields)
+        if self._rewritten_sets:
+            stream.codec_context.extradata = self._rewrite(coded.extradata, _HEADER_LENGTH_BYTES)
+        if coded.codec.canonical_name == "hevc":
             stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
         if geometry.rotate:
             stream.set_display_rotation(stated_rotation(path) - geometry.rotate)
@@ -65,40 +67,50 @@ class CopiedStream:
             # Clips of several nodes can be joined by stream copy only if this is equal.
             self._output.metadata[TAG_KEY] = f"applied {geometry.tag}"
 
-    def _rewrite_parameter_sets(self, source: Any, stream: Any, fields: dict[str, object]) -> None:
-        """Sets *fields* in the header, unless FFmpeg lacks the filters or refuses the header."""
-        codec = source.codec_context.codec.canonical_name
-        options = ":".join(f"{name}={value}" for name, value in fields.items())
-        pixel_aspect = stream.codec_context.sample_aspect_ratio
-        with suppress(av.error.FFmpegError):
-            to_annex_b = BitStreamFilterContext(f"{codec}_mp4toannexb", source)
-            self._rewriter = BitStreamFilterContext(f"{codec}_metadata={options}", source, stream)
-            self._to_annex_b = to_annex_b
-        if pixel_aspect:  # the filter has copied the source's
-            stream.codec_context.sample_aspect_ratio = pixel_aspect
-
     def write(self, packet: Any, dts: int, pts: int, duration: int) -> None:
-        """Writes a copy of *packet* with other times, which are ticks of :data:`CLOCK`."""
-        for copy in self._copies(packet):
-            copy.stream = self._output.streams[0]
-            copy.time_base = CLOCK
-            copy.dts = dts
-            copy.pts = pts
-            copy.duration = duration
-            copy.is_keyframe = packet.is_keyframe
-            self._output.mux_one(copy)
+        """Writes a copy of *packet* with other times, which are in its time base."""
+        copy: Any = av.Packet(self._rewrite(bytes(packet), _PACKET_LENGTH_BYTES))
+        copy.stream = self._output.streams[0]
+        copy.time_base = self._time_base
+        copy.dts = dts
+        copy.pts = pts
+        copy.duration = duration
+        copy.is_keyframe = packet.is_keyframe
+        self._output.mux_one(copy)
 
-    def _copies(self, packet: Any) -> list[Any]:
-        if self._rewriter is None or self._to_annex_b is None:
-            return [av.Packet(bytes(packet))]
+    def _rewrite(self, data: bytes, length_bytes: int) -> bytes:
+        for old_set, new_set in self._rewritten_sets.items():
+            old_length = len(old_set).to_bytes(length_bytes, "big")
+            new_length = len(new_set).to_bytes(length_bytes, "big")
+            data = data.replace(old_length + old_set, new_length + new_set)
+        return data
 
-        # The rewriter is stricter than decoders, so a packet that it refuses is only converted.
-        for bitstream_filter in self._rewriter, self._to_annex_b:
-            padded_copy: Any = av.Packet(packet.size)
-            padded_copy.update(bytes(packet))
-            with suppress(av.error.FFmpegError):
-                return list(bitstream_filter.filter(padded_copy))
-        return []
+
+def _rewritten_parameter_sets(source: Any, fields: dict[str, object]) -> dict[bytes, bytes]:
+    """Maps each parameter set of *source* that *fields* change to its new bytes.
+
+    Only the header goes through FFmpeg's filter. It refuses packets that decoders accept, and the
+    muxer would remove the parameter sets that an H.265 camera changes from its output.
+    """
+    codec = source.codec_context.codec.canonical_name
+    if not fields or codec not in ("h264", "hevc"):
+        return {}
+
+    options = ":".join(f"{name}={value}" for name, value in fields.items())
+    with suppress(av.error.FFmpegError, ValueError):  # the clip then keeps the camera's header
+        old_sets = _header_after(f"{codec}_mp4toannexb", source)
+        new_sets = _header_after(f"{codec}_metadata={options}", source)
+        return {old: new for old, new in zip(old_sets, new_sets, strict=True) if old != new}
+    return {}
+
+
+def _header_after(bitstream_filter: str, source: Any) -> list[bytes]:
+    """Returns the NAL units of the header that a filter with Annex B output gives *source*."""
+    with av.open(io.BytesIO(), "w", format="mp4") as scratch:
+        stream = scratch.add_stream_from_template(source, opaque=True)
+        BitStreamFilterContext(bitstream_filter, source, stream)
+        header: bytes = stream.codec_context.extradata or b""
+    return [unit.rstrip(b"\0") for unit in header.split(_START_CODE)[1:]]
 
 
 def _missing_colour_fields(coded: Any) -> dict[str, int]:

@@ -59,7 +59,7 @@ _EXPLANATIONS: dict[SlowCause, tuple[str, str]] = {
         "lower the application's fps, or make the operator faster",
     ),
     "failures": ("frames fail", "see the reason in the results and in the log"),
-    "damage": ("frames arrive damaged", "check the camera's network, and use RTSP over TCP"),
+    "damage": ("frames arrive damaged", "check the camera's cable or network; with RTSP, use TCP"),
 }
 
 

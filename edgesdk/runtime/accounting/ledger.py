@@ -26,9 +26,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from edgesdk.core.mirrored_file import MirroredFile
 from edgesdk.errors import SinkError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.runtime.accounting.mirrored_file import MirroredFile
 from edgesdk.sinks.jsonl import last_lines
 from edgesdk.support.files import is_disk_unavailable, write_atomically
 from edgesdk.support.locks import open_locked

@@ -1,5 +1,7 @@
 """Clips state their shape and colours in the parameter sets, where browsers look for them."""
 
+import re
+
 import av
 import numpy as np
 import pytest
@@ -16,7 +18,10 @@ FRAMES = 6
 def record(file, encoder="libx264", aspect="stated", matrix=2):
     with av.open(str(file), "w") as video:
         video.metadata[TAG_KEY] = CameraGeometry(aspect=aspect).tag
-        parameters = {"x264-params": "repeat-headers=1", "x265-params": "log-level=none"}
+        parameters = {
+            "x264-params": "repeat-headers=1",
+            "x265-params": "log-level=none:repeat-headers=1",
+        }
         stream = video.add_stream(encoder, 5, {"g": "3", **parameters}, width=64, height=72)
         stream.codec_context.colorspace = matrix
         for index in range(FRAMES):
@@ -77,3 +82,13 @@ def test_a_raw_camera_is_recorded_in_limited_range_with_a_whole_description():
     (frame,) = decoder.decode(packet) + decoder.decode(None)
     assert colours_of(decoder) == (1, 1, 1)
     assert frame.to_ndarray()[:32].mean() == pytest.approx(235, abs=2)
+
+
+def test_an_h265_clip_keeps_the_parameter_sets_within_its_packets(tmp_path):
+    def picture_parameter_sets(file):
+        with av.open(str(file)) as video:
+            return [re.findall(rb"(?s)\0\0\0.\x44\x01", bytes(packet)) for packet in video.demux()]
+
+    recording = record(tmp_path / "camera.mp4", "libx265", aspect="16:9")
+    assert any(picture_parameter_sets(recording))
+    assert picture_parameter_sets(clip_of(recording)) == picture_parameter_sets(recording)

@@ -10,7 +10,7 @@ import os
 import struct
 from typing import Any
 
-from edgesdk.capture.colour_tags import FULL_RANGE_TAG, MATRIX_TAGS
+from edgesdk.capture.colours.tags import FULL_RANGE_TAG, MATRIX_TAGS
 from edgesdk.core.ring import ColourSpace
 
 # From linux/videodev2.h. Of struct v4l2_format, these are type, and the fields colorspace,

@@ -32,6 +32,7 @@ class DiskMonitor(NodeService):
         self._node = node
         self._problems: tuple[str, ...] = ()
         self._open_check: tuple[str, float] | None = None  # its subject, and when it began
+        self._mount_points: set[Path] = set()  # that have ever been above a checked file
         self._loop = BackgroundLoop("disk monitor", self._check, _CHECK_S)
 
     def start(self) -> None:
@@ -77,6 +78,12 @@ class DiskMonitor(NodeService):
     def _fault_of(self, subject: str, file: Path) -> str:
         self._open_check = subject, time.monotonic()
         try:
+            # Writes below an empty mount point succeed, but are hidden when its disk returns.
+            for folder in Path(os.path.realpath(file)).parents:
+                if os.path.ismount(folder):
+                    self._mount_points.add(folder)
+                elif folder in self._mount_points:
+                    return f"{folder} is not mounted"
             _check_disk_of(file)
         except OSError as error:
             return str(error.strerror) if is_disk_fault(error) or is_disk_full(error) else ""
@@ -96,6 +103,6 @@ def _check_disk_of(file: Path) -> None:
 
 def _describe(subject: str, fault: str) -> str:
     return (
-        f"{subject} cannot be written ({fault}), so new counts are only in memory; check that its "
+        f"{subject} cannot be written ({fault}), so new counts may be lost; check that its "
         "disk is mounted, has room and works"
     )

@@ -1,0 +1,1 @@
+"""The colour descriptions of video streams and of devices."""
