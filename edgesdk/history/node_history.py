@@ -449,7 +449,10 @@ def open_history(
     except HistoryError as error:
         raise ConfigError(f"history.path: {error}") from None
     except OSError as error:
+        failed_path = Path(error.filename or root)
+        is_history = failed_path.is_relative_to(root) or root.is_relative_to(failed_path)
+        key = "history.path" if is_history else "node.state"
         raise ConfigError(
-            f"history.path: {error.filename}: {error.strerror}; choose a writable folder"
+            f"{key}: {error.filename}: {error.strerror}; choose a writable folder"
         ) from None
     return history

@@ -117,9 +117,12 @@ class _HourFiles(RecordWriter):
             self.write_start_s = time.monotonic()
             try:
                 report.done += self._append(route, lines)
-            except (OSError, HistoryError, SinkError, WriterUnavailable) as error:
+            except WriterUnavailable as error:
+                report.away = error
+                _, _, fault = str(error).rpartition(": ")  # without the file, which changes hourly
+            except (OSError, HistoryError, SinkError) as error:
                 report.away = WriterUnavailable(f"cannot write {route}: {error}")
-                fault = getattr(error, "strerror", None) or str(error).rpartition(": ")[2]
+                fault = getattr(error, "strerror", None) or str(error)
             finally:
                 self.write_start_s = None
         self.error = fault

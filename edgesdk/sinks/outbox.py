@@ -26,7 +26,7 @@ from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import check_writable, is_disk_fault, is_disk_unavailable
 from edgesdk.support.locks import lock_descriptor
 from edgesdk.support.redaction import redact
-from edgesdk.support.stores import check_database
+from edgesdk.support.stores import check_database, open_without_shared_memory
 
 _log = logging.getLogger("edgesdk.store")
 
@@ -262,7 +262,8 @@ class DiskOutbox(Outbox):
         # Start above any sequence number of an earlier run, even if the file is unreadable now.
         self._sequence = time.time_ns()
         self._error: str | None = None
-        self._has_disk_failed = False
+        self._failed_disk_reader: sqlite3.Connection | None = None
+        self._is_backlog_readable = True
 
         with self._disk:
             self._try_open()
@@ -272,10 +273,12 @@ class DiskOutbox(Outbox):
     def peek(self, records: int, size: int) -> list[OutboxEntry]:
         entries: list[OutboxEntry] = []
         with self._disk:
-            if self._database is not None and self._stored and self._disk_works():
+            if self._database is not None and self._stored:
                 try:
-                    entries = self._read(self._database, records, size)
+                    entries = self._read(self._safe_connection(), records, size)
+                    self._is_backlog_readable = True
                 except sqlite3.Error as error:
+                    self._is_backlog_readable = self._disk_works()
                     self._fail(error)
             with self._changed:
                 size -= sum(len(entry.payload) for entry in entries)
@@ -287,9 +290,9 @@ class DiskOutbox(Outbox):
         to_remove = set(sequences)
         with self._disk:
             removed = 0
-            if self._database is not None and to_remove and self._disk_works():
+            if self._database is not None and to_remove:
                 try:
-                    removed = self._forget(self._database, to_remove)
+                    removed = self._forget(self._safe_connection(), to_remove)
                 except sqlite3.Error as error:
                     self._fail(error)
             with self._changed:
@@ -315,6 +318,7 @@ class DiskOutbox(Outbox):
             with self._changed:
                 self._discarded += len(self._queue)
                 self._queue = EntryQueue(self._limits)
+            self._close_failed_disk_reader()
             if self._database is not None:
                 self._database.close()
                 self._database = None
@@ -323,7 +327,7 @@ class DiskOutbox(Outbox):
                 self._lock_file = -1
 
     def _has_entries(self) -> bool:
-        can_read_stored = self._stored > 0 and not self._has_disk_failed
+        can_read_stored = self._stored > 0 and (self._is_backlog_readable or self._error is None)
         return can_read_stored or (self._error is not None and len(self._queue) > 0)
 
     def _write(self) -> None:
@@ -460,15 +464,29 @@ class DiskOutbox(Outbox):
 
         SQLite stores to a mapped file even to read, which a failed disk answers with SIGBUS.
         """
-        has_failed = False
         try:
             check_writable(_lock_file_of(self._path))
         except OSError as error:
-            has_failed = is_disk_fault(error)
-            if has_failed:
+            if is_disk_fault(error):
                 self._fail(error)
-        self._has_disk_failed = has_failed
-        return not has_failed
+                return False
+
+        self._close_failed_disk_reader()
+        return True
+
+    def _safe_connection(self) -> sqlite3.Connection:
+        """Returns the database, or a reader of it if its disk has failed. Raises sqlite3.Error."""
+        assert self._database is not None
+        if self._disk_works():
+            return self._database
+        if self._failed_disk_reader is None:
+            self._failed_disk_reader = open_without_shared_memory(self._path)
+        return self._failed_disk_reader
+
+    def _close_failed_disk_reader(self) -> None:
+        if self._failed_disk_reader is not None:
+            self._failed_disk_reader.close()
+            self._failed_disk_reader = None
 
     def _try_open(self) -> bool:
         try:

@@ -108,6 +108,18 @@ def stored_database_version(file: Path, timeout_s: float) -> int:
         return int(database.execute("PRAGMA user_version").fetchone()[0])
 
 
+def open_without_shared_memory(file: Path) -> sqlite3.Connection:
+    """Opens an SQLite file to read, on a disk that cannot be written. Nobody may write meanwhile.
+
+    Raises sqlite3.Error.
+    """
+    # https://www.sqlite.org/wal.html#use_of_wal_without_shared_memory
+    uri = f"{file.absolute().as_uri()}?mode=ro&vfs=unix-none"
+    database = sqlite3.connect(uri, uri=True, check_same_thread=False)
+    database.execute("PRAGMA locking_mode=EXCLUSIVE")
+    return database
+
+
 def check_database(file: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
     """Checks ``PRAGMA user_version`` of an SQLite file; its reader reports other faults.
 

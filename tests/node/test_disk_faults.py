@@ -1,5 +1,6 @@
 """A node on a real ext4 file system that fails, loses power or is read-only."""
 
+import errno
 import fcntl
 import json
 import os
@@ -154,7 +155,7 @@ def test_a_node_starts_on_a_read_only_card_and_stores_its_results_later(card, no
 def test_a_mistyped_path_on_a_read_only_card_is_an_error(card, setting):
     (card.path / "state").mkdir()
     card.remount("ro")
-    with pytest.raises(EdgeError, match=r"typo.*Read-only"):
+    with pytest.raises(EdgeError, match=rf"{setting}.*: /.*typo.*Read-only"):
         start(card.path, **{setting: "typo"})
 
 
@@ -205,6 +206,29 @@ def test_an_outbox_delivers_from_memory_after_its_disk_has_failed(card):
     assert entry.id == "after"
     assert outbox.remove([entry.sequence]) == 1
     outbox.close(PATIENCE)
+
+
+def test_an_outbox_delivers_its_backlog_from_a_disk_that_turned_read_only(tmp_path, monkeypatch):
+    def refuse(file):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    outbox = DiskOutbox(tmp_path / "outbox.sqlite", OutboxLimits())
+    outbox.put("before", "", b"{}")
+    wait_for(lambda: outbox.settled() == 1)
+    with monkeypatch.context() as patch:
+        patch.setattr("edgesdk.sinks.outbox.check_writable", refuse)
+        outbox.put("after", "", b"{}")
+        entries = outbox.peek(10, 1000)
+        assert [entry.id for entry in entries] == ["before", "after"]
+        assert outbox.remove([entry.sequence for entry in entries]) == 2
+        assert not outbox.peek(10, 1000)
+
+    outbox.put("recovered", "", b"{}")
+    wait_for(lambda: outbox.settled() == 3)
+    outbox.close(PATIENCE)
+    reopened = DiskOutbox(tmp_path / "outbox.sqlite", OutboxLimits())
+    assert [entry.id for entry in reopened.peek(10, 1000)] == ["recovered"]
+    reopened.close(PATIENCE)
 
 
 def test_only_new_counts_are_synced_and_they_survive_a_power_cut(card, monkeypatch):

@@ -28,7 +28,7 @@ from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import Provenance
-from edgesdk.support.stores import check_version
+from edgesdk.support.stores import check_version, open_without_shared_memory
 from edgesdk.support.time_units import HOUR, SECOND
 
 log = logging.getLogger(__name__)
@@ -271,10 +271,8 @@ def _open_on_full_disk(file: Path) -> sqlite3.Connection:
     try:
         return _open_to_read(file, locked=True)
     except sqlite3.OperationalError:
-        # https://www.sqlite.org/wal.html#use_of_wal_without_shared_memory
-        database = sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&vfs=unix-none", uri=True)
+        database = open_without_shared_memory(file)
     try:
-        database.execute("PRAGMA locking_mode=EXCLUSIVE")
         _version(database, file)
     except BaseException:
         database.close()
