@@ -511,6 +511,7 @@ class Publisher:
         self._control.update_status(
             state=CameraState.STREAMING,
             reason=_FROZEN_REASON if self._repetition.is_frozen else self.notice,
+            is_repeating=self._repetition.is_repeating,
             is_frozen=self._repetition.is_frozen,
             frames=self.frames,
             sequence=self._sequence,

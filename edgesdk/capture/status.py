@@ -76,8 +76,10 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """The encoded width and height of frames that are widened by default."""
     udp_fallbacks: tuple[str, ...] = ()
     """The streams, such as ``sub-stream``, that are read over UDP because TCP was refused."""
+    is_repeating: bool = False
+    """In the state `streaming`: whether the last frames have only repeated one image."""
     is_frozen: bool = False
-    """In the state `streaming`: whether the frames only repeat one image."""
+    """Whether that has lasted so long that it is a problem."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

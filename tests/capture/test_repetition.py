@@ -2,6 +2,7 @@
 
 import threading
 from contextlib import ExitStack
+from datetime import datetime
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
@@ -12,7 +13,10 @@ import pytest
 import edgesdk
 from edgesdk.capture import parse_source
 from edgesdk.capture.policies.repetition import RepetitionDetector
+from edgesdk.config import NotificationConfig
 from edgesdk.errors import UsageError
+from edgesdk.integrations.notifications.rules import ProblemWatch
+from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.support.time_units import SECOND
 from tests.node.test_disk_faults import brightness
 
@@ -61,6 +65,25 @@ def test_a_still_or_empty_view_is_not_reported(image_at, limit_s):
 
 def test_snapshots_that_are_seldom_renewed_are_not_reported():
     assert not frozen_seconds(lambda second: noisy(second // 120), is_snapshot=True)
+
+
+def test_snapshots_that_are_renewed_only_during_motion_are_not_reported():
+    assert not frozen_seconds(lambda second: noisy(min(max(second, 20), 60)), is_snapshot=True)
+
+
+def test_a_restart_does_not_end_the_problem_of_a_camera_that_still_repeats():
+    notified = ProblemLog()
+    notified.note_notification("faults", "door")
+    watch = ProblemWatch(notified)
+    rules = {"faults": NotificationConfig(url="http://phone/", problems=True)}
+
+    def changes(second, repeating):
+        return watch.update(
+            rules, {"door": ""}, second * SECOND, datetime.now(), doubtful=repeating
+        )
+
+    assert not changes(0, []) + changes(100, ["door"])
+    assert changes(101, []) == [("faults", "door", "")]
 
 
 def test_video_is_judged_only_with_the_setting():

@@ -21,7 +21,10 @@ _ROW_STEP = 4  # which still meets the digits of a clock
 # An encoder turns one image into slightly different frames, which recur in each of its GOPs.
 _REMEMBERED_VIDEO_FRAMES = 1024
 _MIN_REPEATS = 3
-_LIVE_SNAPSHOTS = 5  # this many different ones in a row show that the server renews each
+# This many different snapshots without a pause show that their server renews each one. A server
+# that has paused before may renew them only during motion.
+_LIVE_SNAPSHOTS = 5
+_LIVE_SNAPSHOTS_AFTER_PAUSE = 600
 # A view is blank if this share of it is darker than this level, or has one level. The rest allows
 # for a caption or a lamp.
 _BLANK_SHARE = 0.8
@@ -35,20 +38,21 @@ class RepetitionDetector:
     *limit_s* is the user's setting. It applies to every kind of stream, and None is the default.
 
     Attributes:
-        is_frozen: Whether the image has been repeated for too long.
+        is_repeating: Whether the last frames have repeated an image that is not blank.
+        is_frozen: Whether that has lasted too long.
     """
 
     def __init__(self, limit_s: float | None) -> None:
+        self.is_repeating = False
         self.is_frozen = False
         self._is_default = limit_s is None
         self._limit_ns = _DEFAULT_LIMIT_NS if limit_s is None else limit_s * SECOND
         remembered_frames = 1 if self._is_default else _REMEMBERED_VIDEO_FRAMES
         self._checksums: deque[int] = deque(maxlen=remembered_frames)
         self._has_predicted_frames = False  # since the last observed frame
-        self._is_each_renewed = False
+        self._missing_snapshots = _LIVE_SNAPSHOTS
         self._next_sample_ns = 0
         self._changed_ns = 0
-        self._changes = 0  # in a row
         self._repeats = 0
 
     def note_predicted_frame(self) -> None:
@@ -58,6 +62,7 @@ class RepetitionDetector:
     def observe(self, rows: NDArray[np.uint8], time_ns: int, *, is_snapshot: bool) -> None:
         """Takes a frame's luma, (height, width), or its BGR pixels, (height, 3 * width)."""
         if self._is_default and self._has_predicted_frames:
+            self.is_repeating = False
             self.is_frozen = False
             self._has_predicted_frames = False
             self._checksums.clear()
@@ -72,20 +77,23 @@ class RepetitionDetector:
             self._note_change(checksum, time_ns)
             return
 
-        self._changes = 0
         self._repeats += 1
-        is_too_long = self._repeats >= _MIN_REPEATS and time_ns - self._changed_ns >= self._limit_ns
-        may_be_cached = self._is_default and is_snapshot and not self._is_each_renewed
-        self.is_frozen = is_too_long and not may_be_cached and not _is_blank(sample)
+        if self._repeats == _MIN_REPEATS:
+            self.is_repeating = not _is_blank(sample)
+
+        is_too_long = time_ns - self._changed_ns >= self._limit_ns
+        may_be_cached = self._is_default and is_snapshot and self._missing_snapshots > 0
+        self.is_frozen = self.is_repeating and is_too_long and not may_be_cached
 
     def _note_change(self, checksum: int, time_ns: int) -> None:
+        self.is_repeating = False
         self.is_frozen = False
         self._checksums.append(checksum)
         self._changed_ns = time_ns
+        if self._repeats >= _MIN_REPEATS:
+            self._missing_snapshots = _LIVE_SNAPSHOTS_AFTER_PAUSE
+        self._missing_snapshots -= 1
         self._repeats = 0
-        self._changes += 1
-        if self._changes >= _LIVE_SNAPSHOTS:
-            self._is_each_renewed = True
 
 
 def _is_blank(rows: NDArray[np.uint8]) -> bool:

@@ -253,7 +253,13 @@ class Notifier:
         reasons[_DISKS] = "\n".join(self._node.host.disk_problems())
         if not reasons[_DISKS]:  # or the tasks that write would repeat that problem
             reasons[_TASKS] = _task_problems()
-        for change in self._problems.update(rules, reasons, loop_time_ns(), now, self._cameras_of):
+
+        pipelines = self._node.pipeline_manager
+        repeating = [name for name, feed in pipelines.feeds.items() if feed.status.is_repeating]
+        changes = self._problems.update(
+            rules, reasons, loop_time_ns(), now, self._cameras_of, repeating
+        )
+        for change in changes:
             is_own = change.subject in _OWN_SUBJECTS
             subject = NODE_PREFIX + self._node.name if is_own else change.subject
             is_node = subject.startswith(NODE_PREFIX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -155,9 +155,11 @@ class ProblemWatch:
         now_ns: int,
         time: datetime,
         cameras_of: Callable[[str], Sequence[str]] = lambda camera: [camera],
+        doubtful: Container[str] = (),
     ) -> list[ProblemChange]:
         """*problems* has the reason by subject, which is empty for one that works. A rule applies
-        to a subject if it covers one of its cameras."""
+        to a subject if it covers one of its cameras. A problem that was reported elsewhere does not
+        end while its subject is *doubtful*."""
         self._watched_ns = {subject: self._watched_ns.get(subject, now_ns) for subject in problems}
         self._since_ns = {s: self._since_ns.get(s, now_ns) for s in problems if problems[s]}
         self._own_reports = {report for report in self._own_reports if report[1] in problems}
@@ -168,7 +170,7 @@ class ProblemWatch:
                 continue
             for subject, reason in problems.items():
                 if self._notified.is_open(name, subject):
-                    is_due = not reason and self._has_surely_ended(name, subject, now_ns)
+                    is_due = not reason and self._has_surely_ended(name, subject, now_ns, doubtful)
                 else:
                     is_covered = bool(reason) and any(map(rule.covers, cameras_of(subject)))
                     is_due = is_covered and self._has_lasted(name, rule, subject, now_ns)
@@ -178,9 +180,12 @@ class ProblemWatch:
                     changes.append(ProblemChange(name, subject, reason))
         return changes
 
-    def _has_surely_ended(self, name: str, subject: str, now_ns: int) -> bool:
+    def _has_surely_ended(
+        self, name: str, subject: str, now_ns: int, doubtful: Container[str]
+    ) -> bool:
         is_own = (name, subject) in self._own_reports
-        return is_own or now_ns - self._watched_ns[subject] >= _DETECTION_NS
+        is_long_watched = now_ns - self._watched_ns[subject] >= _DETECTION_NS
+        return is_own or (is_long_watched and subject not in doubtful)
 
     def _has_lasted(self, name: str, rule: NotificationConfig, subject: str, now_ns: int) -> bool:
         after_ns = _PROBLEM_NS if rule.after is None else rule.after
