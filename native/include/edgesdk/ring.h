@@ -16,6 +16,9 @@
  * moves the ring in the same way within 0.25 s. Begun frames stay valid, and sequence numbers and
  * the epoch continue. This needs room for both segments; until then the ring keeps its readers, and
  * cannot be opened. Readers of a deleted ring without a writer get -ESTALE from their next calls.
+ * Beyond what each function states: begin() and an empty take() check the file four times a second,
+ * commit() copies a frame that was begun before the move, and wait_taken() gives the readers 3 s to
+ * follow. If another writer has taken the name, a larger frame gives -EDGE_E_WRITER.
  *
  * Threads: use a writer from one thread at a time, and likewise a reader's open, take, wait and
  * close. Any thread may call edge_ring_release() and edge_ring_retain(). take, release, retain and
