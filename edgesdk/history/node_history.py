@@ -338,7 +338,8 @@ class LiveHistory(BlankHistory):
             self._observe_clock()
         with suppress(OSError):
             self._store_state()
-        self.is_writable = not self._is_absent and can_write(self.root, _MIN_FREE_BYTES)
+        has_failed = self._is_absent or bool(self.sink.fault())
+        self.is_writable = not has_failed and can_write(self.root, _MIN_FREE_BYTES)
 
         if self._is_absent:
             with suppress(OSError, HistoryError):

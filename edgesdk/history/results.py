@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -46,7 +47,7 @@ class HistorySink(Sink):
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
 
-    def fault(self, hang_s: float) -> str:
+    def fault(self, hang_s: float = math.inf) -> str:
         """Returns why records do not reach the disk, or an empty string. A write that has taken
         *hang_s* counts as failed. Never waits."""
         start_s = self._files.write_start_s

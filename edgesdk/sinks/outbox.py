@@ -432,21 +432,23 @@ class DiskOutbox(Outbox):
 
     def _forget(self, database: sqlite3.Connection, to_remove: set[int]) -> int:
         """Deletes *to_remove*. If that fails, marks the records as delivered in memory."""
-        sizes = [
-            length
+        sizes = {
+            sequence: length
             for sequence, length in database.execute(
                 "SELECT sequence, LENGTH(payload) FROM records"
                 " WHERE sequence IN (SELECT value FROM json_each(?))",
                 (json.dumps(sorted(to_remove)),),
             )
             if sequence not in self._removed
-        ]
+        }
+        if to_remove and not sizes:  # they were delivered from memory, which can go on for weeks
+            return 0
 
         with self._changed:
             self._stored -= len(sizes)
-            self._stored_bytes -= sum(sizes)
+            self._stored_bytes -= sum(sizes.values())
 
-        self._removed |= to_remove
+        self._removed.update(sizes)
         try:
             with database:
                 database.executemany(

@@ -222,6 +222,7 @@ def test_an_outbox_delivers_its_backlog_from_a_disk_that_turned_read_only(tmp_pa
         assert [entry.id for entry in entries] == ["before", "after"]
         assert outbox.remove([entry.sequence for entry in entries]) == 2
         assert not outbox.peek(10, 1000)
+        assert len(outbox._removed) == 1
 
     outbox.put("recovered", "", b"{}")
     wait_for(lambda: outbox.settled() == 3)
