@@ -91,8 +91,9 @@ class Hailo(WorkerBackend):
     chip = "Hailo accelerator"
     package = "hailo_platform"
     install = (
-        "install HailoRT from hailo.ai (on a Raspberry Pi: apt install hailo-all, or hailo-h10-all "
-        "for a Hailo-10H, after dkms), and create the virtual environment with --system-site-packages"
+        "install HailoRT from hailo.ai (on a Raspberry Pi, after dkms: apt install hailo-all, or "
+        "hailo-h10-all for a Hailo-10H), and create the virtual environment with "
+        "--system-site-packages"
     )
     variant_from = (
         "take the .hef for this accelerator from Hailo's Model Zoo, or compile the model with "
