@@ -117,6 +117,7 @@ def test_the_log_names_the_hardware_decoders_that_keep_rules_out(monkeypatch, ca
     source = parse_source("rtsp://camera/live?edge.decode=auto")
     warn_of_unused_decoders("door", source, is_recorded=False)
     warn_of_unused_decoders("door", parse_source("rtsp://camera/live"), is_recorded=True)
+    warn_of_unused_decoders("door", parse_source("v4l2:/dev/video0?decode=auto"), is_recorded=True)
     assert not caplog.text
 
     warn_of_unused_decoders("door", source, is_recorded=True)

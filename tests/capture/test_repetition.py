@@ -71,6 +71,13 @@ def test_snapshots_that_are_renewed_only_during_motion_are_not_reported():
     assert not frozen_seconds(lambda second: noisy(min(max(second, 20), 60)), is_snapshot=True)
 
 
+def test_a_cached_snapshot_does_not_keep_another_problem_open():
+    detector = RepetitionDetector(None)
+    for second in range(10):
+        detector.observe(SCENE, second * SECOND, is_snapshot=True)
+    assert not detector.is_repeating
+
+
 def test_a_restart_does_not_end_the_problem_of_a_camera_that_still_repeats():
     notified = ProblemLog()
     notified.note_notification("faults", "door")

@@ -38,7 +38,7 @@ class RepetitionDetector:
     *limit_s* is the user's setting. It applies to every kind of stream, and None is the default.
 
     Attributes:
-        is_repeating: Whether the last frames have repeated an image that is not blank.
+        is_repeating: Whether the last frames have repeated an image that should have changed.
         is_frozen: Whether that has lasted too long.
     """
 
@@ -79,11 +79,11 @@ class RepetitionDetector:
 
         self._repeats += 1
         if self._repeats == _MIN_REPEATS:
-            self.is_repeating = not _is_blank(sample)
+            may_be_cached = self._is_default and is_snapshot and self._missing_snapshots > 0
+            self.is_repeating = not may_be_cached and not _is_blank(sample)
 
         is_too_long = time_ns - self._changed_ns >= self._limit_ns
-        may_be_cached = self._is_default and is_snapshot and self._missing_snapshots > 0
-        self.is_frozen = self.is_repeating and is_too_long and not may_be_cached
+        self.is_frozen = self.is_repeating and is_too_long
 
     def _note_change(self, checksum: int, time_ns: int) -> None:
         self.is_repeating = False

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from edgesdk.capture.source import Kind, Source
+from edgesdk.capture.source import Source
 
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
@@ -63,7 +63,8 @@ def interfaces_here(root: Path = Path("/")) -> list[Interface]:
 
 def warn_of_unused_decoders(camera: str, source: Source, *, is_recorded: bool) -> None:
     """Logs the hardware decoders that ``decode = "auto"`` does not try for *camera*."""
-    if source.decode != "auto" or source.kind in (Kind.RING, Kind.GST):
+    needs_no_decoder = source.is_raw() and source.input_format not in ("h264", "hevc")
+    if source.decode != "auto" or needs_no_decoder:
         return
 
     if source.substream is not None or source.idle:
