@@ -7,9 +7,7 @@ time, and replies with a *token*. Only then does the origin send the frames, wit
 Start reading at :mod:`~edgesdk.balance.balancer`, which combines the components.
 """
 
-import importlib
-from typing import TYPE_CHECKING, Any
-
+from edgesdk.balance.balancer import Balancer
 from edgesdk.balance.interface import (
     Action,
     CancelGroup,
@@ -28,9 +26,6 @@ from edgesdk.balance.interface import (
 )
 from edgesdk.balance.ladder import LadderPolicy, Pressure, Rung
 from edgesdk.balance.settings import Settings
-
-if TYPE_CHECKING:
-    from edgesdk.balance.balancer import Balancer
 
 __all__ = [
     "Action",
@@ -53,10 +48,3 @@ __all__ = [
     "group_size",
     "key_of",
 ]
-
-
-def __getattr__(name: str) -> Any:
-    # On first use, because a node without a cluster needs only the ladders.
-    if name == "Balancer":
-        return importlib.import_module("edgesdk.balance.balancer").Balancer
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
