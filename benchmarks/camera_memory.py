@@ -7,6 +7,9 @@ The first camera is busy, and the others are still. Memory is the PSS of the pro
 first result on, at the second start. With --used, the web UI is open, and someone keeps saving a
 zone, exporting, querying and restarting a camera. --launcher precedes the node's command, as in
 "systemd-run --user --scope -p MemoryMax=400M -p MemorySwapMax=0".
+
+If the model is YOLOX-Nano's ONNX file, the CPU time until the first result is compared with that of
+a plain script, which decodes one frame of the main stream and runs the model.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import argparse
 import itertools
 import os
 import shlex
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -37,6 +41,18 @@ SAMPLE_INTERVAL_S = 1
 ACTION_INTERVAL_S = 15
 YEAR = timedelta(days=365)
 HEAVY_QUERY = f"SELECT count(DISTINCT a.id || n) FROM {CAMERA} a, range(1000000) numbers(n)"
+PLAIN_SCRIPT = """
+import signal, sys
+import av, cv2, onnxruntime
+
+model, uri = sys.argv[1:]
+detector = onnxruntime.InferenceSession(model)
+camera = av.open(uri, options={"rtsp_transport": "tcp"})
+image = next(camera.decode(video=0)).to_ndarray(format="bgr24")
+detector.run(None, {"images": cv2.dnn.blobFromImage(image, size=(416, 416))})
+print(flush=True)
+signal.pause()
+"""
 
 
 class User:
@@ -124,6 +140,14 @@ def observe(node: Program, user: User | None, seconds: float) -> None:
         print(f"{count} x {text}")
 
 
+def script_start_seconds(bench: Bench, model: str, uri: str) -> float:
+    script = bench.start(sys.executable, "-c", PLAIN_SCRIPT, model, uri)
+    pool_benchmark.wait(script.frames)
+    seconds = script.cpu_seconds()
+    script.stop()
+    return seconds
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("video", type=Path)
@@ -151,7 +175,13 @@ def main() -> None:
             return node
 
         start().stop()  # it compares the runtimes, and compiles the model
+        script_s = 0.0
+        if arguments.model.endswith(".onnx"):
+            script_s = script_start_seconds(bench, arguments.model, cameras["busy"]["uri"])
         node = start()
+        comparison = f"; plain script {script_s:.2f} s" if script_s else ""
+        print(f"{node.cpu_seconds():.2f} s of CPU time until the first result{comparison}")
+
         client = stack.enter_context(httpx.Client(base_url=f"http://{address}", timeout=120))
         observe(node, User(node, client) if arguments.used else None, arguments.seconds)
 
