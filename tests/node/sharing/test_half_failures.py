@@ -64,7 +64,7 @@ def test_a_camera_leaves_the_node_on_which_its_frames_fail(nodes, monkeypatch):
 def test_an_unusable_standby_is_a_problem_everywhere_until_it_works(nodes, site, monkeypatch):
     monkeypatch.setattr(node_problems, "_STANDBY_NS", 0)
     full_disks = {"b-history"}
-    monkeypatch.setattr(node_history, "_can_write", lambda folder: folder.name not in full_disks)
+    monkeypatch.setattr(node_history, "can_write", lambda folder, _: folder.name not in full_disks)
     monkeypatch.setattr(node_history, "_TEND_SECONDS", 0.2)
     with closing(WebServer()) as phone:
         rule = f'notifications.phone = {{ url = "{phone.url}", problems = true, after = "0s" }}\n'
