@@ -135,13 +135,14 @@ def test_all_runs_every_step_and_only_newest_may_fail(checkout):
     assert (result.returncode, result.stdout.splitlines()[-1]) == (1, "FAILED: lint")
 
 
-def check_budget(folder, unit_s, **cpu_s):
-    """Compares a report with one test for each folder in *cpu_s* with a budget of 100 for three."""
+def check_budget(folder, unit_samples, **cpu_s):
+    """Compares a report of the folders in *cpu_s* with a budget of 100 for each of three."""
     cases = [
         f'<testcase classname="tests.{name}.test_x" name="test_y" time="{seconds}"><properties>'
-        f'<property name="cpu_s" value="{seconds}"/><property name="unit_s" value="{unit_s}"/>'
-        "</properties></testcase>"
+        f'<property name="cpu_s" value="{seconds / len(unit_samples)}"/>'
+        f'<property name="unit_s" value="{unit_s}"/></properties></testcase>'
         for name, seconds in cpu_s.items()
+        for unit_s in unit_samples
     ]
     (folder / "report.xml").write_text(f"<testsuite>{''.join(cases)}</testsuite>")
     (folder / "budget").write_text("# units\ntests/cli 100\ntests/sim 100\ntests/node 100\n")
@@ -160,10 +161,29 @@ def check_budget(folder, unit_s, **cpu_s):
     ],
 )
 def test_only_a_clear_excess_fails_the_budget(tmp_path, unit_s, cpu_s, excess):
-    result = check_budget(tmp_path, unit_s, **cpu_s)
+    result = check_budget(tmp_path, [unit_s], **cpu_s)
     assert "tests.cli.test_x::test_y" in result.stdout
     assert result.returncode == bool(excess)
     assert re.findall(r"over the limit: (\S+)\.", result.stderr) == ([excess] if excess else [])
+
+
+@pytest.mark.parametrize("unit_samples", [[1, 1, 1, 2, 2], [1, 1, 2, 2, 2]])
+def test_a_core_with_two_speeds_uses_the_same_units(tmp_path, unit_samples):
+    cpu_s = 100 * sum(unit_samples) / len(unit_samples)
+    result = check_budget(tmp_path, unit_samples, cli=cpu_s, sim=cpu_s, node=cpu_s)
+    assert result.returncode == 0
+    assert result.stdout.splitlines()[-1].split()[1] == "300"
+
+
+def test_a_pause_of_the_machine_hides_no_excess(tmp_path):
+    assert check_budget(tmp_path, [1, 1, 1, 11], cli=170).returncode == 1
+
+
+def test_every_test_that_is_left_to_all_exists():
+    entries = re.findall(r"(?m)^(tests/\S+)::(\w+)", (CI / "only-with-all").read_text())
+    assert entries
+    for path, name in entries:
+        assert f"def {name}(" in (ROOT / path).read_text()
 
 
 def test_a_docstring_may_name_only_what_its_function_or_class_has(tmp_path):
