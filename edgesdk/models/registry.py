@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import hashlib
-import logging
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,34 +14,19 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from edgesdk.errors import (
-    CardError,
-    EdgeError,
-    ModelError,
-    ModelNotFound,
-    NetworkUnavailable,
-    UsageError,
-)
-from edgesdk.inference.attached import attached_accelerators
+from edgesdk.errors import CardError, EdgeError, ModelError, ModelNotFound, UsageError
 from edgesdk.inference.model_file import weight_names
 from edgesdk.models.card import CATALOGUE as CATALOGUE
 from edgesdk.models.card import ModelCard, at_size, load_card, with_size
-from edgesdk.models.card_schema import PackageSource, Sha256, Variant
+from edgesdk.models.card_schema import Variant
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
+from edgesdk.models.lookup.chooser import ModelChooser, ObtainedModel
+from edgesdk.models.lookup.samples import fetch_asset
 from edgesdk.models.remote import TIMEOUT_S, Progress
-from edgesdk.models.requirements import (
-    CORAL_DETECTOR,
-    PACKAGED,
-    RankedModel,
-    missing_classes,
-    rank_models,
-)
 from edgesdk.models.requirements import TASKS as TASKS
-from edgesdk.models.requirements import Requirements as Requirements
-from edgesdk.models.requirements import parse_requirements as parse_requirements
+from edgesdk.models.requirements import parse_requirements
 from edgesdk.models.requirements import quality_of as quality_of
-from edgesdk.support import toml
 from edgesdk.support.model_references import (
     CARD_SUFFIXES,
     PINNED,
@@ -53,13 +37,8 @@ from edgesdk.support.model_references import (
 )
 
 MAX_REGISTRY_BYTES = 16 << 20
-FALLBACK_TIMEOUT_S = 5.0
-"""How long a publisher may be silent before a requirement falls back to another model."""
-_CLASSES_SHOWN = 16  # of COCO: the vehicles, and up to cat and dog
 _MAX_BACKBONES = 4
 """The maximum length of a chain of backbones and heads."""
-
-log = logging.getLogger(__name__)
 
 
 def default_cache() -> Path:
@@ -95,18 +74,6 @@ class RegisteredModel:
         return self.card is not None and self.card.has_files
 
 
-@dataclass(frozen=True, slots=True)
-class ObtainedModel:
-    """Holds a model whose files are present.
-
-    *fallback* is empty for the preferred model. Otherwise it explains why that one is unavailable,
-    and lists the missing classes.
-    """
-
-    card: ModelCard
-    fallback: str = ""
-
-
 class _Index(msgspec.Struct, forbid_unknown_fields=True):
     """The file of added cards: paths by name."""
 
@@ -128,14 +95,11 @@ class ModelRegistry:
         announces: bool = True,
         backends: Collection[str] = (),
     ) -> None:
-        self._backends = backends
-        # Announcing which model a requirement resolves to leaves a mark in the cache.
-        self._announces = announces
         self.cache = Path(cache_dir) if cache_dir is not None else default_cache()
         self._models = self.cache / "models"
         self._index = self._models / "added.json"
-        self._logged: set[tuple[str, str]] = set()
         self._choices = ChoiceStore(self.cache, lambda: [e.name for e in self.list() if e.present])
+        self._chooser = ModelChooser(self, self._choices, backends, announces=announces)
 
     def list(self) -> Sequence[RegisteredModel]:
         """Lists everything known: added first, then the catalogue in its order of preference."""
@@ -266,75 +230,13 @@ class ModelRegistry:
 
         if parse_requirements(reference) is None:
             raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, cards)}")
-        ranked = self._rank_models(reference)
-        chosen = self._recorded_choice(reference, ranked) or ranked[0]
-        self._announce(reference, chosen, ranked)
-        return chosen.card
+        return self._chooser.current_choice(reference)
 
     def is_requirement(self, reference: str) -> bool:
         """Returns whether *reference* states requirements instead of naming one model."""
         if reference in self._read_index():
             return False
         return not SIZED.fullmatch(reference) and parse_requirements(reference) is not None
-
-    def _rank_models(
-        self, reference: str, *, earlier: bool = False, for_cpu: bool = False
-    ) -> Sequence[RankedModel]:
-        """Ranks the models that meet *reference*. Raises ModelNotFound if there are none, unless
-        the ranking is that of an *earlier* release. With *for_cpu*, accelerators are ignored."""
-        requirements = parse_requirements(reference) or Requirements()
-        entries = self.list()
-        added = [e.card for e in entries if e.card and e.origin == "added"]
-        catalogue = [e.card for e in entries if e.card and e.origin == "catalogue"]
-        speeds = _measured_speeds(self.cache / "speeds.json")
-        accelerators = [] if earlier or for_cpu else attached_accelerators(self._backends)
-        accelerated = {backend for accelerator in accelerators for backend in accelerator.runs}
-        ranked = rank_models(
-            requirements, added, catalogue, speeds, earlier=earlier, accelerated=accelerated
-        )
-        if not ranked and not earlier:
-            alternatives = requirements.nearest([*added, *catalogue])
-            raise ModelNotFound(f"no model matches {reference!r}; {alternatives}")
-        return ranked
-
-    def _recorded_choice(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
-        """Returns the model of *ranked* that applications already use for *reference*, if any."""
-        choices = self._choices.read()
-        name = choices.chosen.get(reference) or self._choices.earlier_choice(reference)
-        if not name and choices.inherited:
-            earlier = (
-                candidate.card.name for candidate in self._rank_models(reference, earlier=True)
-            )
-            name = next((name for name in earlier if name in choices.inherited), "")
-        recorded = next((candidate for candidate in ranked if candidate.card.name == name), None)
-        if name and recorded is None and self._is_news(reference, f"without {name}"):
-            log.warning("%r used %s, which was removed or no longer meets it", reference, name)
-        return recorded
-
-    def _is_news(self, reference: str, message: str) -> bool:
-        if not self._announces:
-            return False
-        was_logged = (reference, message) in self._logged
-        self._logged.add((reference, message))
-        return not was_logged and self._choices.is_news(reference, message)
-
-    def _announce(self, reference: str, chosen: RankedModel, ranked: Sequence[RankedModel]) -> None:
-        """Logs which model is used if there was a choice: once, and again when that changes."""
-        best, *others = ranked
-        if not others or not self._is_news(reference, f"{chosen.card.name} {best.card.name}"):
-            return
-        if chosen is best:
-            alternatives = ", ".join(candidate.summary for candidate in others[:5])
-            if len(others) > 5:
-                alternatives += " ..."
-            text = "%d models meet %r. Using the best: %s. Alternatives: %s"
-            log.warning(text, len(ranked), reference, best.summary, alternatives)
-        else:
-            text = (
-                "%r keeps %s, because stored values are keyed by the model. To switch to %s, run: "
-                "edgesdk models choose %r"
-            )
-            log.warning(text, reference, chosen.summary, best.summary, reference)
 
     def obtain(
         self, reference: str, progress: Progress | None = None, *, fallback: str | None = None
@@ -348,62 +250,7 @@ class ModelRegistry:
 
         :raises ModelError, NetworkUnavailable: as :meth:`resolve` and :meth:`pull` do.
         """
-        if not self.is_requirement(reference):
-            best = self.resolve(reference, progress)
-            substitute = self.resolve(fallback) if fallback else None
-            return self._pull_or_substitute(best, substitute, progress)
-
-        first, *others = self._rank_models(reference)
-        failure = self._pull_for_coral(first, progress) if others else ""
-        if failure:
-            first, *others = self._rank_models(reference, for_cpu=True)
-
-        others.sort(key=lambda candidate: not candidate.present)
-        usable = (
-            candidate.card
-            for candidate in others
-            if candidate.present or not _from_publisher(candidate.card)
-        )
-        obtained = self._pull_or_substitute(first.card, next(usable, None), progress)
-        if not failure:
-            return obtained
-        outcome = obtained.fallback or f"{obtained.card.name} is used instead."
-        return ObtainedModel(obtained.card, f"{failure} {outcome}")
-
-    def _pull_for_coral(self, best: RankedModel, progress: Progress | None) -> str:
-        """Pulls *best* if it is the Coral's detector. Returns the failure, if there is one."""
-        try:
-            if best.is_accelerated and best.card.name == CORAL_DETECTOR:
-                self._pull_if_missing(best.card, progress, FALLBACK_TIMEOUT_S)
-        except (ModelError, NetworkUnavailable) as error:
-            if not best.card.is_present(best.card.variants[0]):  # the CPU's file is optional
-                return f"{CORAL_DETECTOR}, the model for the Coral, is unavailable ({error})."
-        return ""
-
-    def _pull_or_substitute(
-        self, best: ModelCard, substitute: ModelCard | None, progress: Progress | None
-    ) -> ObtainedModel:
-        if substitute is None or not _from_publisher(best):
-            self._pull_if_missing(best, progress)
-            return ObtainedModel(best)
-        try:
-            self._pull_if_missing(best, progress, FALLBACK_TIMEOUT_S)
-            return ObtainedModel(best)
-        except (ModelError, NetworkUnavailable) as error:
-            message = f"{best.name} is unavailable, so {substitute.name} is used instead ({error})."
-
-        self._pull_if_missing(substitute, progress)
-        if missing := missing_classes(best, substitute):
-            hidden_count = len(missing) - _CLASSES_SHOWN
-            overflow = f" and {hidden_count} more" if hidden_count > 0 else ""
-            message += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{overflow}."
-        return ObtainedModel(substitute, message)
-
-    def _pull_if_missing(
-        self, card: ModelCard, progress: Progress | None, timeout_s: float = TIMEOUT_S
-    ) -> None:
-        if not card.has_files:
-            self.pull([card], progress, timeout_s=timeout_s)
+        return self._chooser.obtain(reference, progress, fallback)
 
     @contextmanager
     def choosing(
@@ -427,90 +274,8 @@ class ModelRegistry:
             cluster: Lets a model that a peer has loaded win over one that must be downloaded or
                 cannot run here, and prevents downloads that the node has no use for.
         """
-        is_new = not self._choices.exists()
-        chosen: dict[str, str] = {}
-
-        def used_before(reference: str) -> str:
-            choices = stored()
-            if choices is None and is_new:
-                ranked = self._rank_models(reference, earlier=True)
-                return ranked[0].card.name if ranked else ""
-            return (choices or {}).get(reference, "")
-
-        def resolve(reference: str) -> ModelCard:
-            sized = SIZED.fullmatch(reference)
-            if sized:
-                return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
-            if reference not in chosen and self.is_requirement(reference):
-                name = (pinned or {}).get(reference, "")
-                name = self._pull_pinned(reference, name, progress, cluster)
-                name = name or self._choose_for_run(reference, used_before, progress, cluster)
-                chosen[reference] = name
-            return self.resolve(chosen.get(reference, reference), progress)
-
-        yield resolve
-        try:
-            if chosen and not chosen.items() <= self.choices().items():
-                with self._choices.editing() as choices:
-                    choices.chosen |= chosen
-        except ModelError as error:
-            log.warning("the choice of models was not recorded: %s", error)
-
-    def _pull_pinned(
-        self, requirement: str, name: str, progress: Progress | None, cluster: ClusterChoice | None
-    ) -> str:
-        """Pulls the model *name* and returns that name; empty if it does not meet *requirement*."""
-        if not name:
-            return ""
-        for model in self._rank_models(requirement):
-            if model.card.name == name:
-                if cluster is None or cluster.must_download(model.card):
-                    self._pull_if_missing(model.card, progress)
-                return name
-        return ""
-
-    def _choose_for_run(
-        self,
-        reference: str,
-        used_before: Callable[[str], str],
-        progress: Progress | None,
-        cluster: ClusterChoice | None,
-    ) -> str:
-        """Returns the name of the model for the requirement *reference*."""
-        try:
-            ranked = self._rank_models(reference)
-        except ModelNotFound:
-            if cluster is not None and (name := cluster.adopt(reference)):
-                return name
-            raise
-
-        chosen = self._recorded_choice(reference, ranked)
-        if chosen is None and (name := used_before(reference)):
-            chosen = next((candidate for candidate in ranked if candidate.card.name == name), None)
-        if chosen is None and cluster is not None:
-            best = ranked[0]
-            self._pull_for_coral(best, progress)  # a peer's model could leave the Coral idle
-            is_present = best.card.has_files
-            is_usable = is_present and cluster.has_runtime(best.card)
-            name = "" if is_usable else cluster.adopt(reference)
-            # Without LiteRT, the Coral's model would leave this node unable to replace its peer.
-            needs_peer = name == CORAL_DETECTOR and not cluster.has_runtime(self.resolve(name))
-            if name and not (needs_peer and cluster.has_runtime(best.card)):
-                return name
-            if not cluster.must_download(best.card):
-                chosen = best
-
-        if chosen is not None:
-            self._announce(reference, chosen, ranked)
-            return chosen.card.name
-        obtained = self.obtain(reference, progress)
-        if obtained.fallback:
-            text = "%s To switch later, run: edgesdk models choose %r"
-            log.warning(text, obtained.fallback, reference)
-        else:
-            ranked = self._rank_models(reference)
-            self._announce(reference, ranked[0], ranked)
-        return obtained.card.name
+        with self._chooser.choosing(progress, stored, pinned, cluster) as resolve:
+            yield resolve
 
     def choose(
         self, requirement: str, model: str | None = None, progress: Progress | None = None
@@ -521,33 +286,12 @@ class ModelRegistry:
         :raises UsageError: *requirement* is a name, or *model* does not meet it.
         :raises ModelError, NetworkUnavailable: as :meth:`pull` does; the choice is unchanged.
         """
-        if not self.is_requirement(requirement):
-            raise UsageError(
-                f'{requirement!r} is not a requirement; expected one like "detect, has class car"'
-            )
-        cards = {
-            candidate.card.name: candidate.card for candidate in self._rank_models(requirement)
-        }
-        card = cards.get(model or next(iter(cards)))
-        if card is None:
-            raise UsageError(
-                f"{model!r} does not meet {requirement!r}; these do: {', '.join(cards)}"
-            )
-        self._pull_if_missing(card, progress)
-        with self._choices.editing() as choices:
-            choices.chosen[requirement] = card.name
-            choices.confirmed = sorted({*choices.confirmed, requirement})
-        return card
+        return self._chooser.choose(requirement, model, progress)
 
     def preferred_to_fallback(self, requirement: str, model: str) -> str:
         """Returns the name of the model in whose place *requirement* uses *model* as a fallback;
         empty if *model* is no fallback, or the user chose it."""
-        if model not in PACKAGED or not self.is_requirement(requirement):
-            return ""
-        best = self._rank_models(requirement)[0].card
-        choices = self._choices.read()
-        is_confirmed = requirement in choices.confirmed and choices.chosen.get(requirement) == model
-        return best.name if _from_publisher(best) and not is_confirmed else ""
+        return self._chooser.preferred_to_fallback(requirement, model)
 
     def choices(self) -> dict[str, str]:
         """Returns the recorded model names by requirement."""
@@ -613,18 +357,7 @@ class ModelRegistry:
         """Returns the path of a catalogue video, fetching it if necessary. Raises ModelNotFound,
         listing the assets, for an unknown name.
         """
-        available = assets()
-        if name not in available:
-            raise ModelNotFound(f"there is no asset {name!r}; available: {', '.join(available)}")
-        target = self.cache / "assets" / name
-        asset = available[name]
-        staging = self.cache / "packages"
-        if asset.url:
-            with suppress(ModelError, NetworkUnavailable):
-                direct = Download(target, asset.sha256, asset.url)
-                fetch([direct], staging, progress, timeout_s=FALLBACK_TIMEOUT_S)
-        fetch([Download(target, asset.sha256, asset.source)], staging, progress)
-        return target
+        return fetch_asset(name, self.cache, progress)
 
     def _added_entry(self, name: str, path: Path) -> RegisteredModel:
         try:
@@ -656,31 +389,10 @@ class ModelRegistry:
         publish(iter([data]), hashlib.sha256(data).hexdigest(), self._index)
 
 
-def _from_publisher(card: ModelCard) -> bool:
-    return any(isinstance(variant.source, str) for variant in card.variants)
-
-
-class Asset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Describes a sample file, such as a video. Its *url* is tried before its package."""
-
-    name: str
-    description: str
-    licence: str
-    sha256: Sha256
-    source: PackageSource
-    url: str = ""
-
-
 def card_paths() -> list[Path]:
     """Returns the built-in cards, in the order in which requirements prefer them."""
     paths = sorted(p for p in CATALOGUE.glob("*.toml") if p.name != "assets.toml")
     return sorted(paths, key=lambda p: p.stem != "person-ssdlite")
-
-
-def assets() -> dict[str, Asset]:
-    """Returns the assets by name."""
-    document = toml.loads((CATALOGUE / "assets.toml").read_text(encoding="utf-8"))
-    return {a.name: a for a in msgspec.convert(document["assets"], list[Asset])}
 
 
 class _CachedCard(NamedTuple):
@@ -732,16 +444,6 @@ def _stamp(files: Sequence[Path]) -> list[object]:
         stat = os.stat(file) if file.exists() else None
         stamps.append(None if stat is None else (stat.st_mtime_ns, stat.st_size, stat.st_ino))
     return stamps
-
-
-def _measured_speeds(path: Path) -> dict[str, int]:
-    """Nanoseconds of one inference by a file's SHA-256, as nodes with this cache timed them."""
-    try:
-        timed = msgspec.json.decode(path.read_bytes(), type=dict[str, int])
-    except (OSError, msgspec.DecodeError):
-        return {}
-    slowest_first = sorted(timed.items(), key=lambda item: -item[1])
-    return {key.partition(" ")[0]: nanoseconds for key, nanoseconds in slowest_first}
 
 
 def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> ModelCard:

@@ -35,6 +35,8 @@ Progress = Callable[[str, int, int | None], None]
 MIRROR_VARIABLE = "EDGESDK_MODEL_MIRROR"
 MAX_FILE_BYTES = 2 << 30
 TIMEOUT_S = 30.0
+FALLBACK_TIMEOUT_S = 5.0
+"""How long a publisher may be silent before a requirement falls back to another model."""
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _Result = TypeVar("_Result")

@@ -15,7 +15,13 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
-from edgesdk.support.moved_modules import MOVED_MODULES, PATHS_IN_IDS, PUBLIC_PATHS, RENAMED
+from edgesdk.support.moved_modules import (
+    MOVED_MODULES,
+    PATHS_IN_IDS,
+    PUBLIC_PATHS,
+    RENAMED,
+    SPLIT_OFF,
+)
 
 _PREFIX = "edgesdk."
 
@@ -31,6 +37,9 @@ def new_paths(module: str) -> tuple[str, ...]:
 
 def released_path(module: str) -> str:
     """Returns the path by which operator ids name *module*."""
+    for origin, parts in SPLIT_OFF.items():
+        if module in (_PREFIX + part for part in parts):
+            return released_path(_PREFIX + origin)
     for old, new in PATHS_IN_IDS.items():
         if _PREFIX + new == module:
             return _PREFIX + old

@@ -43,8 +43,14 @@ PATHS_IN_IDS = {
 }
 """The modules that moved whole, and that operator ids name by their former path."""
 
+SPLIT_OFF = {
+    "models.registry": ("models.lookup.chooser", "models.lookup.samples"),
+}
+"""The modules that were split off each module. Operator ids name them as they name that one."""
+
 MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
     **PATHS_IN_IDS,
+    **SPLIT_OFF,
     "assembly.cluster_view": "node.cluster_view",
     "assembly.history": "node.history",
     "assembly.member": "node.member",

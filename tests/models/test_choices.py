@@ -23,7 +23,7 @@ from edgesdk.fleet.control.models import with_fleet_models
 from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.models import ModelRegistry
-from edgesdk.models import registry as registry_module
+from edgesdk.models.lookup import chooser
 from edgesdk.models.remote import MIRROR_VARIABLE
 from edgesdk.runtime import Node
 from edgesdk.runtime.agent import read_assignments
@@ -129,7 +129,7 @@ def test_a_silent_network_falls_back_and_names_the_missing_classes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     registry = install(tmp_path, "person-ssdlite")
-    monkeypatch.setattr(registry_module, "FALLBACK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(chooser, "FALLBACK_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv(MIRROR_VARIABLE, f"http://127.0.0.1:{silent.getsockname()[1]}")
         with caplog.at_level(logging.WARNING):

@@ -12,6 +12,7 @@ from edgesdk.inference import attached
 from edgesdk.models import ModelRegistry
 from edgesdk.models import registry as registry_module
 from edgesdk.models.choices import ClusterChoice
+from edgesdk.models.lookup import chooser
 from edgesdk.models.remote import MIRROR_VARIABLE
 from edgesdk.models.requirements import CORAL_DETECTOR
 from edgesdk.node.diagnostics.idle_accelerators import accelerator_warnings
@@ -69,7 +70,7 @@ def mirror(tmp_path, monkeypatch):
 @pytest.fixture
 def plugged(monkeypatch):
     accelerators = [CORAL]
-    monkeypatch.setattr(registry_module, "attached_accelerators", lambda backends: accelerators)
+    monkeypatch.setattr(chooser, "attached_accelerators", lambda backends: accelerators)
     return accelerators
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from edgesdk.models import registry
 from edgesdk.models.card_schema import PackageSource
+from edgesdk.models.lookup import samples
 from edgesdk.support.listen import free_port
 
 
@@ -30,8 +31,8 @@ def test_an_unreachable_url_falls_back_to_the_source_distribution(tmp_path, monk
         client="pip", package="mock-clips", version="1.0", member="mock-clips-1.0/clip.avi", size=5
     )
     url = f"http://127.0.0.1:{free_port()}/clip.avi"
-    asset = registry.Asset("clip.avi", "", "", hashlib.sha256(b"video").hexdigest(), source, url)
-    monkeypatch.setattr(registry, "assets", lambda: {asset.name: asset})
+    asset = samples.Asset("clip.avi", "", "", hashlib.sha256(b"video").hexdigest(), source, url)
+    monkeypatch.setattr(samples, "assets", lambda: {asset.name: asset})
 
     assert registry.ModelRegistry(tmp_path / "cache").asset("clip.avi").read_bytes() == b"video"
     assert not marker.exists()

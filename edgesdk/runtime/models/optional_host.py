@@ -18,7 +18,7 @@ from edgesdk.balance.interface import Reach
 from edgesdk.errors import Cancelled, EdgeError, ModelNotFound
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.card import with_size
-from edgesdk.models.registry import FALLBACK_TIMEOUT_S
+from edgesdk.models.remote import FALLBACK_TIMEOUT_S
 from edgesdk.runtime.models.manager import (
     ModelManager,
     Progress,

@@ -15,7 +15,7 @@ from edgesdk.integrations.frigate.config import read_frigate_config
 from edgesdk.integrations.frigate.settings import settings_for
 from edgesdk.integrations.pool.greeting import frigate_instructions
 from edgesdk.models import ModelRegistry
-from edgesdk.models.registry import ObtainedModel
+from edgesdk.models.lookup.chooser import ObtainedModel
 
 ENDPOINT = "tcp://127.0.0.1:5555"
 OTHER_SECTIONS = """\
