@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from edgesdk.cli.entry import main
 from edgesdk.cluster.offload.codec import group_codec
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 
 
 def compress_inputs(quality: int) -> None:

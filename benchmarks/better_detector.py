@@ -12,7 +12,7 @@ from unittest import mock
 import numpy as np
 
 from edgesdk.runtime.inference_service import InferenceService
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 
 
 def capacity_for_one_frame_in(period: int) -> AbstractContextManager[Any]:

@@ -38,7 +38,7 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime import Node
     from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request, Terms
-    from edgesdk.runtime.models.session import KnownModel
+    from edgesdk.runtime.models.loaded_model import KnownModel
     from edgesdk.sim.hardware import MODELS
 
     with (folder / "trace.jsonl").open() as file:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.capture import CameraState
 from edgesdk.errors import Cancelled, ProgramError
-from edgesdk.runtime.models.session import NO_PEER
+from edgesdk.runtime.models.loaded_model import NO_PEER
 from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from edgesdk.graph.regions import Layout, Region, merge
 from edgesdk.integrations.pool.devices import explain_failure, with_remedy
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, Request, Terms
-from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.support.snapshot import BoxView, ClientView
 
 if TYPE_CHECKING:

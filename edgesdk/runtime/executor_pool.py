@@ -25,7 +25,7 @@ from edgesdk.runtime.execution.request import (
     Terms,
 )
 from edgesdk.runtime.execution.spare_time import WAITING_FRAMES, SpareTime
-from edgesdk.runtime.models.session import KnownModel, LoadedModel, RemoteModel
+from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port

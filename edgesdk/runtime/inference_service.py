@@ -25,8 +25,9 @@ from edgesdk.runtime.execution.request import Execution, LocalQueue, Outcome, Re
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.device_report import with_lost
 from edgesdk.runtime.models.emulator import EmulatedDevice
+from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel
 from edgesdk.runtime.models.manager import ModelManager
-from edgesdk.runtime.models.session import KnownModel, LoadedModel, ModelLoader
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.models.smaller_inputs import shortcut_for
 from edgesdk.runtime.pipeline.camera_pipeline import NO_DEADLINE_NS, FrameHistory, Port
 from edgesdk.runtime.pipeline.preview import Previews

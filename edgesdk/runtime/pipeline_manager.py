@@ -21,7 +21,7 @@ from edgesdk.runtime.accounting.totals import Total, TotalsStore
 from edgesdk.runtime.delivery.result_store import ResultStore
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.isolation.proxies import WorkerStep
-from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
 from edgesdk.runtime.pipeline.camera import CameraFeed, CameraLease, demand_of, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory

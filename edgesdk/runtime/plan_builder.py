@@ -10,8 +10,9 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import ClusterChoice
 from edgesdk.runtime.models.choice import compile_with_choices
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.models.manager import Progress, prepare_models
-from edgesdk.runtime.models.session import KnownModel, ModelLoader
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.models.workload import InferenceWorkload, inference_rate
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
 from edgesdk.runtime.pipeline.ladders import with_ladders

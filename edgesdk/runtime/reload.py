@@ -12,8 +12,8 @@ import msgspec
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.models.manager import Progress
-from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import Changes, NodeSpec, Pairs, compare
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.sinks import Sink

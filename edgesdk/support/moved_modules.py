@@ -45,6 +45,7 @@ PATHS_IN_IDS = {
 
 SPLIT_OFF = {
     "models.registry": ("models.lookup.chooser", "models.lookup.samples"),
+    "runtime.models.session": ("runtime.models.loaded_model",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

@@ -18,7 +18,8 @@ from edgesdk.models.preprocess import ResizedImage
 from edgesdk.models.wire import pack_reading, pack_values, unpack_reading, unpack_values
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import Outcome, Request
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.session import ModelLoader
 
 PATIENCE_NS = 4_000_000_000
 RELEASE_NS = 500_000_000

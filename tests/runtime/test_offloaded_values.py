@@ -14,7 +14,8 @@ from onnx import TensorProto, helper, numpy_helper
 from edgesdk.models import load_card
 from edgesdk.models.wire import pack_reading, unpack_values
 from edgesdk.runtime.execution.request import ImageRegion
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.session import ModelLoader
 from tests.runtime.peers import Peer
 from tests.waiting import PATIENCE
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from edgesdk.cluster.offload.codec import model_key
 from edgesdk.errors import BackendError
 from edgesdk.runtime.execution.request import Outcome
-from edgesdk.runtime.models.session import NO_PEER, RemoteModel
+from edgesdk.runtime.models.loaded_model import NO_PEER, RemoteModel
 from edgesdk.support.node_requests import NodeRequest
 
 if TYPE_CHECKING:

@@ -37,7 +37,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.models.preprocess import InputImage, ResizedImage, ResizedPlanes
 from edgesdk.models.wire import Options, pack_reading, pack_values, unpack_reading, unpack_values
 from edgesdk.runtime.execution.request import Execution, OperatorCall, Outcome, Request, Times
-from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.user_operators import RemoteOperator
 
 if TYPE_CHECKING:

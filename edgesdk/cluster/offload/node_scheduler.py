@@ -19,7 +19,7 @@ from edgesdk.balance.interface import SpareCapacity
 from edgesdk.cluster.offload.codec import execution_key, model_key
 from edgesdk.core.sched import Reservation
 from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
-from edgesdk.runtime.models.session import KnownModel, LoadedModel
+from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel
 
 if TYPE_CHECKING:
     from edgesdk.runtime.execution.executor import Executor

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from edgesdk.errors import EdgeError
 from edgesdk.runtime.execution.request import Runnable
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from edgesdk.inference.discovery import CPU_RUNTIMES, declared_devices
 from edgesdk.support.snapshot import PoolDevice
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.models.session import LoadedModel
+    from edgesdk.runtime.models.loaded_model import LoadedModel
 
 _MAX_REASON = 600  # characters; the report is sent to a peer every second
 _REFRESH_S = 60.0

@@ -21,7 +21,7 @@ from edgesdk.models.card import ModelCard
 from edgesdk.models.preprocess import ResizedImage
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.execution.request import ImageRegion
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.support.records import EmulatedTimes
 
 _BATCHES = tuple(range(1, 9))

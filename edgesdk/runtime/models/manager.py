@@ -26,13 +26,8 @@ from edgesdk.models.memory import has_spare_memory
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
-from edgesdk.runtime.models.session import (
-    BATCHES,
-    KnownModel,
-    LoadedModel,
-    ModelLoader,
-    RemoteModel,
-)
+from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
+from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
 from edgesdk.support.background import BackgroundLoop
 

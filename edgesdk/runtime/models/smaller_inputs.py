@@ -20,7 +20,7 @@ from edgesdk.inference.model_file import model_files
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.probe import golden_image
 from edgesdk.runtime.execution.request import ImageRegion, LocalQueue, Shortcut, SparseImage
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)

@@ -32,7 +32,7 @@ from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.delivery.results import ResultStream, Sequencer
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
 from edgesdk.runtime.isolation.proxies import continued
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog, WaitingCall
 from edgesdk.runtime.pipeline.counting import Counting
 from edgesdk.runtime.pipeline.frame_task import (

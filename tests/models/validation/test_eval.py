@@ -23,7 +23,7 @@ from edgesdk.models import load_card
 from edgesdk.models.registry import CATALOGUE
 from edgesdk.models.validation.dataset import read_dataset
 from edgesdk.runtime import Node
-from edgesdk.runtime.models.session import KnownModel
+from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.support.listen import free_port
 from tests.conftest import Cards
 from tests.waiting import wait_for

@@ -17,7 +17,8 @@ from onnx import TensorProto, helper
 from edgesdk.models import load_card
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.session import ModelLoader
 from tests.conftest import CELLS_CARD, SIDE, cells_model
 from tests.waiting import PATIENCE
 

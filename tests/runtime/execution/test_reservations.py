@@ -17,7 +17,7 @@ from edgesdk.core.sched import Batch
 from edgesdk.errors import InferFailed, UsageError
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import Outcome, Request, batch_sizes, split_requests
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from tests.waiting import PATIENCE
 
 MS = 1_000_000

@@ -21,8 +21,9 @@ from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models import deferred_batches, session
 from edgesdk.runtime.models.costs import costs_under_load
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.manager import ModelManager
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.session import ModelLoader
 from tests.runtime.models.test_session import card_for
 from tests.waiting import PATIENCE, wait_for
 

@@ -19,8 +19,9 @@ from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import ImageRegion
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel, service_ns
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.manager import ModelManager
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.session import ModelLoader
 from tests.waiting import PATIENCE
 
 MS = 1_000_000

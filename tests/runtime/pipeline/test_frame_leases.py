@@ -23,7 +23,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.runtime import Node
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.support.listen import free_port
 from tests.cluster.agents import Cluster
