@@ -5,7 +5,7 @@ Never remove an entry. When a module moves again, change the value of its entry 
 
 PUBLIC_PATHS = frozenset(
     {"assembly", "deprecated", "host", "host.unit", "models.verify", "profiling"}
-    | {"graph", "runtime.model_manager", "schemas", "toml", "web"}
+    | {"capture.frames", "graph", "runtime.model_manager", "schemas", "toml", "web"}
 )
 """Former paths that a release's manual or ``__all__`` made public. They give no warning."""
 
@@ -46,6 +46,7 @@ PATHS_IN_IDS = {
 SPLIT_OFF = {
     "models.registry": ("models.lookup.chooser", "models.lookup.samples"),
     "runtime.models.session": ("runtime.models.loaded_model",),
+    "capture.frames": ("capture.colours.conversion",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

@@ -11,13 +11,8 @@ import numpy as np
 import pytest
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.frames import (
-    SPARE_BYTES,
-    DecodedFrame,
-    FrameConverter,
-    luma_row_bytes,
-    row_bytes,
-)
+from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, luma_row_bytes, row_bytes
 from edgesdk.capture.readers.decoder import VideoDecoder
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from edgesdk.core.yuv import YuvImage
@@ -104,7 +99,7 @@ def test_i420_shows_the_same_image_as_bgr(
 ) -> None:
     frame = gradient(202, 150, form)
     frame.colorspace, frame.color_range = space, full
-    monkeypatch.setattr("edgesdk.capture.frames._side_data", lambda _: (turn, -1))
+    monkeypatch.setattr("edgesdk.capture.colours.conversion._side_data", lambda _: (turn, -1))
     picture = FrameConverter().wrap(frame, aspect=aspect)
     difference = np.abs(i420(picture).to_bgr().astype(int) - bgr(picture))
     assert difference.mean() < 2

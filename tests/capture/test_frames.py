@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from edgesdk.capture import frames as picture
-from edgesdk.capture.frames import SPARE_BYTES, FrameConverter, row_bytes
+from edgesdk.capture.colours import conversion
+from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, row_bytes
 from edgesdk.core.ring import ColourRange, ColourSpace
 
 WEIGHTS = {ColourSpace.BT601: (0.299, 0.114), ColourSpace.BT709: (0.2126, 0.0722)}
@@ -72,7 +73,7 @@ def test_pixels_are_those_of_the_formula_up_to_the_last_column(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     if not direct:
-        monkeypatch.setattr(picture._Scaler, "load", staticmethod(lambda: None))
+        monkeypatch.setattr(conversion._Scaler, "load", staticmethod(lambda: None))
     width, height = size
     frame = coded(width, height, space, full)
     stride = row_bytes(width)
@@ -128,7 +129,7 @@ def test_one_converter_follows_a_stream_that_changes_its_size() -> None:
     converter.close()
 
 
-def pixels_of(converted: picture.DecodedFrame) -> NDArray[np.uint8]:
+def pixels_of(converted: DecodedFrame) -> NDArray[np.uint8]:
     stride = row_bytes(converted.width)
     slot = np.zeros(converted.height * stride + SPARE_BYTES, np.uint8)
     converted.write(slot, stride)

@@ -1,1 +1,1 @@
-"""The colour descriptions of video streams and of devices."""
+"""The colour descriptions of video streams and of devices, and the conversion of their frames."""

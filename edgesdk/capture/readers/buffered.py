@@ -8,7 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock
-from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.frames import DecodedFrame, write_nothing
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import configure_decoder

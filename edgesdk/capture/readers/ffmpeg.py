@@ -19,8 +19,9 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
+from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.colours.device import apply_device_colours
-from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket

@@ -6,7 +6,8 @@ import contextlib
 import re
 from typing import TYPE_CHECKING, cast
 
-from edgesdk.capture.frames import DecodedFrame, FrameConverter
+from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.frames import DecodedFrame
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.source import Source
 

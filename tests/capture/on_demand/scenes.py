@@ -10,7 +10,8 @@ import av
 import cv2
 import numpy as np
 
-from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.frames import DecodedFrame, write_nothing
 from tests.capture.test_odd_cameras import OK, camera
 
 SECOND = 10**9

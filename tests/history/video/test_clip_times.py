@@ -8,7 +8,7 @@ import av
 import numpy as np
 import pytest
 
-from edgesdk.capture.frames import FrameConverter
+from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.recording.files import FRAME_ROW
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import ClipEncoder
