@@ -160,7 +160,8 @@ def open_reader(
     # An HTTP source is first tried as JPEGs. FFmpeg reads other formats, and all remaining kinds.
     no_images_message = ""
     if source.kind is Kind.HTTP:
-        from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
+        from edgesdk.capture.network.http_client import NotJpeg
+        from edgesdk.capture.readers.http import HlsPlaylist, HttpReader
 
         try:
             return HttpReader(source, sleep, recorder, defer=lambda: bool(is_still) or defer())

@@ -47,6 +47,7 @@ SPLIT_OFF = {
     "models.registry": ("models.lookup.chooser", "models.lookup.samples"),
     "runtime.models.session": ("runtime.models.loaded_model",),
     "capture.frames": ("capture.colours.conversion",),
+    "capture.readers.http": ("capture.network.http_client",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

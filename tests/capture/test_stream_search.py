@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import pytest
 
 from edgesdk.capture import onvif, onvif_discovery
+from edgesdk.capture.network.http_client import NotJpeg
 from edgesdk.capture.onvif_discovery import OnvifDevice
-from edgesdk.capture.readers.http import NotJpeg
 from edgesdk.cli.init_cameras import CameraCollector
 from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import vendors

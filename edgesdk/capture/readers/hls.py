@@ -16,8 +16,9 @@ from urllib.parse import urljoin
 
 import httpx
 
+from edgesdk.capture.network.http_client import CameraClient, http_error
 from edgesdk.capture.readers.hls_times import Playout, SegmentTimes, parse_segments
-from edgesdk.capture.readers.http import PLAYLIST_SIGNATURE, CameraClient, http_error
+from edgesdk.capture.readers.http import PLAYLIST_SIGNATURE
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.time_units import SECOND

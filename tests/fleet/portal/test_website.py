@@ -24,7 +24,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.readers import http as http_reader
+from edgesdk.capture.network import http_client
 from edgesdk.capture.worker import open_reader
 from edgesdk.errors import CaptureError, ProgramError
 from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg
@@ -191,9 +191,9 @@ def test_strangers_cannot_reach_into_the_portals_network(host: str) -> None:
 
 def test_nor_can_they_by_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
     # A stand-in for a public host: this machine's second address.
-    real = http_reader.refuse_private
+    real = http_client.refuse_private
     monkeypatch.setattr(
-        http_reader, "refuse_private", lambda host: None if host == "127.0.0.2" else real(host)
+        http_client, "refuse_private", lambda host: None if host == "127.0.0.2" else real(host)
     )
 
     async def redirect(request: Request) -> Response:

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import httpx
 
 from edgesdk.capture.jpeg import JpegSplitter
-from edgesdk.capture.readers.http import CameraClient
+from edgesdk.capture.network.http_client import CameraClient
 from edgesdk.errors import CaptureError, PortalError
 
 __all__ = ["fetch", "fetch_jpeg", "with_option"]

@@ -1,0 +1,1 @@
+"""Clients for the network protocols of cameras, without any decoding."""
