@@ -17,7 +17,7 @@ from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, 
 from edgesdk.deployment.records import Release, SignedRecord, decode_params
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import Cancelled, EdgeError, ProgramError, UnknownModel
-from edgesdk.runtime.agent import DeployedApplication
+from edgesdk.runtime.management.assignment import DeployedApplication
 from edgesdk.runtime.programs import ProgramStore, version_of_address
 
 if TYPE_CHECKING:

@@ -48,6 +48,7 @@ SPLIT_OFF = {
     "runtime.models.session": ("runtime.models.loaded_model",),
     "capture.frames": ("capture.colours.conversion",),
     "capture.readers.http": ("capture.network.http_client",),
+    "runtime.agent": ("runtime.management.assignment",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

@@ -14,8 +14,8 @@ from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
-from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.management import assignment
 from edgesdk.runtime.pipeline.identities import NodeIdentities, _read_travel
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
@@ -135,9 +135,9 @@ def test_assignment(tmp_path: Path) -> None:
     node = agent.Agent(lambda: Config(node=NodeConfig(state=str(tmp_path))))
     refused(
         tmp_path,
-        lambda: agent.recall(tmp_path),
-        lambda: agent.remember(tmp_path, {}),
-        lambda: agent.forget(tmp_path),
+        lambda: assignment.recall(tmp_path),
+        lambda: assignment.remember(tmp_path, {}),
+        lambda: assignment.forget(tmp_path),
         lambda: node.assign(None),
     )
 

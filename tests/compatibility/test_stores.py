@@ -55,7 +55,7 @@ from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.runtime.accounting.totals import TotalsStore
-from edgesdk.runtime.agent import recall
+from edgesdk.runtime.management.assignment import recall
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, merge_heads, read_heads, write_heads

@@ -26,7 +26,7 @@ from edgesdk.models import ModelRegistry
 from edgesdk.models.lookup import chooser
 from edgesdk.models.remote import MIRROR_VARIABLE
 from edgesdk.runtime import Node
-from edgesdk.runtime.agent import read_assignments
+from edgesdk.runtime.management.assignment import read_assignments
 from edgesdk.runtime.models import choice as model_choice
 from edgesdk.runtime.models.choice import compile_with_choices
 from tests.conftest import Cards

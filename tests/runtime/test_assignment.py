@@ -11,7 +11,8 @@ import pytest
 
 from edgesdk.config import load_config, parse_config
 from edgesdk.errors import CaptureError, ConfigError, EdgeError
-from edgesdk.runtime.agent import Agent, assigned, read_assignments
+from edgesdk.runtime.agent import Agent
+from edgesdk.runtime.management.assignment import assigned, read_assignments
 
 LIVE = "synthetic:?width=128&height=96&fps=40&seed={}"
 SECRET = "s3cret-word"

@@ -187,7 +187,7 @@ class FleetAssigner:
 
     def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
         """Returns the assignment for a machine that has the streams *slots*: see
-        :mod:`edgesdk.runtime.agent`. The cameras *awaits* wait for operator state."""
+        :mod:`edgesdk.runtime.management.assignment`. The cameras *awaits* wait for their state."""
         cameras = {self._streams[slot].camera: {"uri": self._streams[slot].uri} for slot in slots}
         apps: dict[str, Any] = {}
         for slot in slots:

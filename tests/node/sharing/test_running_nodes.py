@@ -17,7 +17,7 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError
 from edgesdk.integrations.home_assistant import device
 from edgesdk.node.sharing import service
-from edgesdk.runtime.agent import DeployedApplication
+from edgesdk.runtime.management.assignment import DeployedApplication
 from edgesdk.support.background import loop_time_ns
 from edgesdk.support.listen import free_port
 from tests.integrations.home_assistant.mock_camera import (
