@@ -49,6 +49,7 @@ SPLIT_OFF = {
     "capture.frames": ("capture.colours.conversion",),
     "capture.readers.http": ("capture.network.http_client",),
     "runtime.agent": ("runtime.management.assignment",),
+    "runtime.pipeline.stages": ("runtime.accounting.stage_latencies",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 
@@ -445,7 +446,10 @@ MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
         "runtime.delivery.results_ring",
         "runtime.delivery.result_store",
     ),
-    "runtime.pipeline.stages": ("runtime.pipeline.frame_task",),
+    "runtime.pipeline.stages": (
+        "runtime.pipeline.frame_task",
+        "runtime.accounting.stage_latencies",
+    ),
     "runtime.pipeline_services": "runtime.pipeline.services",
     "runtime.pipeline_stages": "runtime.pipeline.stages",
     "runtime.preview": "runtime.pipeline.preview",

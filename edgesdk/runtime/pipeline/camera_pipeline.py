@@ -28,6 +28,7 @@ from edgesdk.graph.regions import FramePlan
 from edgesdk.graph.regions.mosaic_images import draw_mosaic
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
+from edgesdk.runtime.accounting.stage_latencies import StageLatencies
 from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.delivery.results import ResultStream, Sequencer
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
@@ -48,13 +49,7 @@ from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
 from edgesdk.runtime.pipeline.services import Port as Port
-from edgesdk.runtime.pipeline.stages import (
-    RequestedOutputs,
-    Stage,
-    StageClock,
-    StageGraph,
-    StageLatencies,
-)
+from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.runtime.pipeline.stored_values import StoredValues
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.records import Provenance

@@ -23,7 +23,7 @@ from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.track_scores import TrackScoreCheck
 from edgesdk.runtime.execution.request import ImageRegion, OperatorCall
 from edgesdk.runtime.pipeline.regions import RegionControl, downscale
-from edgesdk.support.time_units import MILLISECOND, SECOND
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.services import FrameHistory
@@ -31,11 +31,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_LATENCY_UPDATE_INTERVAL_NS = 500 * MILLISECOND
-_BRIEF_CALL_NS = 2 * MILLISECOND
-"""A shorter call runs locally: offloading would take longer, and it easily fits between others."""
-_HANDOVER_NS = 10 * MILLISECOND
-"""The time allowed for passing a frame's values from one thread to the next."""
 _MIN_STILL_NS = 3 * SECOND
 """How long the gates must have seen no motion for a camera to count as still."""
 
@@ -382,7 +377,7 @@ class StageGraph:
         A gate cannot wait for the pixels of the camera's main stream, so it needs full frames.
         """
         for selector in self._selectors:
-            upstream = (self.stages[index] for index in _upstream_stages(self, selector.index))
+            upstream = (self.stages[index] for index in self.upstream_of(selector.index))
             if any(stage.planned.kind == "zone" for stage in upstream):
                 return True
         return False
@@ -434,8 +429,19 @@ class StageGraph:
         """Returns the indices of the stages on whose values an inference depends."""
         indices: set[int] = set()
         for stage in self.inferences:
-            indices.update(_upstream_stages(self, stage.index))
+            indices.update(self.upstream_of(stage.index))
         return indices
+
+    def upstream_of(self, index: int) -> set[int]:
+        """Returns the indices of the stages on whose values stage *index* depends."""
+        ancestors: set[int] = set()
+        unvisited = list(self.stages[index].inputs)
+        while unvisited:
+            ancestor = unvisited.pop()
+            if ancestor not in ancestors:
+                ancestors.add(ancestor)
+                unvisited += self.stages[ancestor].inputs
+        return ancestors
 
     def needed_by(self, indices: Iterable[int]) -> set[int]:
         """Returns *indices* with those of their inputs and selectors, direct or not."""
@@ -550,79 +556,6 @@ class StageGraph:
             if not has_run and self._is_gated_out(selector, passed):
                 return True
         return False
-
-
-class StageLatencies:
-    """Estimates the run time of custom operators, to give earlier stages earlier deadlines.
-
-    In a cluster, an executor may defer work until just before its deadline. If that were the
-    frame's deadline, all downstream operators would be late. Owned by the dispatcher. It costs
-    nothing if there are no custom operators.
-    """
-
-    def __init__(self) -> None:
-        self._next_update_ns = 0
-        # All are keyed by stage index.
-        self._previous_totals: dict[int, tuple[int, int]] = {}  # call count and total time
-        self._durations_ns: dict[int, int] = {}
-        self._downstream_ns: dict[int, int] = {}
-
-    def is_brief(self, index: int) -> bool:
-        """Returns whether operator *index* is known to be too fast to be worth offloading."""
-        return self._durations_ns.get(index, _BRIEF_CALL_NS) < _BRIEF_CALL_NS
-
-    def downstream_ns(self, index: int) -> int:
-        """Returns the time that the custom operators after stage *index* need."""
-        return self._downstream_ns.get(index, 0)
-
-    def stage_deadline_ns(self, index: int, deadline_ns: int, now_ns: int) -> int:
-        """Returns when stage *index* must finish for its frame to meet *deadline_ns*.
-
-        Returns *deadline_ns* itself if that time has already passed.
-        """
-        earlier_deadline_ns = deadline_ns - self.downstream_ns(index)
-        return earlier_deadline_ns if earlier_deadline_ns > now_ns else deadline_ns
-
-    def update(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
-        """Updates the estimates from recent run times, at most twice per second."""
-        if now_ns < self._next_update_ns:
-            return
-        self._next_update_ns = now_ns + _LATENCY_UPDATE_INTERVAL_NS
-
-        custom_indices = [stage.index for stage in graph.stages.values() if stage.own]
-        for index in custom_indices:
-            self._update_duration(index, clocks[index].latency)
-
-        # The operators share one thread, so a call may have to wait for the longest of them.
-        longest_ns = max((self._durations_ns.get(index, 0) for index in custom_indices), default=0)
-        wait_ns = longest_ns + longest_ns // 16 + _HANDOVER_NS
-        downstream_ns: dict[int, int] = {}
-        for index in custom_indices:
-            for upstream_index in _upstream_stages(graph, index):
-                downstream_ns.setdefault(upstream_index, wait_ns)
-                downstream_ns[upstream_index] += self._durations_ns.get(index, 0)
-        self._downstream_ns = downstream_ns
-
-    def _update_duration(self, index: int, latency: LatencyHistogram) -> None:
-        """Moves the estimate of a stage halfway to the mean of its calls since the last update."""
-        previous_calls, previous_total_ns = self._previous_totals.get(index, (0, 0))
-        self._previous_totals[index] = (latency.count, latency.total_ns)
-        new_calls = latency.count - previous_calls
-        if new_calls > 0:
-            mean_ns = (latency.total_ns - previous_total_ns) // new_calls
-            self._durations_ns[index] = (self._durations_ns.get(index, mean_ns) + mean_ns) // 2
-
-
-def _upstream_stages(graph: StageGraph, index: int) -> set[int]:
-    """Returns the indices of the stages on whose values stage *index* depends."""
-    ancestors: set[int] = set()
-    unvisited = list(graph.stages[index].inputs)
-    while unvisited:
-        ancestor = unvisited.pop()
-        if ancestor not in ancestors:
-            ancestors.add(ancestor)
-            unvisited += graph.stages[ancestor].inputs
-    return ancestors
 
 
 @dataclass(eq=False, slots=True)
