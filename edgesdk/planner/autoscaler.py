@@ -16,11 +16,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
-Floats = NDArray[np.float64]
-Bools = NDArray[np.bool_]
-Ints = NDArray[np.int64]
+from edgesdk.planner.items import Bools, Floats, Ints
 
 NOWHERE = -1
 """The machine slot of a stream that is not placed."""

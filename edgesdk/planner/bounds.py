@@ -17,10 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from edgesdk.planner.items import UNLIMITED, Items
+from edgesdk.planner.items import UNLIMITED, Floats, Ints, Items
 
-Floats = NDArray[np.float64]
-Ints = NDArray[np.int64]
 _FEASIBLE_STATUS = 2  # highspy's kSolutionStatusFeasible
 
 _SAFE = 1e-9  # relative margin for double-precision rounding errors

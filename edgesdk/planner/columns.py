@@ -14,14 +14,10 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.planner.bounds import Cut, LinearProgram, cut_bound
 from edgesdk.planner.heuristics import Packed, completed
-from edgesdk.planner.items import UNLIMITED, Items, Pattern, as_pattern
-
-Floats = NDArray[np.float64]
-Ints = NDArray[np.int64]
+from edgesdk.planner.items import UNLIMITED, Floats, Ints, Items, Pattern, as_pattern
 
 _EPS = 1e-7
 _COUNT_TOLERANCE = 1e-6  # of the solver's fractional machine and item counts

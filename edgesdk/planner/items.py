@@ -19,6 +19,8 @@ from numpy.typing import NDArray
 from edgesdk.planner.problem import Machine, Problem, StreamClass
 
 Ints = NDArray[np.int64]
+Floats = NDArray[np.float64]
+Bools = NDArray[np.bool_]
 Pattern = tuple[int, tuple[tuple[int, int], ...]]
 """A machine type's index, and (kind, count) pairs sorted by kind."""
 

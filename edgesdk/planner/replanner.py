@@ -15,9 +15,10 @@ from functools import partial
 import numpy as np
 
 from edgesdk.errors import PlanError, UsageError
-from edgesdk.planner.heuristics import OpenMachines, Packed, best_first_fit, exchange
+from edgesdk.planner.heuristics import OpenMachines, Packed, best_first_fit
 from edgesdk.planner.items import Ints, Pattern, as_pattern, make_items
 from edgesdk.planner.matching import matched, moved_streams, renamed, restored
+from edgesdk.planner.mix_packing import exchange
 from edgesdk.planner.problem import Machine, Plan, Problem, make_plan
 from edgesdk.planner.shortages import unplaced
 from edgesdk.planner.solver import Clock, solve

@@ -13,15 +13,9 @@ from collections.abc import Callable
 from edgesdk.errors import PlanError, PlanInfeasible, UsageError
 from edgesdk.planner.bounds import best_mix, cut_bound, resource_cuts, round_up, split_cut
 from edgesdk.planner.columns import Columns
-from edgesdk.planner.heuristics import (
-    Packed,
-    best_first_fit,
-    cosine_fit,
-    exchange,
-    fit_cheapest_mix,
-    squeaky_wheel_fit,
-)
+from edgesdk.planner.heuristics import Packed, best_first_fit, squeaky_wheel_fit
 from edgesdk.planner.items import Ints, make_items
+from edgesdk.planner.mix_packing import cosine_fit, exchange, fit_cheapest_mix
 from edgesdk.planner.problem import Plan, Problem, make_plan
 from edgesdk.planner.shortages import min_machines, shortages, unplaced
 from edgesdk.planner.verifier import verify

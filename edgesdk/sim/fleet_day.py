@@ -13,13 +13,9 @@ from itertools import combinations
 from typing import Protocol
 
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.planner.autoscaler import NOWHERE, Decisions, LaunchableType, RunningFleet
-
-Floats = NDArray[np.float64]
-Ints = NDArray[np.int64]
-Bools = NDArray[np.bool_]
+from edgesdk.planner.items import Bools, Floats, Ints
 
 MINUTES = 24 * 60
 

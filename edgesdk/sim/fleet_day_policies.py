@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.planner.autoscaler import (
     NOWHERE,
@@ -22,14 +21,10 @@ from edgesdk.planner.autoscaler import (
 )
 from edgesdk.planner.cam2 import builtin_scenarios
 from edgesdk.planner.heuristics import RULES, first_fit, in_order
-from edgesdk.planner.items import make_items
+from edgesdk.planner.items import Bools, Floats, Ints, make_items
 from edgesdk.planner.problem import Machine, MachineType, Problem, Resource, StreamClass
 from edgesdk.planner.solver import Clock, solve
 from edgesdk.sim.fleet_day import Day, DayResult, DaySettings, StreamKind, clairvoyant_usd, run_day
-
-Floats = NDArray[np.float64]
-Ints = NDArray[np.int64]
-Bools = NDArray[np.bool_]
 
 InitialFleet = list[tuple[int, Ints]]
 """For each machine the index of its kind and the streams on it."""

@@ -50,6 +50,7 @@ SPLIT_OFF = {
     "capture.readers.http": ("capture.network.http_client",),
     "runtime.agent": ("runtime.management.assignment",),
     "runtime.pipeline.stages": ("runtime.accounting.stage_latencies",),
+    "planner.heuristics": ("planner.mix_packing",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 
