@@ -21,7 +21,8 @@ from edgesdk.cluster.status import SilentMember
 from edgesdk.node.demo.cluster import Collector, DemoCluster
 from edgesdk.node.demo.report import draw_crowds, fresh_results, summarise_demo
 from edgesdk.node.demo.start import start_demo
-from edgesdk.support.records import DemoHalf, DemoSummary, print_line
+from edgesdk.node.demo.summary import DemoHalf, DemoSummary
+from edgesdk.support.records import print_line
 
 _REFRESH_S = 0.25
 _BUSY_MS = 100.0

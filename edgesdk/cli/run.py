@@ -27,8 +27,9 @@ from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
 from edgesdk.node.host.settings import at_rate, named_cameras, parse_params
 
 if TYPE_CHECKING:
+    from edgesdk.node.demo.summary import DemoSummary
     from edgesdk.runtime.node import Node
-    from edgesdk.support.records import DemoSummary, PeerShare, RunSummary
+    from edgesdk.support.records import PeerShare, RunSummary
 
 
 def run(

@@ -51,6 +51,7 @@ SPLIT_OFF = {
     "runtime.agent": ("runtime.management.assignment",),
     "runtime.pipeline.stages": ("runtime.accounting.stage_latencies",),
     "planner.heuristics": ("planner.mix_packing",),
+    "support.records": ("node.demo.summary",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

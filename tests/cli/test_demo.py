@@ -18,7 +18,7 @@ import pytest
 from edgesdk.cli.demo import demo_lines
 from edgesdk.node.demo.report import fresh_results
 from edgesdk.node.demo.scenes import SCENES
-from edgesdk.support.records import DemoSummary
+from edgesdk.node.demo.summary import DemoSummary
 from tests.waiting import wait_for
 
 NO_NETWORK = 6

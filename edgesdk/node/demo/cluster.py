@@ -27,10 +27,11 @@ from edgesdk.config import (
 )
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.node.demo.scenes import MODEL, MODEL_VARIABLE, SCENES, Scene
+from edgesdk.node.demo.summary import DemoHalf
 from edgesdk.node.host.process import NodeProcess, stop_all
 from edgesdk.support.durations import parse_duration
 from edgesdk.support.listen import free_port
-from edgesdk.support.records import DemoHalf, ResultRecord
+from edgesdk.support.records import ResultRecord
 
 THREADS = 1
 """Inference threads per node. The four nodes share this machine."""

@@ -12,14 +12,8 @@ import msgspec
 from edgesdk.errors import SinkError
 from edgesdk.node.demo.cluster import Collector, DemoAgent, DemoCluster, node_of
 from edgesdk.node.demo.scenes import read_frame
-from edgesdk.support.records import (
-    ApplicationSummary,
-    CameraFrames,
-    DemoNode,
-    DemoSummary,
-    ResultRecord,
-    RunSummary,
-)
+from edgesdk.node.demo.summary import DemoNode, DemoSummary
+from edgesdk.support.records import ApplicationSummary, CameraFrames, ResultRecord, RunSummary
 
 if TYPE_CHECKING:
     import numpy as np
