@@ -342,7 +342,7 @@ def _collect(bundle: Path | None, peers: list[str] | None, config: Path | None) 
 
 
 def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
-    from edgesdk.cluster.discovery import parse_address
+    from edgesdk.cluster.addresses import parse_address
 
     return [parse_address(text) for text in nodes or ()]
 

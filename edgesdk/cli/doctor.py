@@ -132,8 +132,8 @@ def _with_levels(check: Check) -> Check:
 
 def _examine_cluster(bundle: Path, peers: list[str], *, as_json: bool) -> None:
     """Tests the connections to the other nodes. Exits with code 8 if a check fails."""
+    from edgesdk.cluster.addresses import parse_address
     from edgesdk.cluster.diagnosis import diagnose
-    from edgesdk.cluster.discovery import parse_address
 
     document = diagnose(bundle, [parse_address(peer) for peer in peers])
     if as_json:

@@ -121,7 +121,8 @@ def status_collector(
 
 def first_members(credentials: Credentials, peers: list[str] | None) -> list[tuple[str, int]]:
     """Returns the addresses of *peers*, or else those of discovered nodes and the local agent."""
-    from edgesdk.cluster.discovery import browse, parse_address
+    from edgesdk.cluster.addresses import parse_address
+    from edgesdk.cluster.discovery import browse
 
     if peers:
         return [parse_address(text) for text in peers]
@@ -201,7 +202,7 @@ def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> Pu
 
 def own_address(listen: str) -> tuple[str, int]:
     """Returns where this machine reaches its node, which has this ``[cluster] listen``."""
-    from edgesdk.cluster.discovery import parse_address
+    from edgesdk.cluster.addresses import parse_address
 
     host, port = parse_address(listen)
     return "127.0.0.1" if ip_address(host).is_unspecified else host, port

@@ -19,7 +19,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from edgesdk.cluster.discovery import Address, browse, local_networks
+from edgesdk.cluster.addresses import Address, local_networks
+from edgesdk.cluster.discovery import browse
 from edgesdk.cluster.models.remote import NOT_READY
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import WARN_BEFORE, Credentials, renewal_advice

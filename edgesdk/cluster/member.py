@@ -34,15 +34,15 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
-from edgesdk.cluster.detection_pool import DetectionPool
-from edgesdk.cluster.discovery import (
-    Discovery,
+from edgesdk.cluster.addresses import (
     format_address,
     pack_address,
     parse_address,
     site_number,
     unpack_address,
 )
+from edgesdk.cluster.detection_pool import DetectionPool
+from edgesdk.cluster.discovery import Discovery
 from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 
-from edgesdk.cluster.discovery import Address, format_address, parse_address
+from edgesdk.cluster.addresses import Address, format_address, parse_address
 from edgesdk.cluster.pki.credentials import WARN_BEFORE
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError

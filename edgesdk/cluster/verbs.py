@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import to_builtins
 
-from edgesdk.cluster.discovery import address_for_others, parse_address
+from edgesdk.cluster.addresses import address_for_others, parse_address
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer

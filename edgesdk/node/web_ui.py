@@ -147,7 +147,7 @@ def _lan_address(url: str) -> str:
     if host not in ("0.0.0.0", "::"):  # noqa: S104
         return host
     try:
-        from edgesdk.cluster.discovery import address_for_others
+        from edgesdk.cluster.addresses import address_for_others
 
         return address_for_others()
     except ModuleNotFoundError:

@@ -52,6 +52,7 @@ SPLIT_OFF = {
     "runtime.pipeline.stages": ("runtime.accounting.stage_latencies",),
     "planner.heuristics": ("planner.mix_packing",),
     "support.records": ("node.demo.summary",),
+    "cluster.discovery": ("cluster.addresses",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

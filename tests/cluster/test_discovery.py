@@ -15,14 +15,8 @@ from hypothesis import strategies as st
 from zeroconf import IPVersion, ServiceInfo, Zeroconf
 
 from edgesdk.cluster import discovery
-from edgesdk.cluster.discovery import (
-    SERVICE,
-    Discovery,
-    Network,
-    addresses_to_use,
-    nearest_first,
-    read_txt,
-)
+from edgesdk.cluster.addresses import Network, addresses_to_use, nearest_first
+from edgesdk.cluster.discovery import SERVICE, Discovery, read_txt
 from edgesdk.cluster.interfaces import LocalAddress, choose_for_multicast
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgesdk.cluster.discovery import Network, nearest_first
+from edgesdk.cluster.addresses import Network, nearest_first
 from edgesdk.cluster.interfaces import LocalAddress, lan_rank, local_interfaces
 
 RUNNING, TUNNEL = 0x40, 0x50

@@ -10,7 +10,7 @@ import av
 import pytest
 from msgspec.structs import replace
 
-from edgesdk.cluster.discovery import parse_address
+from edgesdk.cluster.addresses import parse_address
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from edgesdk.cluster.discovery import format_address, parse_address
+from edgesdk.cluster.addresses import format_address, parse_address
 from edgesdk.cluster.enrolment.renewal import answer_renewal, request_renewal
 from edgesdk.cluster.pki.credentials import (
     MAX_BUNDLE_BYTES,

@@ -19,7 +19,7 @@ from datetime import datetime, timezone
 from functools import partial
 from typing import Any
 
-from edgesdk.cluster.discovery import pack_address, unpack_address
+from edgesdk.cluster.addresses import pack_address, unpack_address
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.connection import (
     BYE,

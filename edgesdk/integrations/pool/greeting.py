@@ -48,6 +48,6 @@ def _reachable_address(address: str) -> str:
     host, _, port = rest.rpartition(":")
     if host not in _ALL_INTERFACES:
         return address
-    from edgesdk.cluster.discovery import address_for_others
+    from edgesdk.cluster.addresses import address_for_others
 
     return f"{scheme}{slashes}{address_for_others()}:{port}"

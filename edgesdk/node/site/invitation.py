@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from edgesdk.cluster.discovery import address_for_others, parse_address
+from edgesdk.cluster.addresses import address_for_others, parse_address
 from edgesdk.cluster.enrolment.join import VALID_S, JoinServer
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
