@@ -1,39 +1,42 @@
 """Cluster connectivity checks for ``edgesdk doctor``.
 
 The checks are safe beside a running agent: they neither use its ports nor close its connections.
-Node-to-node communication is tested between two instances of the production transport.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import queue
 import socket
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
 from edgesdk.cluster.addresses import Address, local_networks
 from edgesdk.cluster.discovery import browse
 from edgesdk.cluster.models.remote import NOT_READY
-from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import WARN_BEFORE, Credentials, renewal_advice
-from edgesdk.cluster.transport.endpoint import NodeClient, Reply, Transport
-from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedImage, GroupHeader
+from edgesdk.cluster.transport.endpoint import NodeClient, Transport
 from edgesdk.errors import BundleError, Cause, ClusterError, EdgeError, PeerError
 from edgesdk.support.records import Check
 
 _DISCOVERY_SECONDS = 2.0
 _MAX_CLOCK_OFFSET_S = 5.0
 _MDNS_GROUP = "224.0.0.251"
-_MESSAGE_BYTES = 40  # as an offer has
-_IMAGE_BYTES = 60_000
+
+_NEXT_STEP_BY_CAUSE: dict[Cause, str] = {
+    "another cluster": "issue both bundles from the same cluster CA: edgesdk cluster add NAME",
+    "expired": "run edgesdk cluster rotate NAME and install the new bundle on the node",
+    "clock": "set both clocks: timedatectl set-ntp true",
+    "removed": "add the node again: edgesdk cluster add NAME",
+    "not listening": "start edgesdk agent on that node and check its [cluster] listen address",
+    "unreachable": "ping the node, and open the TCP port of its [cluster] listen address",
+    "silent": "open the TCP port of its [cluster] listen address in the firewalls on both sides",
+    "protocol": "another program uses that port: check the node's [cluster] listen address",
+}
 
 
 class PeerReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,7 +220,7 @@ def _check_peers(
         names = ", ".join(f"{node.node_id} ({node.cluster})" for node in foreign_nodes[:8])
         detail = f"only nodes of another cluster were discovered: {names}; this cluster is "
         detail += credentials.fingerprint[:16]
-        step = _STEPS[cause]
+        step = _NEXT_STEP_BY_CAUSE[cause]
     return reports, Check("discovery", "limited", detail, step, cause=cause)
 
 
@@ -245,7 +248,7 @@ def _check_peer(
         step = "start a node that has the model and can run it, or install a runtime on this one"
         checks += [Check("model", "broken", f"not ready: {reason}", step) for reason in reasons]
     except PeerError as error:
-        step = _STEPS.get(error.cause, "")
+        step = _NEXT_STEP_BY_CAUSE.get(error.cause, "")
         checks.append(Check("TLS", "broken", str(error), step, cause=error.cause))
     return PeerReport(
         address=f"{address[0]}:{address[1]}",
@@ -257,81 +260,6 @@ def _check_peer(
     )
 
 
-def check_two_nodes(seconds: float = 10.0) -> str:
-    """Connects two nodes of a temporary cluster, and exchanges a message and a frame group.
-
-    Both nodes run in this process, on loopback. Returns a summary. Each step may take *seconds*.
-    Raises ClusterError, which names the failed step and the cause.
-    """
-    events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    start_s = time.monotonic()
-    with contextlib.ExitStack() as stack:
-
-        def start(name: str, **callbacks: Any) -> Transport:
-            credentials = Credentials.load(authority.add(name).bundle)
-            node = Transport(credentials, ("127.0.0.1", 0), **callbacks)
-            stack.callback(node.close)
-            node.start()
-            return node
-
-        def result_of(step: str) -> Any:
-            try:
-                return events.get(timeout=seconds)
-            except queue.Empty:
-                causes = "; ".join(str(failure.error) for failure in first_node.failures())
-                message = f"{step} failed: no response within {seconds:g} s"
-                if causes:
-                    message += f" ({causes})"
-                raise ClusterError(message) from None
-
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-"))
-        authority = Authority.create(f"{folder}/cluster", "self-test")
-        first_node = start("one", joined=events.put)
-        second_node = start(
-            "two",
-            received=lambda peer, data: events.put(data),
-            arrived=lambda group: group.reply(bytes(group.parts[0][:8])),
-        )
-
-        first_node.reach(*second_node.address)
-        peer = result_of("meeting")
-        message = b"\x01" + os.urandom(_MESSAGE_BYTES)
-        image = os.urandom(_IMAGE_BYTES)
-        first_node.send(peer.number, message)
-        is_message_intact = result_of("sending a message") == message
-
-        header = GroupHeader(1, 1, 0, "raw", (EncodedImage(100, 200, 3, len(image)),))
-        first_node.deliver(
-            peer,
-            os.urandom(TOKEN_BYTES),
-            header,
-            [image],
-            time_left_ns=int(seconds * 1e9),
-            done=events.put,
-        )
-        outcome = result_of("sending a frame group")
-        if not isinstance(outcome, Reply):
-            raise ClusterError(f"sending a frame group failed: {outcome.reason}: {outcome.message}")
-        if not is_message_intact or outcome.body != image[:8]:
-            raise ClusterError(
-                "two nodes connected, but the received data differs from the data sent"
-            )
-    elapsed_s = time.monotonic() - start_s
-    return f"two nodes connected and exchanged a message and a frame group in {elapsed_s:.1f} s"
-
-
-_STEPS: dict[Cause, str] = {
-    "another cluster": "issue both bundles from the same cluster CA: edgesdk cluster add NAME",
-    "expired": "run edgesdk cluster rotate NAME and install the new bundle on the node",
-    "clock": "set both clocks: timedatectl set-ntp true",
-    "removed": "add the node again: edgesdk cluster add NAME",
-    "not listening": "start edgesdk agent on that node and check its [cluster] listen address",
-    "unreachable": "ping the node, and open the TCP port of its [cluster] listen address",
-    "silent": "open the TCP port of its [cluster] listen address in the firewalls on both sides",
-    "protocol": "another program uses that port: check the node's [cluster] listen address",
-}
-
-
 def _check_clock(clock_offset: float) -> Check:
     direction = "ahead of" if clock_offset > 0 else "behind"
     detail = f"{abs(clock_offset):.3f} s {direction} this machine's"
@@ -340,4 +268,4 @@ def _check_clock(clock_offset: float) -> Check:
     detail += (
         ": capture times of the two nodes are not comparable, and certificate validation may fail"
     )
-    return Check("clock", "limited", detail, "set both clocks: timedatectl set-ntp true")
+    return Check("clock", "limited", detail, _NEXT_STEP_BY_CAUSE["clock"])

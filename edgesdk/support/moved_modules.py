@@ -53,6 +53,7 @@ SPLIT_OFF = {
     "planner.heuristics": ("planner.mix_packing",),
     "support.records": ("node.demo.summary",),
     "cluster.discovery": ("cluster.addresses",),
+    "cluster.diagnosis": ("cluster.self_test",),
 }
 """The modules that were split off each module. Operator ids name them as they name that one."""
 

@@ -7,9 +7,10 @@ import time
 
 import pytest
 
-from edgesdk.cluster.diagnosis import check_two_nodes, diagnose
+from edgesdk.cluster.diagnosis import diagnose
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.self_test import check_two_nodes
 from edgesdk.cluster.transport import tls
 from edgesdk.cluster.transport.endpoint import Handler
 from edgesdk.errors import ClusterError

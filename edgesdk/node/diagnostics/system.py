@@ -216,7 +216,7 @@ def _cluster() -> Iterator[Check]:
         detail = f"{', '.join(missing)} not installed: this machine cannot join a cluster"
         yield Check("two nodes", "missing", detail, f"pip install {' '.join(missing)}")
         return
-    from edgesdk.cluster.diagnosis import check_two_nodes
+    from edgesdk.cluster.self_test import check_two_nodes
     from edgesdk.errors import ClusterError
 
     try:
