@@ -19,6 +19,8 @@ Line = tuple[int, Sequence[str]]
 
 _TOP_ROWS = 50  # in which the header is searched
 _HEAD_CHARACTERS = 64 << 10  # in which the separator is searched
+_SENTENCE_CHARACTERS = 40  # a cell of this length is prose, even if it contains a known name
+_MAX_NAME_CHARACTERS = 100
 _SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[,;\t]*(?:\r\n?|\n)', re.IGNORECASE)
 _LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _NUMERIC = re.compile(r"-?\d+[.,]\d+")
@@ -105,7 +107,7 @@ def _column_names(header: Sequence[str]) -> list[str]:
     """Returns a distinct name for each cell of *header*."""
     names: dict[str, None] = {}
     for number, cell in enumerate(header, 1):
-        name = " ".join(cell.split())[:100] or f"column {number}"
+        name = " ".join(cell.split())[:_MAX_NAME_CHARACTERS] or f"column {number}"
         if name in names:
             name = f"{name} ({number})"
         names[name] = None
@@ -117,13 +119,13 @@ def _width(cells: Sequence[str]) -> int:
 
 
 def _count_known_names(cells: Sequence[str]) -> int:
-    return sum(is_known(cell) for cell in cells if len(cell) < 40)
+    return sum(is_known(cell) for cell in cells if len(cell) < _SENTENCE_CHARACTERS)
 
 
 def _header_index(top: Sequence[Sequence[str]]) -> int:
     """Returns the index of the header among the first rows; -1 if the table has none."""
     has_address = [any("://" in cell or is_address(cell.strip()) for cell in row) for row in top]
-    merits = {}
+    candidates = []
     for index, row in enumerate(top):
         known_count = _count_known_names(row)
         # One address above the header may be the list's source.
@@ -131,10 +133,17 @@ def _header_index(top: Sequence[Sequence[str]]) -> int:
         if has_address[index] or is_among_data:
             continue
         if known_count or not any(_NUMERIC.fullmatch(cell) for cell in row):
-            filled_count = sum(bool(cell.strip()) for cell in row)
-            # A single known name counts for less than the number of filled cells.
-            merits[index] = (known_count if known_count > 1 else 0, filled_count, known_count)
-    return max(merits, key=merits.__getitem__, default=-1)
+            candidates.append(index)
+    return max(candidates, key=lambda index: _header_score(top[index]), default=-1)
+
+
+def _header_score(row: Sequence[str]) -> tuple[int, int, int]:
+    """Rates a row as the header by its known column names, then by its filled cells."""
+    known_count = _count_known_names(row)
+    filled_count = sum(bool(cell.strip()) for cell in row)
+    # A title may contain one known name too, so a single one only breaks a tie.
+    convincing_count = known_count if known_count > 1 else 0
+    return convincing_count, filled_count, known_count
 
 
 def _two_row_header(upper: Line, lower: Line) -> list[str]:
