@@ -71,12 +71,12 @@ class OptionalModelExchange:
     def fetch(self, digest: str) -> ModelCard:
         return self._sync.fetch(digest, self._peers())
 
-    def ask(self, wanted: WantedModel) -> tuple[list[ModelCard], dict[str, str]]:
-        model, size = split_size(wanted.reference)
-        wanted = msgspec.structs.replace(wanted, reference=redact(model) + size)
+    def ask(self, request: WantedModel) -> tuple[list[ModelCard], dict[str, str]]:
+        model, size = split_size(request.reference)
+        request = msgspec.structs.replace(request, reference=redact(model) + size)
         peers = self._peers()
         asked_peers = random.sample(peers, min(len(peers), _MAX_ASKED_PEERS))
-        replies = WANTED.ask_all(self._ask, asked_peers, wanted)
+        replies = WANTED.ask_all(self._ask, asked_peers, request)
 
         reasons = replies.reasons(too_old="edgesdk needs an upgrade")
         obstacles = {peer.node_id: reason for peer, reason in reasons.items()}
@@ -96,32 +96,32 @@ class OptionalModelExchange:
         A peer cannot make this node open a path or an address.
         """
         try:
-            wanted = msgspec.convert(body, WantedModel)
+            request = msgspec.convert(body, WantedModel)
         except msgspec.ValidationError as error:
             raise WireError(f"malformed request for a model: {error}") from None
         if not self._node.ready:
             return HostAnswer("")  # it may be loading this very model
 
-        card = self._own_card(wanted)
-        if card is None and not wanted.digest:
+        card = self._own_card(request)
+        if card is None and not request.digest:
             return HostAnswer(UNKNOWN_MODEL)
-        needs_card = not wanted.digest
+        needs_card = not request.digest
         if card is not None:
-            wanted = WantedModel.of(wanted.reference, card)
+            request = WantedModel.of(request.reference, card)
 
-        obstacle = self._node.model_lists.host.load_soon(wanted, card, is_alone=False)
+        obstacle = self._node.model_lists.host.load_soon(request, card, is_alone=False)
         stream = b""
         if card is not None and needs_card:
             stream = ModelStream.without_weights(card).read(0, CHUNK_BYTES)
         return HostAnswer(obstacle[:_MAX_OBSTACLE_LENGTH], stream)
 
-    def _own_card(self, wanted: WantedModel) -> ModelCard | None:
+    def _own_card(self, request: WantedModel) -> ModelCard | None:
         node = self._node
-        if wanted.digest:
-            return known_card([*node.registry.cards(), *node.model_cards()], wanted.digest)
+        if request.digest:
+            return known_card([*node.registry.cards(), *node.model_cards()], request.digest)
 
-        card = node.model_lists.cards.get(wanted.reference)
-        model, _ = split_size(wanted.reference)
+        card = node.model_lists.cards.get(request.reference)
+        model, _ = split_size(request.reference)
         if card is None and not is_path(model) and not split_size(model)[1]:
             return local_card(node.registry, model, has_peers=True)
         return card

@@ -107,7 +107,7 @@ class ModelLists:
         def resolve(detector: PlannedOperator, reference: str) -> ModelCard | None:
             card = self._find(reference)
             if card is None and is_address(reference) and spec.sources[detector.camera].lossless:
-                self.host.load(self._wanted(reference), None, progress, cancel)
+                self.host.load(self._load_request(reference), None, progress, cancel)
                 card = self._find(reference)
             if card is not None:
                 check_substitute(plan, detector, card)
@@ -128,11 +128,11 @@ class ModelLists:
             is_lossless = spec.sources[listed.detector.camera].lossless
             if card is None or not (card.has_files or is_lossless):
                 continue
-            wanted = self._wanted(listed.reference)
-            is_loaded = wanted.sized(card).digest in self._manager.models
+            request = self._load_request(listed.reference)
+            is_loaded = request.sized(card).digest in self._manager.models
             is_alone = self._is_alone(spec, listed)
-            if is_loaded or not self.host.obstacle(wanted, card, is_alone=is_alone):
-                self.host.load(wanted, card, progress, cancel)
+            if is_loaded or not self.host.obstacle(request, card, is_alone=is_alone):
+                self.host.load(request, card, progress, cancel)
 
     def follow(self, spec: NodeSpec, plan: ExecutionPlan) -> None:
         """Records that the node runs *plan* from now on. Never blocks."""
@@ -182,7 +182,7 @@ class ModelLists:
             return None
         return with_size(card, split_size(reference)[1])
 
-    def _wanted(self, reference: str) -> WantedModel:
+    def _load_request(self, reference: str) -> WantedModel:
         card = self._known_card(reference)
         if card is None:
             return WantedModel(reference, display_name(split_size(reference)[0]))
@@ -219,14 +219,14 @@ class ModelLists:
                 self._find(reference)
         obstacles = self._ask_peers(reference)
 
-        wanted = self._wanted(reference)
+        request = self._load_request(reference)
         card = self._known_card(reference)
         if card is not None and not all(obstacles.values()):
-            self.host.note_peers(wanted.sized(card).digest, are_loading=True)
+            self.host.note_peers(request.sized(card).digest, are_loading=True)
         if card is None and not is_address(reference):
             obstacles["this node"] = UNKNOWN_MODEL
         else:
-            obstacles["this node"] = self.host.load_soon(wanted, card, is_alone=is_alone)
+            obstacles["this node"] = self.host.load_soon(request, card, is_alone=is_alone)
 
         details = (f"on {node}, {text or 'it is loading'}" for node, text in obstacles.items())
         self.problems[reference] = f"no connected node has loaded it: {'; '.join(details)}"
@@ -235,10 +235,10 @@ class ModelLists:
         """Returns each peer's obstacle. Without a card of its own, this node adopts one's card."""
         if self.host.peers is None:
             return {}
-        wanted = self._wanted(reference)
+        request = self._load_request(reference)
         if self.cards.get(reference) is None:
-            wanted = msgspec.structs.replace(wanted, digest="")
-        cards, obstacles = self.host.peers.ask(wanted)
+            request = msgspec.structs.replace(request, digest="")
+        cards, obstacles = self.host.peers.ask(request)
 
         adopted = self._peer_cards.get(reference)
         if cards and (adopted is None or all(card.digest != adopted.digest for card in cards)):

@@ -66,8 +66,8 @@ class ModelPeers(Protocol):
     def has_holder(self, digest: str, reach: Reach) -> bool:
         """Returns whether a peer within *reach* has loaded that card. Never blocks."""
 
-    def ask(self, wanted: WantedModel) -> tuple[list[ModelCard], dict[str, str]]:
-        """Asks peers to load *wanted*. Returns their cards, if it has no digest, and each peer's
+    def ask(self, request: WantedModel) -> tuple[list[ModelCard], dict[str, str]]:
+        """Asks peers to serve *request*. Returns their cards, if it has no digest, and each peer's
         answer to :meth:`OptionalModelHost.load_soon`."""
 
     def fetch(self, digest: str) -> ModelCard:
@@ -103,40 +103,40 @@ class OptionalModelHost:
         elif are_loading:
             self._unserved_since_s[digest] = max(since_s, loop_time())
 
-    def obstacle(self, wanted: WantedModel, card: ModelCard | None, *, is_alone: bool) -> str:
-        """Returns why this node does not load *wanted*, or an empty text.
+    def obstacle(self, request: WantedModel, card: ModelCard | None, *, is_alone: bool) -> str:
+        """Returns why this node does not serve *request*, or an empty text.
 
         *card* is its own, if it has one. The node *is_alone* if no peer may have the frames.
         """
-        failed_s, failure = self._failures.get(wanted, (0.0, ""))
+        failed_s, failure = self._failures.get(request, (0.0, ""))
         if failure and loop_time() - failed_s < _RETRY_S:
             return failure
-        name = wanted.name + split_size(wanted.reference)[1]
+        name = request.name + split_size(request.reference)[1]
         if obstacle := self._manager.optional_obstacle(name):
             return obstacle
-        if is_alone or not self.has_cameras or self._manager.has_accelerator(wanted.backends):
+        if is_alone or not self.has_cameras or self._manager.has_accelerator(request.backends):
             return ""
 
         if card is None or not card.has_files:
             return "it would need the cameras' CPU, and has not been pulled or added there"
-        digest = wanted.sized(card).digest
+        digest = request.sized(card).digest
         self.note_peers(digest)
         if loop_time() - self._unserved_since_s.get(digest, math.inf) < PEER_WAIT_S:
             return "it would need the cameras' CPU, and is left to a peer"
         return ""
 
-    def load_soon(self, wanted: WantedModel, card: ModelCard | None, *, is_alone: bool) -> str:
+    def load_soon(self, request: WantedModel, card: ModelCard | None, *, is_alone: bool) -> str:
         """Starts :meth:`load` unless there is an :meth:`obstacle`, which it returns.
 
         It loads one model at a time, so the caller repeats its request.
         """
-        if card is not None and wanted.sized(card).digest in self._manager.models:
+        if card is not None and request.sized(card).digest in self._manager.models:
             return ""
-        obstacle = self.obstacle(wanted, card, is_alone=is_alone)
+        obstacle = self.obstacle(request, card, is_alone=is_alone)
 
         def work() -> None:
             try:
-                self.load(wanted, card, no_progress, self._stopping)
+                self.load(request, card, no_progress, self._stopping)
             except Cancelled:
                 pass
             finally:
@@ -148,33 +148,33 @@ class OptionalModelHost:
 
     def load(
         self,
-        wanted: WantedModel,
+        request: WantedModel,
         card: ModelCard | None,
         progress: Progress,
         cancel: threading.Event,
     ) -> None:
-        """Obtains and loads *wanted*. A failure is logged and remembered. Raises Cancelled."""
+        """Obtains and loads the model. A failure is logged and remembered. Raises Cancelled."""
         try:
-            card = wanted.sized(self._obtain(wanted, card, progress, cancel))
+            card = request.sized(self._obtain(request, card, progress, cancel))
             progress(f"loading {card.name}", None)
             self._manager.load_optional(card, cancel)
         except Cancelled:
             raise
         except (EdgeError, MemoryError) as error:
             failure = str(error) or "there is too little memory"
-            if self._failures.get(wanted, (0.0, ""))[1] != failure:
+            if self._failures.get(request, (0.0, ""))[1] != failure:
                 log.warning(
-                    "%s is not loaded, so a cheaper model is used: %s", wanted.name, failure
+                    "%s is not loaded, so a cheaper model is used: %s", request.name, failure
                 )
             _limit(self._failures)
-            self._failures[wanted] = loop_time(), failure
+            self._failures[request] = loop_time(), failure
 
     def forget_failures(self) -> None:
         self._failures.clear()
 
     def _obtain(
         self,
-        wanted: WantedModel,
+        request: WantedModel,
         card: ModelCard | None,
         progress: Progress,
         cancel: threading.Event,
@@ -182,17 +182,17 @@ class OptionalModelHost:
         if card is not None and card.has_files:
             return card
         if not self._manager.has_runtime(card):
-            raise ModelNotFound(f"no installed runtime runs {wanted.name}; see: edgesdk doctor")
+            raise ModelNotFound(f"no installed runtime runs {request.name}; see: edgesdk doctor")
 
         on_download = download_progress(progress, cancel)
-        address, _ = split_size(wanted.reference)
-        if not wanted.digest and is_address(address):
+        address, _ = split_size(request.reference)
+        if not request.digest and is_address(address):
             return self._registry.resolve(address, on_download)
 
         has_source = card is not None and any(variant.source for variant in card.variants)
         if self.peers is not None:
             try:
-                return self.peers.fetch(wanted.digest)
+                return self.peers.fetch(request.digest)
             except ModelNotFound:
                 if not has_source:
                     raise
