@@ -12,7 +12,7 @@ import pytest
 
 from edgesdk.graph.source_digest import _library_name
 from edgesdk.support.aliases import new_paths, released_path
-from edgesdk.support.moved_modules import MOVED_MODULES, PUBLIC_PATHS
+from edgesdk.support.moved_modules import MOVED_MODULES, PUBLIC_PATHS, SPLIT_OFF
 from tests.compatibility.write_modules import public_modules
 
 RELEASED = json.loads(Path(__file__).with_name("modules.json").read_text())
@@ -109,6 +109,13 @@ def test_operator_ids_name_a_moved_function_by_its_released_path():
     from edgesdk.support.durations import parse_space
 
     assert _library_name(parse_space) == "edgesdk.durations.parse_space"
+
+
+@pytest.mark.parametrize("origin", SPLIT_OFF)
+def test_a_split_changes_neither_imports_nor_operator_ids(origin):
+    for part in SPLIT_OFF[origin]:
+        assert part in MOVED_MODULES[origin]
+        assert released_path(f"edgesdk.{part}") == RELEASED[f"edgesdk.{origin}"]["id"]
 
 
 def test_only_documented_and_exported_modules_are_pinned(tmp_path, monkeypatch):

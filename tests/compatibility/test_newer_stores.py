@@ -15,6 +15,7 @@ from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.runtime.accounting.ledger import Journal
+from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.management import assignment
 from edgesdk.runtime.pipeline.identities import NodeIdentities, _read_travel
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
@@ -132,7 +133,7 @@ def test_travel_times(tmp_path: Path, caplog) -> None:
 
 def test_assignment(tmp_path: Path) -> None:
     (tmp_path / "assignment.json").write_text('{"schema": 2, "streams": []}')
-    node = agent.Agent(lambda: Config(node=NodeConfig(state=str(tmp_path))))
+    node = Agent(lambda: Config(node=NodeConfig(state=str(tmp_path))))
     refused(
         tmp_path,
         lambda: assignment.recall(tmp_path),
