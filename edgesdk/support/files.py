@@ -1,9 +1,10 @@
-"""Writes files atomically or into memory, and recognises a full or failed disk."""
+"""Writes files atomically or into memory, recognises a full or failed disk, and asks devices."""
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import shutil
 import threading
@@ -56,6 +57,15 @@ def can_write(folder: Path, needed_bytes: int) -> bool:
     with suppress(OSError):
         return os.access(folder, os.W_OK) and shutil.disk_usage(folder).free >= needed_bytes
     return False
+
+
+def device_ioctl(device: Path | str, code: int, request: bytes) -> bytes:
+    """Opens *device* for one ioctl, and returns the reply. Raises OSError."""
+    descriptor = os.open(device, os.O_RDWR | os.O_NONBLOCK)
+    try:
+        return fcntl.ioctl(descriptor, code, request)
+    finally:
+        os.close(descriptor)
 
 
 def memory_file(name: str) -> int:

@@ -1,5 +1,6 @@
 """A CSI camera's field of view, with mocks of sysfs and of libcamera's and Argus's mode choice."""
 
+import fcntl
 import re
 import struct
 from pathlib import Path
@@ -7,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from edgesdk.config import load_config
-from edgesdk.node.host import own_cameras as listing
 from edgesdk.node.host.own_cameras import own_cameras
 from tests.capture.conftest import cameras, own_fork_server  # noqa: F401
 from tests.capture.test_devices import gstreamer  # noqa: F401
@@ -55,7 +55,7 @@ def mock_pixel_array(patch, size):
         assert struct.unpack_from("3I", request) == (1, 0, 1)  # active, pad 0, default crop
         return request[:16] + struct.pack("2i2I32x", 8, 16, *size)
 
-    patch.setattr(listing.fcntl, "ioctl", ioctl)
+    patch.setattr(fcntl, "ioctl", ioctl)
 
 
 def uri_on_mock_pi(root, sensor):
@@ -103,7 +103,7 @@ def test_a_jetsons_imx219_shows_its_whole_view(tmp_path, monkeypatch):
     (tmp_path / "dev").mkdir()
     (tmp_path / "dev/video0").touch()
     reply = struct.pack("16s32s56x", b"tegra-video", b"vi-output, imx219 9-0010")
-    monkeypatch.setattr(listing.fcntl, "ioctl", lambda *_: reply)
+    monkeypatch.setattr(fcntl, "ioctl", lambda *_: reply)
     (camera,) = own_cameras(tmp_path)
 
     ((width, height),) = sizes(camera.uri)

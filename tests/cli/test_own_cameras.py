@@ -1,5 +1,6 @@
 """The machine's own cameras in ``edgesdk init``, with mocks of sysfs and of V4L2's ioctl."""
 
+import fcntl
 import io
 import os
 import struct
@@ -11,7 +12,6 @@ from edgesdk.cli import init
 from edgesdk.config import load_config
 from edgesdk.core.frames import FrameProperties, PixelFormat
 from edgesdk.core.ring import RingWriter
-from edgesdk.node.host import own_cameras as listing
 from edgesdk.node.host.own_cameras import OwnCamera, own_cameras
 from edgesdk.node.site.setup import cameras_to_share
 
@@ -39,7 +39,7 @@ def test_only_capture_devices_are_listed(tmp_path, monkeypatch):
         (tmp_path / f"dev/video{number}").write_bytes(struct.pack("16s32s32s3I12x", *fields))
     assert uris(tmp_path) == []  # plain files refuse the real ioctl
 
-    monkeypatch.setattr(listing.fcntl, "ioctl", lambda file, _, reply: os.read(file, len(reply)))
+    monkeypatch.setattr(fcntl, "ioctl", lambda file, _, reply: os.read(file, len(reply)))
     assert uris(tmp_path) == [
         "v4l2:/dev/v4l/by-path/usb-0:1",
         "gst:nvarguscamerasrc sensor-id=0",

@@ -5,13 +5,12 @@ A guess from the frame size would be wrong for most webcams, which use BT.601 at
 
 from __future__ import annotations
 
-import fcntl
-import os
 import struct
 from typing import Any
 
 from edgesdk.capture.colours.tags import FULL_RANGE_TAG, MATRIX_TAGS
 from edgesdk.core.ring import ColourSpace
+from edgesdk.support.files import device_ioctl
 
 # From linux/videodev2.h. Of struct v4l2_format, these are type, and the fields colorspace,
 # ycbcr_enc and quantization of a union that is aligned like a pointer.
@@ -28,11 +27,7 @@ _SPACE_BY_COLORSPACE = {3: ColourSpace.BT709, 10: ColourSpace.BT2020, 12: Colour
 def apply_device_colours(device: str, decoder: Any) -> None:
     """Makes PyAV's *decoder* tag its frames as the driver of *device* states, if it does."""
     try:
-        descriptor = os.open(device, os.O_RDWR | os.O_NONBLOCK)
-        try:
-            reply = fcntl.ioctl(descriptor, _VIDIOC_G_FMT, _FORMAT.pack(_VIDEO_CAPTURE, 0, 0, 0))
-        finally:
-            os.close(descriptor)
+        reply = device_ioctl(device, _VIDIOC_G_FMT, _FORMAT.pack(_VIDEO_CAPTURE, 0, 0, 0))
     except OSError:
         return
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import os
 import re
 import struct
 from collections.abc import Iterator
@@ -13,6 +11,7 @@ from typing import NamedTuple
 
 from edgesdk.core.ring import RingReader
 from edgesdk.errors import EdgeError
+from edgesdk.support.files import device_ioctl
 
 # From linux/videodev2.h. Of struct v4l2_capability, these are driver, card and device_caps.
 _CAPABILITY = struct.Struct("16s32s40xI12x")
@@ -90,7 +89,7 @@ def _size_for_unknown_sensor(subdevice: Path) -> tuple[int, int]:
     """Returns a size with the shape of the sensor's pixel array, if its driver reports that."""
     request = _SELECTION.pack(_FORMAT_ACTIVE, _CROP_DEFAULT, 0, 0)
     try:
-        reply = _ioctl(subdevice, _VIDIOC_SUBDEV_G_SELECTION, request)
+        reply = device_ioctl(subdevice, _VIDIOC_SUBDEV_G_SELECTION, request)
     except OSError:
         return _DEFAULT_SIZE
 
@@ -146,17 +145,9 @@ def _video_devices(root: Path) -> Iterator[OwnCamera]:
 
 def _query(device: Path) -> tuple[str, str, int]:
     """Returns the driver, the name and the capabilities of *device*. Raises OSError."""
-    reply = _ioctl(device, _VIDIOC_QUERYCAP, bytes(_CAPABILITY.size))
+    reply = device_ioctl(device, _VIDIOC_QUERYCAP, bytes(_CAPABILITY.size))
     driver, name, capabilities = _CAPABILITY.unpack(reply)
     return _printable(driver), _printable(name), capabilities
-
-
-def _ioctl(device: Path, code: int, request: bytes) -> bytes:
-    descriptor = os.open(device, os.O_RDWR | os.O_NONBLOCK)
-    try:
-        return fcntl.ioctl(descriptor, code, request)
-    finally:
-        os.close(descriptor)
 
 
 def _printable(field: bytes) -> str:
