@@ -23,6 +23,7 @@ from edgesdk.config import Name
 from edgesdk.errors import MalformedMessage, ProgramError, UsageError
 from edgesdk.runtime.programs import MAX_ZIP_BYTES
 from edgesdk.support.model_references import PINNED
+from edgesdk.support.verbs import read_body
 
 NEEDS_PINS = "upgrade-edgesdk-to-use-pinned-models/"
 """Precedes the address of a release with custom models. Releases up to 0.3 ignore pins and
@@ -246,7 +247,4 @@ def sign(record: DeploymentRecord, credentials: Credentials) -> SignedRecord:
 
 def converted(message: Any, kind: type[T]) -> T:
     """Validates a request or a response. Raises MalformedMessage."""
-    try:
-        return msgspec.convert(message, kind)
-    except msgspec.ValidationError as error:
-        raise MalformedMessage(f"malformed deployment message: {error}") from None
+    return read_body(message, kind, MalformedMessage, "malformed deployment message")

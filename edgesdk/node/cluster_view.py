@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -15,7 +15,7 @@ from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagn
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
 # A collected view is reused this long, so the number of open pages does not affect the peers' load.
 _REUSE_S = 2.0
-
-T = TypeVar("T")
 
 
 class ClusterActivity(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +83,7 @@ class ClusterOverview(NodeService):
         """Returns the requests with which the web UIs of peers see this node."""
 
         def diagnosis(body: Any) -> CameraDiagnosis:
-            request = _validate_body(body, _DiagnosisRequest)
+            request = read_body(body, _DiagnosisRequest, WireError, "malformed message from a peer")
             return self._own_diagnosis(request.camera, request.start)
 
         return {
@@ -146,10 +144,3 @@ class ClusterOverview(NodeService):
                 raise UsageError(f"camera {camera} runs on another node, so it is not tested")
             self._diagnoses.start(camera, camera_config.uri)
         return self._diagnoses.state(camera, camera_config.uri)
-
-
-def _validate_body(body: Any, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(body, kind)
-    except msgspec.ValidationError as error:
-        raise WireError(f"malformed message from a peer: {error}") from None

@@ -20,7 +20,7 @@ from edgesdk.support.images.preview import PeerImage, PreviewStyle
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.records import CameraFrames
 from edgesdk.support.snapshot import CameraView
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -169,10 +169,7 @@ class PeerCameras(NodeService):
 
     def _own_images(self, request: tuple[str, Any]) -> _Images:
         caller, body = request
-        try:
-            images_request = msgspec.convert(body, _ImagesRequest)
-        except msgspec.ValidationError as error:
-            raise WireError(f"malformed message from a peer: {error}") from None
+        images_request = read_body(body, _ImagesRequest, WireError, "malformed message from a peer")
         cameras = [name for name in set(images_request.cameras) if self._may_see(caller, name)]
 
         hub, loop = self._hub_and_loop()

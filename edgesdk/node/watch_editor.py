@@ -27,7 +27,7 @@ from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -118,10 +118,7 @@ class WatchEditor(NodeService):
 
     def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:
         caller, body = request
-        try:
-            peer_request = msgspec.convert(body, _PeerRequest)
-        except msgspec.ValidationError as error:
-            raise UsageError(f"invalid request: {error}") from None
+        peer_request = read_body(body, _PeerRequest, UsageError, "invalid request")
 
         config = self._agent.node.config
         camera = config.cameras.get(peer_request.camera)

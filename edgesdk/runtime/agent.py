@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -43,9 +43,7 @@ from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_a
 from edgesdk.runtime.service import NodeHost
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.support.model_references import PINNED
-from edgesdk.support.verbs import Verb
-
-T = TypeVar("T")
+from edgesdk.support.verbs import Verb, read_body
 
 log = logging.getLogger(__name__)
 
@@ -58,13 +56,6 @@ class _Streams(msgspec.Struct, frozen=True):
 class _Results(msgspec.Struct, frozen=True):
     job: str
     offset: int = 0
-
-
-def _read(document: Any, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(document, kind)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"malformed request: {error}") from None
 
 
 class Agent:
@@ -287,7 +278,7 @@ class Agent:
 
         See :class:`~edgesdk.sinks.jobs.JobResults`. Raises UsageError.
         """
-        request = _read(document, _Results)
+        request = read_body(document, _Results, ConfigError, "malformed request")
         jobs = self.node.result_store.jobs
         if jobs is None:
             raise UsageError("this node has not started yet")
@@ -312,7 +303,7 @@ class Agent:
 
         Raises ConfigError if *document* is malformed.
         """
-        request = _read(document, _Streams)
+        request = read_body(document, _Streams, ConfigError, "malformed request")
         if request.pause_s:
             cameras = [camera for _, camera in request.streams]
             pause_cameras(cameras, request.pause_s, self.node.feeds, self.node.dispatcher)
@@ -326,7 +317,7 @@ class Agent:
         Cameras that wait for them start. Other states are kept for the next :meth:`assign`. Raises
         ConfigError if *document* is malformed.
         """
-        bundle = _read(document, StateBundle)
+        bundle = read_body(document, StateBundle, ConfigError, "malformed request")
         received = states_of(bundle, time.monotonic_ns())
         with self._lock:
             started = import_states(received, bundle.cameras, self.node.feeds, self.node.dispatcher)

@@ -27,6 +27,7 @@ from edgesdk.runtime.program_files import (
 )
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import check_folder, mark_folder
+from edgesdk.support.verbs import read_body
 
 UPLOADED_FOLDER = "programs"
 """The folder in a node's state for the programs of ``edgesdk manage`` and portal jobs."""
@@ -202,10 +203,7 @@ class ProgramStore:
         The result is the offset to resume at. For a program that is already stored, that is its
         size. Raises ProgramError.
         """
-        try:
-            piece = msgspec.convert(document, _Piece)
-        except msgspec.ValidationError as error:
-            raise ProgramError(f"malformed program.put: {error}") from None
+        piece = read_body(document, _Piece, ProgramError, "malformed program.put")
         folder = self._folder / piece.sha256
         part = self._folder / f".{piece.sha256}.part"
 

@@ -4,7 +4,11 @@ cluster's transport."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+T = TypeVar("T")
 
 
 class Verb(NamedTuple):
@@ -25,3 +29,11 @@ class Verb(NamedTuple):
     max_bytes: int | None = None
     close: Callable[[], object] | None = None
     with_caller: bool = False
+
+
+def read_body(body: Any, kind: type[T], error: type[Exception], problem: str) -> T:
+    """Validates an untrusted *body* as *kind*. Raises *error* with *problem* and the cause."""
+    try:
+        return msgspec.convert(body, kind)
+    except msgspec.ValidationError as cause:
+        raise error(f"{problem}: {cause}") from None

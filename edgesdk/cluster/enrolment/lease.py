@@ -11,7 +11,7 @@ from cryptography import x509
 from edgesdk.cluster.pki.certificates import make_bundle
 from edgesdk.cluster.pki.credentials import Credentials, write_whole
 from edgesdk.errors import MalformedMessage
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.runtime.lease import ManagerLease
@@ -54,10 +54,7 @@ def lease_verbs(
     """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port."""
 
     def answer(body: Any) -> LeaseReply:
-        try:
-            request = msgspec.convert(body, LeaseRequest)
-        except msgspec.ValidationError as error:
-            raise MalformedMessage(f"malformed lease request: {error}") from None
+        request = read_body(body, LeaseRequest, MalformedMessage, "malformed lease request")
         reply = LeaseReply(
             leaves_in_s=lease.renew(release=request.release), undelivered=undelivered()
         )

@@ -26,6 +26,7 @@ from edgesdk.runtime.models.optional_host import UNKNOWN_MODEL, WantedModel
 from edgesdk.support.model_references import is_path, split_size
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.redaction import redact
+from edgesdk.support.verbs import read_body
 
 if TYPE_CHECKING:
     from edgesdk.balance.interface import Reach
@@ -95,10 +96,7 @@ class OptionalModelExchange:
 
         A peer cannot make this node open a path or an address.
         """
-        try:
-            request = msgspec.convert(body, WantedModel)
-        except msgspec.ValidationError as error:
-            raise WireError(f"malformed request for a model: {error}") from None
+        request = read_body(body, WantedModel, WireError, "malformed request for a model")
         if not self._node.ready:
             return HostAnswer("")  # it may be loading this very model
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from edgesdk.capture.client.inlet import ClientFrame, FrameInlet
 from edgesdk.errors import MalformedMessage, UsageError
 from edgesdk.integrations.clients import protocol
@@ -21,7 +19,7 @@ from edgesdk.integrations.clients.relay import (
 from edgesdk.runtime.delivery.results import FrameResult
 from edgesdk.runtime.delivery.results_ring import measurements_of
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -134,10 +132,7 @@ class ClientCameras:
         caller, body = request
         if not caller:
             raise UsageError("only a node can ask for the frames of clients")
-        try:
-            poll = msgspec.convert(body, FramePoll)
-        except msgspec.ValidationError as error:
-            raise MalformedMessage(f"malformed request for clients' frames: {error}") from None
+        poll = read_body(body, FramePoll, MalformedMessage, "malformed request for clients' frames")
 
         for client, record in poll.measurements:
             self._send_here(client, record)

@@ -17,7 +17,7 @@ from edgesdk.runtime.pipeline.score_heads import MAX_HEADS_BYTES, heads_stamp, m
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -154,10 +154,7 @@ class HeadExchange(NodeService):
 
     def _answer(self, call: tuple[str, Any]) -> bytes | None:
         caller, body = call
-        try:
-            request = msgspec.convert(body, _Request)
-        except msgspec.ValidationError as error:
-            raise MalformedMessage(f"malformed request for score heads: {error}") from None
+        request = read_body(body, _Request, MalformedMessage, "malformed request for score heads")
         if caller not in self._partners.get(request.camera, ()):
             return None
         return self._merge(request.camera, request.heads)

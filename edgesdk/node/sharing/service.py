@@ -36,7 +36,7 @@ from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.time_units import SECOND
-from edgesdk.support.verbs import Verb
+from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -327,10 +327,7 @@ class CameraSharing(NodeService):
     def _take_over(self, request: tuple[str, Any]) -> None:
         """Answers a handover. Raises EdgeError unless it comes from the camera's owner."""
         caller, body = request
-        try:
-            handover = msgspec.convert(body, CameraHandover)
-        except msgspec.ValidationError as error:
-            raise MalformedMessage(f"malformed handover: {error}") from None
+        handover = read_body(body, CameraHandover, MalformedMessage, "malformed handover")
         camera = handover.camera
         with self._lock:
             is_offered = self._coordinator.is_offered_by(camera, caller, loop_time_ns())
