@@ -215,8 +215,8 @@ class ModelRegistry:
             return load_card(Path(reference))
 
         path = self._read_index().get(reference)
-        added = None if path is None else self._added_entry(reference, Path(path))
-        if added is not None:
+        if path is not None:
+            added = self._added_entry(reference, Path(path))
             if added.card is None:
                 raise CardError(f"the model {reference!r} cannot be used: {added.problem}")
             return added.card

@@ -219,9 +219,6 @@ class Argmin(Overflow):
         return min(candidates, key=lambda peer: self.expected_ns(peer, arrival))
 
 
-_STATE_BYTES = 32
-
-
 class Distream(Overflow):
     """Distream (Zeng et al., SenSys 2020), run by each node on its view of 24 peers.
 

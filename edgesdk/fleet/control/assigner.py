@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.cluster.addresses import Address
 from edgesdk.cluster.status import STATUS
 from edgesdk.errors import EdgeError
 from edgesdk.fleet.control.handovers import HandoverJournal
@@ -24,8 +25,6 @@ from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.state import FleetState, ManagedMachine
 from edgesdk.fleet.providers.interface import Ask, Host
 from edgesdk.runtime.pipeline.operator_state import StateBundle
-
-Address = tuple[str, int]
 
 _CAMERA_OPEN_TIMEOUT_S = 6.0  # the longest wait for a new machine's cameras before state is taken
 _POLL_S = 0.1

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from edgesdk.cluster.addresses import Address
 from edgesdk.cluster.models.pinned import upload_model
 from edgesdk.deployment.documents import NodeInventory
 from edgesdk.deployment.manifest import ApplicationManifest, manifest_of
@@ -17,8 +18,6 @@ from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask
 from edgesdk.runtime.programs import upload_program
 from edgesdk.support.toml.places import LocatedTable
-
-Address = tuple[str, int]
 
 _TIMEOUTS_S = {
     "assign": 30.0,  # loads the models before it returns
