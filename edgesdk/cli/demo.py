@@ -68,9 +68,11 @@ def demo(
       edgesdk demo --duration 40s
     """
     from edgesdk.cli.run import check_written
+    from edgesdk.history.video.clip_encoder import require_x264
     from edgesdk.node.host.settings import run_settings
     from edgesdk.runtime.node_spec import cache_directory
 
+    require_x264("the demo")
     results = fresh_results(out)
     cache = cache_directory(run_settings(web=web).node)
     with tempfile.TemporaryDirectory(prefix="edgesdk-demo-", ignore_cleanup_errors=True) as folder:

@@ -63,6 +63,9 @@ def tour(
     Example:
       edgesdk tour --keep-running
     """
+    from edgesdk.history.video.clip_encoder import require_x264
+
+    require_x264("the tour")
     web = run_settings(web=web).web.listen or free_web_address()
     fresh_results(out, _CLIP_NAME).unlink()  # an unwritable folder is reported before any work
     with ExitStack() as stack, suppress(Cancelled):

@@ -50,3 +50,14 @@ def test_bad_input_is_reported_before_any_download(in_process, words, message):
     assert exit_code
     assert not out
     assert message in errors
+
+
+@pytest.mark.parametrize("command", ["tour", "demo"])
+def test_a_build_without_x264_is_named_before_any_work(in_process, monkeypatch, tmp_path, command):
+    monkeypatch.setattr(av, "codecs_available", av.codecs_available - {"libx264"})
+
+    code, _, errors = in_process(command)
+
+    assert code == 1
+    assert f"the {command} needs libx264" in errors
+    assert not list(tmp_path.iterdir())

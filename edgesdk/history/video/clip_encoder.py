@@ -35,6 +35,15 @@ _PREVIEW_BYTES_PER_PIXEL = 50
 _UNSCALED_HEIGHT = 540  # in taller frames, outlines and captions grow
 
 
+def require_x264(purpose: str) -> None:
+    """Raises HistoryError if PyAV has no libx264. *purpose* is the subject of its message."""
+    if "libx264" not in av.codecs_available:
+        raise HistoryError(
+            f"{purpose} needs libx264, which this installation of PyAV lacks; "
+            "PyAV's wheel from PyPI has it, under the GPL"
+        )
+
+
 class ClipEncoder:
     """Adds a video stream of *size* to *output*. Frames of another shape get black bars.
 
@@ -52,8 +61,7 @@ class ClipEncoder:
         *,
         preview: int,
     ) -> None:
-        if "libx264" not in av.codecs_available:
-            raise HistoryError("encoding needs libx264, which this installation of PyAV lacks")
+        require_x264("encoding")
 
         scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
         self._size = _even_size(size, scale)
