@@ -161,7 +161,7 @@ def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
     yield (
         f"{verb} {erasure.frames} frames ({format_size(erasure.video_bytes)} of video), "
         f"{erasure.values} model outputs, {erasure.results} results and "
-        f"{erasure.annotations} annotations"
+        f"{erasure.annotations} marks"
     )
     if erasure.copied_counts:
         yield f"{verb} {erasure.copied_counts} counts that were copied from other nodes"

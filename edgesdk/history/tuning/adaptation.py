@@ -361,7 +361,7 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
         raise UsageError(
             f"{(correctness == 1).sum()} correct and {(correctness == 0).sum()} false detections "
             f"in {len(samples)} frames are too few to train on; choose a longer or busier period "
-            "(--from, --frames), or annotate some in the node's web UI"
+            "(--from, --frames), or mark some in the node's web UI"
         )
 
     corrections = (adapted.head or head).corrections  # what the marks have taught stays

@@ -32,7 +32,7 @@ const MARKUP = `
     <button name="download" class="primary">Save MP4</button>
     <p class="hint" role="status"></p>
   </form>
-  <p class="hint while-playing">Pause to explain or annotate a frame.</p>
+  <p class="hint while-playing">Pause to explain or mark a frame.</p>
   <div class="while-paused">
     <div id="operators" class="tools" role="group" aria-label="Operator output"></div>
     <div class="tools">
