@@ -3,8 +3,10 @@ from pathlib import Path
 
 import pytest
 
+from edgesdk.capture import parse_source
 from edgesdk.config import Config, load_config, parse_config
-from edgesdk.errors import ConfigError
+from edgesdk.errors import ConfigError, UsageError
+from edgesdk.models.requirements import parse_requirements
 
 WHOLE = """
 schema = 1
@@ -237,3 +239,34 @@ def test_the_deprecated_data_port_is_accepted_with_a_warning(
     assert config.cluster is not None
     assert config.cluster.data == "0.0.0.0:7441"
     assert "[cluster] data is deprecated" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ('[cluster]\nmin_jpeg_quality = "70"', "without quotes"),
+        ("[cluster]\nmin_jpeg_quality = 70%", "without %"),
+        ("[cluster]\rmin_jpeg_quality = 70", "LF or CRLF"),
+        ("[node]\nmin_jpeg_quality = 70", "belongs in the table [cluster]"),
+        ('[apps.a]\nmodel = ["a", "b"]', "[apps.NAME.params]"),
+        ("[apps.a.params]\nmodel = [a, b]", "brackets and quotes"),
+        ('[cameras.a]\nfrozen = "5m"', "?edge.frozen=5m"),
+        ('[cameras.a]\nedge.frozen = "5m"', "belongs in the camera's uri"),
+        ('[cameras.a]\nuri = "rtsp://host/a&edge.frozen=off"', "misplaced"),
+        ('[cameras.a]\nuri = "http://host/a?b=1?edge.frozen=off"', "misplaced"),
+    ],
+)
+def test_a_mistyped_setting_gets_its_cause(text, cause):
+    with pytest.raises(ConfigError) as error:
+        parse_config(f"schema = 1\n{text}\n")
+    assert cause in str(error.value)
+
+
+@pytest.mark.parametrize("value", ["=5 min", "=5+min", " = 5m", "=300"])
+def test_the_time_of_a_frozen_image_is_read_as_typed(value):
+    assert parse_source(f"rtsp://host/fridge-edge-frozen?edge.frozen{value}").frozen == 300
+
+
+def test_models_in_one_string_get_the_form_of_a_list():
+    with pytest.raises(UsageError, match="a list with each name in quotes"):
+        parse_requirements("yolox-s, yolox-nano")

@@ -355,6 +355,13 @@ def _network_source(scheme: str, text: str) -> Source:
     redacted_netloc = f"{HIDDEN}@{host_and_port}" if login else host_and_port
     redacted_uri = redact(location.replace(parts.netloc, redacted_netloc, 1), credentials(location))
 
+    # Only this option is checked, since URLs that misplace the older ones must keep working.
+    if re.search(r"edge[._-]frozen\s*=", parts.path + camera_query + parts.fragment, re.IGNORECASE):
+        raise UsageError(
+            f"source {redacted_uri!r}: edge.frozen is misspelt or misplaced; end the URL with "
+            "?edge.frozen=VALUE, or with &edge.frozen=VALUE if it has a '?' already"
+        )
+
     if scheme.startswith("http"):
         return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, _OPTION_PREFIX)
     source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, _OPTION_PREFIX)
@@ -372,7 +379,7 @@ def _split_camera_query(scheme: str, query: str) -> tuple[str, dict[str, str]]:
     for pair in filter(None, query.split("&")):
         key, _, value = pair.partition("=")
         if key.startswith(_OPTION_PREFIX):
-            options[key.removeprefix(_OPTION_PREFIX)] = unquote(value)
+            options[key.removeprefix(_OPTION_PREFIX).strip()] = unquote(value).strip()
             continue
 
         camera_parameters.append(pair)
@@ -485,10 +492,10 @@ def _pixel_format_name(text: str) -> str:
 
 
 def _frozen_seconds(text: str) -> float:
-    if text.lower() in ("off", "0", "false", "no"):
+    if text.lower() in ("off", "0", "0s", "false", "no", "never"):
         return 0.0
     try:
-        return float(_seconds(1, 86400)(text))
+        return float(_seconds(1, 86400)(text.replace("+", " ")))
     except ValueError:
         raise ValueError("expected off, or a time of 1s to 24h, such as 5m") from None
 

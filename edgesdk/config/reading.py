@@ -10,7 +10,7 @@ import msgspec
 
 from edgesdk.config.paths import join_paths
 from edgesdk.config.schema import Config, Delay, Duration, ListenAddress
-from edgesdk.config.validation import check_config, config_warnings
+from edgesdk.config.validation import check_config, config_warnings, misplaced_key_hint
 from edgesdk.errors import ConfigError, UsageError
 from edgesdk.support.durations import DURATION_FORM, format_duration, parse_duration
 from edgesdk.support.listen import parse_listen
@@ -48,7 +48,14 @@ def parse_config(
     for :func:`load_config`. Raises ConfigError.
     """
     text = text.replace("\r\n", "\n")
-    config = read_struct(text, Config, file=file, dec_hook=read_value, check=check_config)
+    config = read_struct(
+        text,
+        Config,
+        file=file,
+        dec_hook=read_value,
+        check=check_config,
+        key_hint=misplaced_key_hint,
+    )
     # Only the application knows its parameters, so they are checked when it is loaded.
     lines = locate(text) if any(app.params for app in config.apps.values()) else {}
     for name, app in config.apps.items():

@@ -346,7 +346,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     start_timeout: Annotated[Duration | None, OnReload.NEW_WORKER] = None
     models: Annotated[
         dict[str, str] | None,
-        Meta(description='a table, such as { "detect" = "yolox-s" }'),
+        Meta(description='a table, such as { "detect" = "yolox-s" }; a list goes in params.model'),
         OnReload.RECOMPILES,
     ] = None
     params: Annotated[
@@ -354,6 +354,9 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         Meta(description='a table, such as { classes = ["person"] }'),
         OnReload.RECOMPILES,
     ] = None
+
+
+_JPEG_QUALITY_FORM = "a JPEG quality of 50 to 95, as a whole number without quotes or %"
 
 
 class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -384,7 +387,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     discovery: Flag = True
     client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
     authority: Folder | None = None
-    min_jpeg_quality: Annotated[int, _integer_range(50, 95, "a JPEG quality of 50 to 95")] = 50
+    min_jpeg_quality: Annotated[int, _integer_range(50, 95, _JPEG_QUALITY_FORM)] = 50
 
 
 FRIGATE_USER = 1000
@@ -412,7 +415,7 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     frigate: tuple[FrigateAddress, ...] = ()
     http: MemberAddress | None = None
-    model: Annotated[str, _text("a model's name", 256)] = "detect, has class person"
+    model: Annotated[str, _text("one model's name", 256)] = "detect, has class person"
     mqtt: Annotated[BrokerUrl | None, OnReload.AT_ONCE] = None
     mqtt_ca: Annotated[PemFile | None, OnReload.AT_ONCE] = None
     authority: Folder | None = None

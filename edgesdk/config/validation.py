@@ -61,6 +61,10 @@ def config_warnings(config: Config) -> Iterator[str]:
         yield "results.backups is not set, so rotated files are never deleted"
 
     for name, camera in config.cameras.items():
+        if re.search("[?&]frozen=", camera.uri):
+            yield f"cameras.{name}.uri sends frozen= to the camera; for edgesdk, write edge.frozen="
+        if re.search(r"edge\.frozen=1(&|$)", camera.uri):
+            yield f"cameras.{name}.uri: edge.frozen=1 means one second; write a time such as 5m"
         if camera.frames == "node" and len(camera.nodes) > 1:
             yield (
                 f'cameras.{name} has frames = "node", so it stays on one of its nodes and has no '
@@ -86,6 +90,19 @@ def _retention_warnings(config: Config) -> Iterator[str]:
                 f"{key} is {format_duration(period)}, a retention period of under an hour: "
                 '"m" means minutes, not months; for six months write "183d"'
             )
+
+
+def misplaced_key_hint(path: KeyPath) -> str:
+    """Returns where the unknown key at *path* belongs; empty if it is no setting elsewhere."""
+    key = str(path[-1])
+    if key == "min_jpeg_quality":
+        return "it belongs in the table [cluster]"
+    if key in ("model", "models") and path[0] not in ("serve", "emulated"):
+        return "a detector, or a list of them, is the key model in [apps.NAME.params]"
+    if key.partition(".")[0] in ("edge", "frozen"):
+        option = "frozen=5m" if key.endswith("frozen") else "OPTION=VALUE"
+        return f'it belongs in the camera\'s uri, as in "rtsp://HOST/PATH?edge.{option}"'
+    return ""
 
 
 def check_config(config: Config, errors: ErrorList) -> None:

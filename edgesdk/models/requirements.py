@@ -12,8 +12,8 @@ from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard, size_of
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.labels import similar_class
+from edgesdk.support.model_references import MODEL_LIST_HINT, states_requirements
 from edgesdk.support.model_references import TASKS as TASKS
-from edgesdk.support.model_references import states_requirements
 
 DEFAULT_DETECTOR = "yolox-nano"
 CORAL_DETECTOR = "ssdlite-mobiledet"
@@ -81,6 +81,8 @@ def parse_requirements(text: str) -> Requirements | None:
         else:
             near = difflib.get_close_matches(part, [*TASKS, "has class"], n=1)
             hint = f" (did you mean {near[0]!r}?)" if near else ""
+            if not near and not fields and not classes:
+                hint = f" (if these are models, {MODEL_LIST_HINT})"
             raise UsageError(
                 f"the model {text!r} has the invalid requirement {part!r}{hint}; write "
                 f"requirements like {_FORM}"

@@ -11,6 +11,10 @@ PYTORCH_SUFFIXES = (".pt", ".pth")
 PINNED = "pinned:"
 """Begins the reference to a deployment's model: its pin and its backbones', joined by ``+``."""
 
+MODEL_LIST_HINT = (
+    'name one model, or give an application a list with each name in quotes: model = ["a", "b"]'
+)
+
 SIZED = re.compile(r"(.+)@([1-9][0-9]{0,4})x([1-9][0-9]{0,4})")
 
 

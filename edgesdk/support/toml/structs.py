@@ -76,19 +76,20 @@ def read_struct(
     check: Callable[[T, ErrorList], None] | None = None,
     check_raw: Callable[[dict[str, Any], ErrorList], None] | None = None,
     form: Literal["toml", "json"] = "toml",
+    key_hint: Callable[[KeyPath], str] = lambda _: "",
 ) -> T:
     """Converts *text* to an instance of *kind*. *file* is the name used in messages.
 
     *check_raw* adds errors found in the raw document, whether or not its fields are valid.
     *dec_hook* converts types unknown to msgspec; the message of a ValueError that it raises
     describes the expected form. *check* adds cross-field errors and is called only if all fields
-    are valid. Raises ConfigError.
+    are valid. *key_hint* returns where an unknown key belongs, if it can tell. Raises ConfigError.
     """
     document, lines = _parse_document(text, file, form)
     errors = ErrorList(file, lines)
     if check_raw is not None:
         check_raw(document, errors)
-    built = _Builder(errors, dec_hook).build(document, kind, ())
+    built = _Builder(errors, dec_hook, key_hint).build(document, kind, ())
     errors.raise_any()
     assert isinstance(built, kind)
     if check is not None:
@@ -192,8 +193,14 @@ def nearest(name: str, valid_names: Iterable[str]) -> str:
 
 
 class _Builder:
-    def __init__(self, errors: ErrorList, dec_hook: Callable[[type[Any], Any], Any] | None) -> None:
+    def __init__(
+        self,
+        errors: ErrorList,
+        dec_hook: Callable[[type[Any], Any], Any] | None,
+        key_hint: Callable[[KeyPath], str],
+    ) -> None:
         self._errors = errors
+        self._key_hint = key_hint
         self._dec_hook = dec_hook
 
     def build(self, value: object, kind: Any, path: KeyPath) -> Any:
@@ -225,7 +232,8 @@ class _Builder:
             message = f"unknown key {dotted(unknown_path)} = {format_value(value[key])}"
             if isinstance(value[key], dict):
                 message = f"unknown table [{dotted(unknown_path)}]"
-            self._errors.add(unknown_path, f"{message}: {nearest(key, fields)}")
+            hint = self._key_hint(unknown_path) or nearest(key, fields)
+            self._errors.add(unknown_path, f"{message}: {hint}")
 
         built = {}
         is_complete = True

@@ -11,6 +11,11 @@ _PLACE = re.compile(r"\s*\(at line (\d+), column (\d+)\)$")
 _SHOWN_CHARACTERS = 80
 # A notification's URL may have its secret in any part.
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
+# The remedies for common mistakes in a value, by their pattern.
+_VALUE_REMEDIES = {
+    r"[\d.]+\s*%(?!\w)": "write the number without %, or put a text in quotes",
+    r'\[\s*[A-Za-z]|"[^"]*"\s*,\s*"': 'write a list with brackets and quotes, as in ["a", "b"]',
+}
 
 
 def describe_syntax_error(file: str, message: str, text: str) -> str:
@@ -19,6 +24,9 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
     place = _PLACE.search(message)
     number = len(lines) if place is None else int(place[1])
     line = lines[number - 1]
+    if "\r" in line.rstrip("\r"):
+        return f"{file}:{number}: not TOML: a line ends in CR alone; save the file with LF or CRLF"
+
     source = redact(_URL_VALUE.sub(rf"\1{HIDDEN}", line.strip()))[:_SHOWN_CHARACTERS]
     if message.startswith("Cannot declare"):
         return f"{file}:{number}: {source} is defined twice: expected each table once"
@@ -32,6 +40,9 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
     if place is None:
         detail = detail.replace("(at end of document)", "at the end of the document")
         return f"{file}:{number}: not TOML: {detail}"
+    for pattern, remedy in _VALUE_REMEDIES.items():
+        if re.search(rf"=\s*(?:{pattern})", source):
+            detail += f"; {remedy}"
     return f"{file}:{number}: not TOML: {detail}, in: {source}"
 
 
