@@ -175,7 +175,7 @@ def add(
       edgesdk models add hardhat.onnx
     """
     from edgesdk.models.drafting.card_draft import write_draft
-    from edgesdk.models.drafting.importing import import_address, import_file, is_address
+    from edgesdk.models.drafting.importing import import_address, import_file, is_address, model_in
     from edgesdk.models.validation.verify import check
 
     registry = ModelRegistry(cache)
@@ -184,9 +184,10 @@ def add(
     if is_address(str(path)):
         with progress_display(as_json) as show_progress:
             file, draft = import_address(str(path), registry.cache, fetching(show_progress))
-    elif file.is_dir():
+    elif file.is_dir() and not any(file.glob("*.tflite")):
         raise UsageError(f"{file} is a folder; name a card (.toml, .json) or a model file in it")
     elif file.suffix.lower() not in (".toml", ".json"):
+        file = model_in(file, registry.cache)
         is_read_only = file.is_file() and not os.access(file.parent, os.W_OK)
         file, draft = import_file(file, registry.cache) if is_read_only else write_draft(file)
 

@@ -95,6 +95,8 @@ def _no_backend_error(path: Path, unavailable: list[str], broken: list[str]) -> 
     text = f"{path}: neither a card (.toml, .json) nor a model that an installed backend can read"
     if suffix in (".hef", ".rknn"):
         text += f"; not available: {', '.join(unavailable)}"
+    elif path.name == "keras_model.h5":
+        text += "; in Teachable Machine, export the model as TensorFlow Lite"
     else:
         text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
     return ModelInvalid(text)

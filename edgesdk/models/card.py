@@ -520,7 +520,7 @@ def _labels_of(
         labels = dict(enumerate(doc.labels))
     elif doc.labels_file is not None:
         try:
-            labels = _read_labels(root, doc.labels_file)
+            labels = read_labels(root, doc.labels_file)
         except (CardError, ConfigError) as e:
             _add(errors, ("labels_file",), f"{doc.labels_file!r}: {e}")
 
@@ -537,7 +537,8 @@ def _labels_of(
     return labels, heads
 
 
-def _read_labels(root: Path, name: str) -> dict[int, str]:
+def read_labels(root: Path, name: str) -> dict[int, str]:
+    """Reads the label file *name* in the folder *root*. Raises CardError and ConfigError."""
     path = root / name
     if problem := path_problem(name):
         raise CardError(problem)

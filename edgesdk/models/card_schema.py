@@ -150,11 +150,13 @@ class _DetectWithNms(_Detect, frozen=True):
 class SsdNms(_Detect, frozen=True, tag="ssd-nms"):
     """Decodes boxes, scores and classes from a model with built-in NMS (TensorFlow detection API).
 
-    The score may be the fifth number of each box, as in OpenVINO's Training Extensions.
+    The score may be the fifth number of each box, as in OpenVINO's Training Extensions. With
+    *iou*, the model has no NMS, and edgesdk applies it.
     """
 
-    box_order: Literal["yxyx", "xyxy", "xywh"] = "yxyx"
+    box_order: Literal["yxyx", "xyxy", "xywh", "centre"] = "yxyx"
     normalised: bool | None = None
+    iou: Unit | UnsetType = UNSET
 
 
 class BoxesAndScores(_DetectWithNms, frozen=True, tag="boxes-scores"):
@@ -253,12 +255,14 @@ class YoloNmsFree(_Detect, frozen=True, tag="yolo-nmsfree"):
 
     *columns* names a row's columns. The default is the first layout (YOLO v10, 26, or exported with
     NMS), or the third for ``[boxes, 7]`` (v7 with ``--end2end``). A pose model's *keypoints* follow
-    them; other further columns are ignored.
+    them; other further columns are ignored. With *iou*, NMS is applied, as exports for DeepStream
+    need.
     """
 
     normalised: bool | None = None
     columns: Columns | None = None
     keypoints: KeypointShape | UnsetType = UNSET
+    iou: Unit | UnsetType = UNSET
 
 
 class YoloX(_DetectWithNms, frozen=True, tag="yolox"):

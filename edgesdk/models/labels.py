@@ -24,6 +24,8 @@ from edgesdk.models.card_schema import MAX_LABELS
 
 log = logging.getLogger(__name__)
 
+LABEL_FILE = "labels.txt"  # Teachable Machine and DeepStream-Yolo write it beside the model
+
 _Pairs = list[tuple[int, str]]
 
 # Keys and column headings, the preferred one first.

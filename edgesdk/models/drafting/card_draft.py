@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 import tomlkit
 
-from edgesdk.errors import CardError, EdgeError
+from edgesdk.errors import CardError, ConfigError, EdgeError
 from edgesdk.inference import IOSpec, ModelFile, Session, Tensors, TensorSpec
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
-from edgesdk.models.drafting import rfdetr_reader, ultralytics_reader
+from edgesdk.models.card import read_labels
+from edgesdk.models.drafting import deepstream, rfdetr_reader, teachable_machine, ultralytics_reader
 from edgesdk.models.drafting.discarded_outputs import discarded_outputs
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (
@@ -27,7 +28,7 @@ from edgesdk.models.input_range import (
     convention_of,
     input_range,
 )
-from edgesdk.models.labels import parse_labels
+from edgesdk.models.labels import LABEL_FILE, parse_labels
 from edgesdk.models.metadata import ExportedFacts, facts_of, sidecar_metadata
 from edgesdk.models.postprocess.outputs import real_values
 from edgesdk.models.signature import input_quantisation
@@ -218,7 +219,8 @@ class _Drafting:
             stated: OutputFormat | None = reader.read_format(self._metadata, arrays)
             if stated is not None:
                 return stated
-        return OutputFormatDetector(
+
+        guess = OutputFormatDetector(
             arrays,
             self._facts,
             self._size(),
@@ -226,6 +228,12 @@ class _Drafting:
             batched=len(self._shape) != 3,
             name=self._file.path.stem,
         ).detect()
+        if self._image is None:
+            return guess
+
+        path = self._file.path
+        guess = teachable_machine.revise_format(guess, arrays, self._image, path)
+        return deepstream.revise_format(guess, arrays, self._size(), self._image.name, path.name)
 
     def _size(self) -> tuple[int, int]:
         """Width and height of the image input."""
@@ -284,7 +292,10 @@ class _Drafting:
 
     def _labels(self, decoding: OutputFormat) -> list[str]:
         labels = self._facts.labels
-        if not labels and decoding.classes in (80, 91):  # 91: with the ids that COCO left out
+        is_coco_sized = decoding.classes in (80, 91)  # 91: with the ids that COCO left out
+        if not labels and decoding.has_label_file:
+            labels = self._labels_beside(decoding)
+        if not labels and is_coco_sized and decoding.task == "detect":
             labels = parse_labels(_COCO.read_text())
             if decoding.classes == 80:
                 labels = dict(enumerate(labels.values()))
@@ -302,6 +313,23 @@ class _Drafting:
             text = "labels (the file has none; without them classes are named by number)"
             self._doubtful.append(text)
         return []
+
+    def _labels_beside(self, decoding: OutputFormat) -> dict[int, str]:
+        """Returns the exporter's label file; nothing if it is unusable, or is another model's."""
+        try:
+            labels = read_labels(self._file.path.parent, LABEL_FILE)
+        except (CardError, ConfigError) as error:
+            self._doubtful.append(f"labels_file ({LABEL_FILE} is not used: {error})")
+            return {}
+
+        has_surplus = decoding.task == "classify" and len(labels) > decoding.classes
+        if has_surplus or max(labels) < decoding.classes - 1:
+            self._doubtful.append(
+                f"labels_file ({LABEL_FILE} is not used: it has {len(labels)} names, but the model "
+                f"reports {decoding.classes} classes)"
+            )
+            return {}
+        return labels
 
     def _inputs(self, decoding: OutputFormat) -> list[str]:
         tensors = self._spec.inputs

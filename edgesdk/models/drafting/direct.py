@@ -16,9 +16,17 @@ from edgesdk.errors import CardError, ModelNotFound
 from edgesdk.inference.model_file import fingerprint, has_fingerprint
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.card import ModelCard, load_card
-from edgesdk.models.drafting.importing import CONFIGS, import_address, import_file, recall_import
+from edgesdk.models.drafting.importing import (
+    CONFIGS,
+    import_address,
+    import_file,
+    model_in,
+    recall_import,
+)
+from edgesdk.models.labels import LABEL_FILE
 from edgesdk.models.metadata import exporter_sidecars
 from edgesdk.models.remote import Progress
+from edgesdk.support.model_references import MODEL_LIST_HINT
 from edgesdk.support.redaction import redact
 
 if TYPE_CHECKING:
@@ -28,7 +36,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # Raise it when drafting corrects a wrong card, so that the cached drafts of files are made again.
-_DRAFTING_REVISION = 2
+_DRAFTING_REVISION = 3
 
 
 def card_of_address(address: str, cache: Path, progress: Progress) -> ModelCard:
@@ -48,12 +56,15 @@ def card_of_file(path: Path, cache: Path) -> ModelCard:
     draft. Raises ModelError, or BackendError if no backend loads the file.
     """
     check_not_pytorch(path)
-    if not os.path.isfile(path):
-        problem = "a folder; name the model file in it" if os.path.isdir(path) else "no such file"
-        if len(path.parts) == 2 and not os.path.exists(path.parts[0]):
+    model = model_in(path, cache).absolute()
+    if not os.path.isfile(model):
+        problem = "no such file"
+        if "," in str(path):
+            problem += f"; {MODEL_LIST_HINT}"
+        elif len(path.parts) == 2 and not os.path.exists(path.parts[0]):
             problem += f"; for a Hugging Face repository, write hf://{path}"
         raise ModelNotFound(f"{path}: {problem}")
-    model = path.absolute()
+
     # An Edge TPU file and its CPU counterpart share one card.
     counterpart = model.with_name(model.name.replace(EDGE_TPU_SUFFIX, ".tflite"))
     model = counterpart if counterpart.exists() else model
@@ -91,7 +102,7 @@ def _identity(model: Path) -> str:
     folder = model.parent.parent if model.parent.name == "onnx" else model.parent
     compiled = model.with_name(f"{model.stem}{EDGE_TPU_SUFFIX}")
     configs = [folder / name for name in CONFIGS]
-    sidecars = [model.with_name(name) for name in exporter_sidecars(model.name)]
+    sidecars = [model.with_name(name) for name in (*exporter_sidecars(model.name), LABEL_FILE)]
     others = filter(os.path.isfile, (compiled, *configs, *sidecars))
     files = " ".join(f"{file} {fingerprint(file)}" for file in (model, *others))
     return f"{_DRAFTING_REVISION} {files}"

@@ -11,6 +11,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zipfile
+import zlib
 from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
@@ -29,8 +31,9 @@ from edgesdk.errors import (
     UsageError,
 )
 from edgesdk.inference.model_file import fingerprint, has_fingerprint, model_files, weight_names
-from edgesdk.models.bare_file import check_not_pytorch
+from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.download import locked, storage_error, weights_location
+from edgesdk.models.labels import LABEL_FILE
 from edgesdk.models.metadata import exporter_sidecars, timm_settings
 from edgesdk.models.remote import (
     HubAddress,
@@ -54,6 +57,7 @@ CONFIGS = ("config.json", "preprocessor_config.json")
 _WEIGHTS = "model.safetensors"  # other formats of the Hub run code when they are loaded
 _EXPORT_TASKS = ("object-detection", "image-classification")
 _MAX_LISTING_BYTES = 16 << 20
+_MAX_UNZIPPED_BYTES = 256 << 20
 
 
 class _HubFile(msgspec.Struct):
@@ -92,6 +96,44 @@ def recall_import(identity: str, cache: Path) -> tuple[Path, SavedDraft] | None:
         if all((folder / name).is_file() for name in (saved.card, *saved.files)):
             return folder / saved.card, saved.draft
     return None
+
+
+def model_in(path: Path, cache: Path) -> Path:
+    """Returns the TensorFlow Lite model in the folder or ZIP file *path*, as Teachable Machine
+    delivers it. Any other path is returned unchanged. Raises ModelError."""
+    is_zip = path.suffix.lower() == ".zip" and os.path.isfile(path)
+    if not is_zip and not os.path.isdir(path):
+        return path
+
+    folder = _unzip(path, cache) if is_zip else path
+    models = sorted(folder.glob("[!.]*.tflite"))
+    # An Edge TPU file and its CPU counterpart are one model.
+    if len({model.name.replace(EDGE_TPU_SUFFIX, ".tflite") for model in models}) != 1:
+        problem = "a ZIP file; unpack it and" if is_zip else "a folder;"
+        raise ModelNotFound(
+            f"{path}: {problem} name the model file in it, or its card. In Teachable Machine, "
+            "export the model as TensorFlow Lite"
+        )
+    return models[0]
+
+
+def _unzip(path: Path, cache: Path) -> Path:
+    """Returns a folder in *cache* with the TensorFlow Lite files and labels of the ZIP file."""
+    try:
+        # The folder's name becomes that of a model called model.tflite.
+        folder = _folder(cache, fingerprint(path)) / (path.stem.strip(".") or "model")
+        with zipfile.ZipFile(path) as archive:
+            members = [n for n in archive.namelist() if n.endswith((".tflite", LABEL_FILE))]
+            targets = {folder / PurePosixPath(member).name: member for member in members}
+            size = sum(archive.getinfo(member).file_size for member in members)
+            if len(targets) < len(members) or size > _MAX_UNZIPPED_BYTES:
+                raise ModelInvalid(f"{path} holds too much; unpack it and name one model file")
+            for target, member in targets.items():
+                if not target.exists():
+                    write_atomically(target, archive.read(member))
+    except (OSError, EOFError, RuntimeError, zipfile.BadZipFile, zlib.error) as error:
+        raise ModelInvalid(f"{path} cannot be unpacked ({error}); download it again") from None
+    return folder
 
 
 def import_file(model: Path, cache: Path, identity: str = "") -> tuple[Path, Draft]:
@@ -257,7 +299,7 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
 
     model = folder / PurePosixPath(hub.file).name
     _download_model(url_of(str(hub)), model, progress)
-    for sidecar in exporter_sidecars(model.name):
+    for sidecar in (*exporter_sidecars(model.name), LABEL_FILE):
         if (sibling := str(PurePosixPath(hub.file).with_name(sidecar))) in files:
             _download(url_of(str(replace(hub, file=sibling))), folder / sidecar, progress)
     if model.stem.startswith("model"):

@@ -32,7 +32,8 @@ class OutputFormat:
 
     *assumption* lists the guesses that the user should check. *classes* is a detector's class
     count, or 0 if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such
-    models, if any.
+    models, if any. With *has_label_file*, the exporter writes ``labels.txt`` beside the model, and
+    *classes* counts a classifier's classes too, but only a detector's up to the highest one seen.
     """
 
     task: str
@@ -42,14 +43,15 @@ class OutputFormat:
     assumption: str = ""
     classes: int = 0
     pixels: Mapping[str, object] = field(default_factory=dict)
+    has_label_file: bool = False
 
 
 CORNER_COLUMNS = "x1 y1 x2 y2 score class"
 CENTRE_COLUMNS = "cx cy w h score class"
 RT_DETR_PIXELS = {"resize": "stretch", "scale": 255.0}
+YOLO_PIXELS = {"resize": "letterbox", "scale": 255.0}
+YOLOX_PIXELS = {"colour": "BGR", "resize": "letterbox", "align": "top-left"}
 
-_YOLO = {"resize": "letterbox", "scale": 255.0}
-_YOLOX = {"colour": "BGR", "resize": "letterbox", "align": "top-left"}
 _NANODET = {"colour": "BGR", "mean": (103.53, 116.28, 123.675), "scale": (57.375, 57.12, 58.395)}
 _RETINAFACE = {"colour": "BGR", "mean": (104.0, 117.0, 123.0)}
 
@@ -88,7 +90,7 @@ _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]
 
 _CONVINCING_ROWS = 10  # with fewer rows, centres and sizes can resemble ordered corners by chance
 _MAX_LOGIT = 60  # larger values are no class scores, but pixel coordinates of a face or a hand
-_MAX_GRID_CODE = 12  # larger box numbers are pixels, not encodings against a grid
+MAX_GRID_CODE = 12  # larger box numbers are pixels, not encodings against a grid
 _MAX_NEGATIVE_DISTANCE_SHARE = 0.02  # offsets from a cell are negative far more often
 _DISTANCE_BINS = (16, 17, 8, 1)  # the usual numbers of values that encode one side of a box
 _FACE_POINT_COLUMNS = 10
@@ -368,7 +370,7 @@ class OutputFormatDetector:
             sides = [stride for stride in maps for _ in range(2)]
             options = {"version": "v3", "anchors": sides, **options}
             return OutputFormat(
-                "detect", "yolo-anchors", options=options, classes=label_count, pixels=_YOLOX
+                "detect", "yolo-anchors", options=options, classes=label_count, pixels=YOLOX_PIXELS
             )
 
         has_exponents = bool(options) and (codes[:, 2:4].min() < 0 or codes[:, 2:4].max() > 1)
@@ -403,7 +405,7 @@ class OutputFormatDetector:
         options = {"box_coding": "distances", "offset": 0.5, **activation}
         options |= {"bins": bins} if bins > 1 else {}
         classes -= first_score_column
-        pixels = _NANODET if bins == 8 else _YOLO
+        pixels = _NANODET if bins == 8 else YOLO_PIXELS
         return OutputFormat("detect", "anchor-free", {}, options, classes=classes, pixels=pixels)
 
     def _nanodet_format(self) -> OutputFormat | None:
@@ -533,7 +535,7 @@ def _yolox_format(name: str, rows: NDArray[Any]) -> OutputFormat | None:
     outputs = {"predictions": name}
     classes = rows.shape[1] - 5
 
-    is_decoded = np.abs(rows[:, :4]).max(initial=0) > _MAX_GRID_CODE
+    is_decoded = np.abs(rows[:, :4]).max(initial=0) > MAX_GRID_CODE
     if not is_decoded:
         return OutputFormat("detect", "yolox", outputs, classes=classes)
     if name == "outputs":  # YOLOv6

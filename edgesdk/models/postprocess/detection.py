@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec import UNSET
 from numpy.typing import NDArray
 
 from edgesdk.core.boxes import BoxSelector, FrameMapping, ScoredBoxes, YoloLayout
@@ -67,7 +68,8 @@ class Detector:
         self._classes = classes
         self._anchors = load_anchors(card, kind, size) if isinstance(kind, SsdAnchors) else None
         self._required_roles = roles_of(kind)[0]
-        self._iou: float | None = getattr(kind, "iou", None)
+        iou = getattr(kind, "iou", UNSET)
+        self._iou: float | None = None if iou is UNSET else iou
         if abs(kind.class_offset) >= 2**31:
             raise CardError(f"{card.path}: decode.class_offset: {kind.class_offset} is too large")
         self._yolo = _yolo_layout(kind, size)
