@@ -1,26 +1,33 @@
-"""Reads BGR arrays from a FIFO that :func:`edgesdk.run` fills."""
+"""Reads BGR arrays, or the paths of video files, from a FIFO that :func:`edgesdk.run` fills."""
 
 from __future__ import annotations
 
+import json
 import os
 import select
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.frames import DecodedFrame
-from edgesdk.capture.source import Source
+from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame
+from edgesdk.capture.source import Kind, Source
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
 
-__all__ = ["HEADER", "PipeReader"]
+__all__ = ["HEADER", "JOURNAL_SUFFIX", "PipeReader"]
 
 HEADER = struct.Struct("<QII")
-"""Precedes each frame's pixels: its index, width and height. A width of 0 ends the stream."""
+"""Precedes each frame's pixels: its index, width and height. A width of 0 ends the stream. With a
+height of 0, the path of a video follows instead, and the width is its length in bytes."""
+JOURNAL_SUFFIX = ".played"
+"""Makes the FIFO's name that of a file with a line of JSON for each video that has ended: its
+number of frames, and its problem or null."""
 _POLL_MS = 500
 
 
@@ -37,6 +44,8 @@ class PipeReader:
         self.note: str | None = None
         self._source = source
         self._sleep = sleep
+        self._video_size: tuple[int, int] | None = None  # of the first video
+        self._video_end_ns = 0  # the media time at which the next video begins
         self._pipe = os.open(source.location, os.O_RDONLY | os.O_NONBLOCK)
         self._poll = select.poll()
         self._poll.register(self._pipe, select.POLLIN)
@@ -51,6 +60,11 @@ class PipeReader:
             if not width:
                 return
 
+            expected_index += 1
+            if not height:
+                yield from self._play(os.fsdecode(self._read(width).tobytes()))
+                continue
+
             source.refuse_bomb(width, height)
             rows = self._read(height * width * 3).reshape(height, width * 3)
             yield DecodedFrame(
@@ -62,7 +76,39 @@ class PipeReader:
                 colour_range=ColourRange.FULL,
                 frame_rate=source.fps,
             )
-            expected_index += 1
+
+    def _play(self, path: str) -> Iterator[DecodedFrame]:
+        """Yields a video's frames as the continuation of the last, and notes how it has ended."""
+        from edgesdk.capture.readers.ffmpeg import FFmpegReader
+
+        source = Source(kind=Kind.FILE, location=path, redacted=path)
+        frame_count = 0
+        offset_ns = 0
+        try:
+            with closing(FFmpegReader(source, qp=False)) as reader:
+                for frame in reader:
+                    if not frame_count:
+                        offset_ns = self._video_end_ns - (frame.media_ns or 0)
+                    frame_count += 1
+                    yield self._continued(frame, offset_ns)
+                self.damaged += reader.damaged
+                problem = f"{path}: {reader.note}" if reader.note else None
+        except CaptureError as error:
+            problem = str(error)
+
+        with open(self._source.location + JOURNAL_SUFFIX, "a", encoding="utf-8") as journal:
+            print(json.dumps([frame_count, problem]), file=journal)
+
+    def _continued(self, frame: DecodedFrame, offset_ns: int) -> DecodedFrame:
+        """Returns *frame* later by *offset_ns*, and at the first size, since tracks use pixels."""
+        media_ns = (frame.media_ns or 0) + offset_ns
+        self._video_end_ns = media_ns + round(SECOND / (frame.frame_rate or DEFAULT_FPS))
+
+        self._video_size = self._video_size or frame.size
+        scaled = frame
+        if frame.size != self._video_size and frame.resized is not None:
+            scaled = frame.resized(self._video_size)
+        return replace(scaled, media_ns=media_ns, frame_rate=frame.frame_rate, key=frame.key)
 
     def _read(self, size: int) -> NDArray[np.uint8]:
         data = np.empty(size, np.uint8)

@@ -1,4 +1,4 @@
-"""Feeds arrays and image files to a ``pipe:`` source."""
+"""Feeds arrays, image files and video files to a ``pipe:`` source."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import logging
 import os
 import select
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -16,8 +16,10 @@ from urllib.parse import quote
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.readers.pipe import HEADER
+from edgesdk.capture.readers.pipe import HEADER, JOURNAL_SUFFIX
 from edgesdk.errors import CaptureError, UsageError
+from edgesdk.node.loop.sources import is_video
+from edgesdk.node.loop.video_files import MIXED_SOURCE, PlayedVideos
 from edgesdk.support.images.files import read_image
 
 log = logging.getLogger(__name__)
@@ -34,18 +36,30 @@ class ImageFeeder:
     The pipe is short, so *images* is read only a few frames ahead of the analysis. An unreadable
     file is skipped with a warning. Any other error ends the stream.
 
+    With *check_video*, which returns a video's path, they may be videos instead. The first readable
+    item decides, because a generator must not be read in advance on the caller's thread.
+
     Attributes:
         uri: The source that reads the frames.
         error: What ended the stream early, or None.
         paths: The files of the frames that were written, by frame index. The consumer pops them.
         unreadable: The files that were skipped.
+        videos: The videos that were written.
     """
 
-    def __init__(self, images: Iterable[Any], pipe: Path, fps: float) -> None:
+    def __init__(
+        self,
+        images: Iterable[Any],
+        pipe: Path,
+        fps: float,
+        check_video: Callable[[Any], Path] | None = None,
+    ) -> None:
         self.uri = f"pipe:{quote(str(pipe))}?fps={fps:f}"
         self.error: BaseException | None = None
         self.paths: dict[int, Path] = {}
         self.unreadable: list[Path] = []
+        self.videos = PlayedVideos(Path(f"{pipe}{JOURNAL_SUFFIX}"), self.unreadable)
+        self._check_video = check_video
         self._images = images
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="images", daemon=True)
@@ -67,15 +81,12 @@ class ImageFeeder:
         count = 0
         try:
             for image in self._images:
-                frame = self._load(image, count)
-                if frame is not None:
-                    self._write(HEADER.pack(count, frame.shape[1], frame.shape[0]))
-                    self._write(frame.reshape(-1).data)
+                if self._send(image, count):
                     count += 1
                 if self._stopping.is_set():
                     break
             if not count:
-                problem = "has no readable image" if self.unreadable else "is empty"
+                problem = "has no readable image or video" if self.unreadable else "is empty"
                 raise CaptureError(f"the source {problem}; expected at least one frame")
         except BaseException as error:
             self.error = error
@@ -83,11 +94,32 @@ class ImageFeeder:
         self._stopping.wait()  # closing the pipe would discard what is unread
         os.close(self._pipe)
 
+    def _send(self, item: Any, index: int) -> bool:
+        """Writes an image, or a video's path. Returns False if *item* is skipped."""
+        videos = self.videos.paths
+        follows_images = index > len(videos)
+        if self._check_video is not None and is_video(item) and not follows_images:
+            videos.append(self._check_video(item))
+            name = os.fsencode(videos[-1].absolute())
+            self._write(HEADER.pack(index, len(name), 0) + name)
+            return True
+
+        frame = self._load(item, index)
+        if frame is None:
+            return False
+        if videos:
+            raise UsageError(MIXED_SOURCE.format(videos[0].name))
+        self._write(HEADER.pack(index, frame.shape[1], frame.shape[0]))
+        self._write(frame.reshape(-1).data)
+        return True
+
     def _load(self, image: Any, index: int) -> NDArray[np.uint8] | None:
         if not isinstance(image, str | os.PathLike):
             return as_bgr(image, f"frame {index}")
         path = Path(image)
         try:
+            if is_video(path):
+                raise CaptureError(f"{path} is a video among images, and needs a run of its own")
             frame = read_image(path, MAX_PIXELS)
         except CaptureError as error:
             log.warning("%s; it is skipped", error)

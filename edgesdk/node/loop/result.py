@@ -43,7 +43,7 @@ class RunResult:
             ``dropped``.
         reason: Why the frame failed or was dropped, or None.
         seconds: The capture time since the first frame of the loop.
-        path: The file of an image, or None.
+        path: The frame's file if the source is images or a list of videos, or None.
         models: The names of the models that analysed the frame, such as one of a list.
     """
 

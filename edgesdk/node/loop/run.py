@@ -9,7 +9,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Generator, Iterable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,6 +31,7 @@ from edgesdk.node.loop.result import RunResult
 from edgesdk.node.loop.sources import LoopSource, download_if_finite, resolve_source
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.node.loop.video import AnnotatedVideo, check_video_path
+from edgesdk.node.loop.video_files import FPS_OF_VIDEO, PlayedVideos, checked_video, videos_among
 from edgesdk.node.running import RunningNode, start_node
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.support.child import OwnerProcess
@@ -67,8 +68,8 @@ def run(
     Args:
         app: An application, or its address (``"people.py:people"``).
         source: A video file or URL; any camera URI; a webcam's number; an image, or a folder, glob
-            or list of images; or uint8 BGR arrays, as one array or an iterable. An iterable is read
-            on another thread, a few frames ahead.
+            or list of images, or of one camera's consecutive videos; or uint8 BGR arrays, as one
+            array or an iterable. An iterable is read on another thread, a few frames ahead.
         video: An ``.mp4`` file that receives every frame of the source with its results drawn in.
         every_frame: Also yield the frames that sampling or a gate skips.
         fps: The frame rate of images and arrays. By default it is that of the application's slowest
@@ -90,16 +91,26 @@ def run(
     application = sole_application(app, "run")
     frames = resolve_source(source)
     if fps is not None and isinstance(frames, str):
-        raise UsageError("run: fps is for images and arrays; for a video, use sample(fps=...)")
+        raise UsageError(FPS_OF_VIDEO)
+
+    video_path = None if video is None else Path(video)
+    check_video: Callable[[Any], Path] | None
+    check_video = partial(checked_video, output=video_path, has_fps=fps is not None)
+    videos = []
+    if isinstance(frames, list | tuple):  # their mistakes should not show only after hours
+        videos = [check_video(item) for item in videos_among(frames)]
+        check_video = check_video if videos else None
+
     if live:
-        _check_can_be_live(source, frames)
+        _check_can_be_live(videos[0] if videos else source, frames)
     if fps is None:
         fps = _DEFAULT_FPS if isinstance(frames, str) else _slowest_rate(application)
     fps = check.number("run", "fps", fps, low=0.01, high=1000)
-    video_path = None if video is None else Path(video)
     if video_path is not None:
         check_video_path(video_path, [frames] if isinstance(frames, str) else [])
-    return Run(_Loop(application, frames, video_path, every_frame, fps, progress, live))
+    return Run(
+        _Loop(application, frames, video_path, every_frame, fps, progress, live, check_video)
+    )
 
 
 def _check_can_be_live(source: LoopSource, frames: str | Iterable[Any]) -> None:
@@ -186,7 +197,7 @@ class Run:
 
     @property
     def unreadable(self) -> list[Path]:
-        """The image files that were skipped because they could not be decoded."""
+        """The image and video files that were skipped because they could not be decoded."""
         return [] if self._loop.feeder is None else self._loop.feeder.unreadable
 
     def summary(self) -> RunSummary:
@@ -221,6 +232,7 @@ class _Loop:
     fps: float
     shows_progress: bool
     is_live: bool | None
+    check_video: Callable[[Any], Path] | None
     node: RunningNode | None = None
     tap: FrameTap | None = None
     feeder: ImageFeeder | None = None
@@ -317,7 +329,7 @@ class _Loop:
         images = self.source
         if self.is_live is None and not isinstance(images, Sized):
             images = warn_if_camera(images, self.fps)
-        self.feeder = ImageFeeder(images, folder / "frames", self.fps)
+        self.feeder = ImageFeeder(images, folder / "frames", self.fps, self.check_video)
         resources.callback(self.feeder.close)
         return self.feeder.uri
 
@@ -362,10 +374,17 @@ class _Loop:
         while resources is self._resources and not self._has_video_failed:
             entry = tap.take(0 if has_ended else _POLL_S)
             total = image_count or feed.status.length
-            progress(name, feed.frames / total if total else None)
+            videos = self._played_videos()
+            if videos is None:
+                progress(name, feed.frames / total if total else None)
+            else:
+                progress("videos", videos.position_of(feed.frames) / total if total else None)
+
             if entry is not None:
                 _, result = entry
-                if self.feeder is not None:
+                if videos is not None:
+                    result.path = videos.paths[videos.position_of(result.index)]
+                elif self.feeder is not None:
                     result.path = self.feeder.paths.pop(result.index, None)
                 yield result
             elif has_ended:
@@ -377,6 +396,16 @@ class _Loop:
                 problem = (feed.status.reason or "").partition(NEXT_TRY)[0]
                 raise CaptureError(f"the source gave no frame: {problem}")
 
+    def _played_videos(self) -> PlayedVideos | None:
+        """Returns the current state of a source that is a list of videos."""
+        feeder = self.feeder
+        if feeder is None or not feeder.videos.paths:
+            return None
+        if isinstance(feeder.error, UsageError):  # before the annotated video overwrites a source
+            raise feeder.error
+        feeder.videos.update()
+        return feeder.videos
+
     def _check_end(self, node: RunningNode, feeder: ImageFeeder | LiveFeeder | None) -> None:
         """Raises the error that ended the source early, and logs lesser problems."""
         if node.node.close_errors:
@@ -386,5 +415,9 @@ class _Loop:
             raise CaptureError(status.reason)
         if feeder is not None and feeder.error is not None:
             raise feeder.error
+        if not status.frames and (videos := self._played_videos()):
+            raise CaptureError(
+                f"the source has no readable video; check that {videos.paths[0]} plays"
+            )
         if status.state is CameraState.ENDED and status.reason != "end of file":
             log.warning("%s", status.reason)

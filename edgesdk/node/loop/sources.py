@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import logging
 import os
 import re
 import shutil
@@ -14,10 +15,12 @@ from urllib.parse import quote, urlsplit
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.source import Kind, parse_source
+from edgesdk.capture.source import RAW_FORMATS, Kind, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.support.images.files import READABLE_SUFFIXES, UNSUPPORTED_SUFFIXES
+
+log = logging.getLogger(__name__)
 
 AnyPath: TypeAlias = "str | os.PathLike[str]"
 LoopSource: TypeAlias = "AnyPath | int | NDArray[Any] | Iterable[NDArray[Any] | AnyPath]"
@@ -25,10 +28,25 @@ LoopSource: TypeAlias = "AnyPath | int | NDArray[Any] | Iterable[NDArray[Any] | 
 _IMAGE_SUFFIXES = READABLE_SUFFIXES | UNSUPPORTED_SUFFIXES
 _ANIMATION_SUFFIXES = {".gif", ".apng"}  # a single such file is a video; in a folder, an image
 _VIDEO_SUFFIXES = {".avi", ".m4v", ".mkv", ".mov", ".mp4", ".webm"}
+_RECORDING_SUFFIXES = {
+    *_VIDEO_SUFFIXES,
+    *RAW_FORMATS,
+    *(".3gp", ".asf", ".dav", ".flv", ".hevc", ".m2ts", ".mjpeg", ".mjpg", ".mpeg", ".mpg"),
+    *(".mts", ".mxf", ".ogv", ".ps", ".ts", ".vob", ".wmv", ".y4m"),
+}
+
+
+def is_video(item: object) -> bool:
+    return isinstance(item, str | os.PathLike) and Path(item).suffix.lower() in _RECORDING_SUFFIXES
+
+
+def is_image(item: object) -> bool:
+    """Returns whether *item* is an image's path, or is no path and so must be an array."""
+    return not isinstance(item, str | os.PathLike) or Path(item).suffix.lower() in _IMAGE_SUFFIXES
 
 
 def resolve_source(source: LoopSource) -> str | Iterable[Any]:
-    """Returns a camera's URI, or the arrays and image paths to analyse.
+    """Returns a camera's URI, or the arrays and the paths of images or videos to analyse.
 
     Raises UsageError, and CaptureError for a source that does not exist.
     """
@@ -41,14 +59,14 @@ def resolve_source(source: LoopSource) -> str | Iterable[Any]:
     if not hasattr(source, "__iter__"):
         raise UsageError(
             f"the source is a {type(source).__name__}; expected a video, a URL, a folder or glob "
-            "of images, or BGR arrays"
+            "of images or videos, or BGR arrays"
         )
     return source
 
 
 def _resolve_text(text: str) -> str | list[Path]:
     if os.path.isdir(text):
-        return _images_among(text, [p for p in Path(text).iterdir() if not p.name.startswith(".")])
+        return _files_among(text, [p for p in Path(text).iterdir() if not p.name.startswith(".")])
     if os.path.isfile(text):
         if Path(text).suffix.lower() in _IMAGE_SUFFIXES - _ANIMATION_SUFFIXES:
             return [Path(text)]
@@ -56,18 +74,22 @@ def _resolve_text(text: str) -> str | list[Path]:
     source = parse_source(text)
     is_pattern = source.kind is Kind.FILE and re.search(r"[*?[]", source.location)
     if is_pattern and not os.path.exists(source.location):
-        return _images_among(text, map(Path, glob.glob(text, recursive=True)))
+        return _files_among(text, map(Path, glob.glob(text, recursive=True)))
     source.check()
     return at_full_speed(text)
 
 
-def _images_among(source: str, paths: Iterable[Path]) -> list[Path]:
-    images = [path for path in paths if path.suffix.lower() in _IMAGE_SUFFIXES and path.is_file()]
-    if not images:
-        raise CaptureError(
-            f"{source}: no images; expected files such as .jpg or .png. Pass videos one at a time"
-        )
-    return sorted(images, key=_natural_order)
+def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
+    """Returns the images among *paths* in natural order, or else the videos."""
+    files = sorted(filter(Path.is_file, paths), key=_natural_order)
+    images = list(filter(is_image, files))
+    videos = list(filter(is_video, files))
+    if not images and not videos:
+        raise CaptureError(f"{source}: no images or videos; expected files such as .jpg or .mp4")
+    if images and videos:
+        pattern = videos[0].with_stem("*")
+        log.warning("%s: only its images are read; for its videos, pass '%s'", source, pattern)
+    return images or videos
 
 
 def _natural_order(path: Path) -> list[Any]:

@@ -1,0 +1,83 @@
+"""Checks the video files of a run, and follows the worker's way through them."""
+
+from __future__ import annotations
+
+import bisect
+import json
+import logging
+import os
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.node.loop.sources import is_image, is_video
+from edgesdk.support.redaction import redact_url
+
+log = logging.getLogger(__name__)
+
+MIXED_SOURCE = "the source has both images and videos, such as {}; pass one kind, as in 'day/*.mp4'"
+FPS_OF_VIDEO = "run: fps is for images and arrays; for a video, use sample(fps=...)"
+
+
+def videos_among(items: Collection[Any]) -> list[Any]:
+    """Returns the videos in *items*; none if they are only strays among more images.
+
+    Raises UsageError for any other mixture.
+    """
+    videos = list(filter(is_video, items))
+    image_count = sum(map(is_image, items)) if videos else 0
+    if 0 < image_count <= len(videos):
+        raise UsageError(MIXED_SOURCE.format(Path(videos[0]).name))
+    return [] if image_count else videos
+
+
+def checked_video(item: Any, *, output: Path | None, has_fps: bool) -> Path:
+    """Returns the path of a listed video. Raises UsageError, and CaptureError if it is missing."""
+    name = os.path.expanduser(item)
+    if has_fps:
+        raise UsageError(FPS_OF_VIDEO)
+    if not os.path.isfile(name):
+        name = redact_url(name) if "://" in name else name
+        raise CaptureError(f"{name}: no such video file; list only local files that exist")
+    if output is not None and output.exists() and output.samefile(name):
+        raise UsageError(f"video {output}: this would overwrite the source; rename it")
+    return Path(name)
+
+
+class PlayedVideos:
+    """Reads the *journal* of a :class:`~edgesdk.capture.readers.pipe.PipeReader`.
+
+    Attributes:
+        paths: The files that were sent to the reader, in order.
+    """
+
+    def __init__(self, journal: Path, unreadable: list[Path]) -> None:
+        self.paths: list[Path] = []
+        self._journal = journal
+        self._unreadable = unreadable
+        self._read_bytes = 0
+        self._ends = [0]  # the number of frames before the first file, and after each finished one
+
+    def position_of(self, frame_index: int) -> int:
+        """Returns the position in :attr:`paths` of the file that has this frame."""
+        return bisect.bisect_right(self._ends, frame_index) - 1
+
+    def update(self) -> None:
+        """Notes the files that have ended since the last call, and logs their problems."""
+        lines: list[bytes] = []
+        # The journal exists from the end of the first file until the run is closed.
+        with suppress(FileNotFoundError), self._journal.open("rb") as file:
+            file.seek(self._read_bytes)
+            *lines, _unfinished = file.read().split(b"\n")
+
+        for line in lines:
+            self._read_bytes += len(line) + 1
+            frame_count, problem = json.loads(line)
+            if not frame_count:
+                log.warning("%s; it is skipped", problem)
+                self._unreadable.append(self.paths[len(self._ends) - 1])
+            elif problem:
+                log.warning("%s", problem)
+            self._ends.append(self._ends[-1] + frame_count)
