@@ -10,7 +10,7 @@ import edgesdk as edge
 from edgesdk.capture.demand import ring_slots
 from edgesdk.core import limits
 from edgesdk.errors import HistoryError, OutOfMemory, UsageError
-from edgesdk.history.events import result_columns
+from edgesdk.history.events import packed_results
 from edgesdk.history.sql import result_sql
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.sql.query import ResultTables
@@ -85,9 +85,9 @@ def test_a_lack_of_memory_is_not_taken_for_a_damaged_file(tmp_path, monkeypatch)
     def mock_read(database, file):
         raise duckdb.OutOfMemoryException
 
-    monkeypatch.setattr(result_columns, "read_metadata", mock_read)
+    monkeypatch.setattr(packed_results, "read_metadata", mock_read)
     with pytest.raises(OutOfMemory, match="try again later"):
-        result_columns.PackedResults(tmp_path / "gate.parquet")
+        packed_results.PackedResults(tmp_path / "gate.parquet")
 
 
 def test_a_clip_is_copied_but_not_encoded(tmp_path, monkeypatch):

@@ -7,8 +7,9 @@ deleted at any time. Its first two lines, a tag and a header, suffice to skip an
 from __future__ import annotations
 
 import os
+import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.logs import CounterLog, SlotCounts, counter_logs, in_slots, joined_logs
-from edgesdk.history.events.result_columns import PackedResults, columns_of, decode_lines
+from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
 from edgesdk.history.store.hour_folders import results_of
@@ -150,6 +151,29 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
     return _with_updated_header(cached)
 
 
+def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
+    """Returns the events of as many of *files* as a subprocess can read in about *seconds*; at
+    least of the first. DuckDB's memory then does not affect the node. Raises HistoryError."""
+    return ask_reader(f"{__name__}:_summarise_in_child", (list(files), seconds), list[CachedEvents])
+
+
+def _summarise_in_child(request: bytes) -> bytes:
+    batch, seconds = msgspec.json.decode(request, type=tuple[list[ResultFiles], float])
+    summaries: list[CachedEvents] = []
+    deadline_s = time.monotonic() + seconds
+
+    for files in batch:
+        if summaries and time.monotonic() > deadline_s:
+            break
+        try:
+            summaries.append(updated(files, read_cache(files)))
+        except FileNotFoundError:  # packed or deleted meanwhile
+            summaries.append(CachedEvents())
+        except OSError as error:
+            raise HistoryError(str(error)) from None
+    return msgspec.json.encode(summaries)
+
+
 def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
     header, summary, logs = cached
     with open(files.path(".jsonl"), "rb") as stream:
@@ -213,6 +237,8 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
     header = CacheHeader(files.packed)
     if not files.packed:
         return CachedEvents(header)
+
+    from edgesdk.history.events.packed_results import PackedResults  # only subprocesses need it
 
     try:
         packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]

@@ -31,10 +31,10 @@ from edgesdk.history.events.cache import (
     read_header,
     result_files,
     save_cache,
+    summarise_apart,
     updated,
 )
 from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
-from edgesdk.history.events.result_worker import summarise_apart
 from edgesdk.history.events.summary import (
     HIDDEN_US,
     Box,

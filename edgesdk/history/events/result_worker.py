@@ -1,27 +1,17 @@
-"""Reads results in a subprocess, where DuckDB's memory and long scans do not affect the node."""
+"""Updates the caches of events and counts ahead of the requests for them."""
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 
-from edgesdk.errors import EdgeError, HistoryError
+from edgesdk.errors import EdgeError
 from edgesdk.history.counts.logs import CounterLog, SlotCounts
-from edgesdk.history.events.cache import (
-    CachedEvents,
-    ResultFiles,
-    applies_to,
-    read_cache,
-    read_header,
-    result_files,
-    save_cache,
-    updated,
-)
-from edgesdk.history.events.result_columns import ask_reader
+from edgesdk.history.events import cache
+from edgesdk.history.events.cache import ResultFiles, read_cache, read_header, result_files
 from edgesdk.history.store.hour_files import COUNTS_FILE
 from edgesdk.history.store.line_types import line_types
 from edgesdk.support.child import Child
@@ -30,30 +20,16 @@ from edgesdk.support.child import Child
 _BEHIND_BYTES = 256 << 10
 
 
-class _Summarise(msgspec.Struct, tag=True):
-    files: list[ResultFiles]
-    seconds: float
-
-
-class _Refresh(msgspec.Struct, tag=True):
+class _Refresh(msgspec.Struct):
     folders: list[str]
     days: list[str]
     parent: int
 
 
-def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
-    """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
-    first. Raises HistoryError."""
-    summaries: list[CachedEvents] = ask_reader(
-        f"{__name__}:_summarise", _Summarise(list(files), seconds), list[CachedEvents]
-    )
-    return summaries
-
-
 def _is_behind(files: ResultFiles) -> bool:
     """Returns whether the cache of *files* is worth updating ahead of a request."""
     header = read_header(files)
-    if header is None or not applies_to(header, files):
+    if header is None or not cache.applies_to(header, files):
         return bool(files.packed) or files.lines > _BEHIND_BYTES
     return files.lines - header.read > _BEHIND_BYTES
 
@@ -62,7 +38,7 @@ def refresh_hour(folder: str) -> None:
     """Updates the caches in an hour's *folder*, in this process."""
     for files in filter(_is_behind, result_files(folder)):
         with suppress(EdgeError, OSError):  # a request for these events reports it
-            save_cache(files, updated(files, read_cache(files)))
+            cache.save_cache(files, cache.updated(files, read_cache(files)))
             if files.lines:
                 line_types(files.path(".jsonl"), remember=True)
 
@@ -72,7 +48,7 @@ class CacheRefresher:
 
     def __init__(self) -> None:
         self._process: Child | None = None
-        self._current: dict[str, int] = {}  # the modification times of folders that need nothing
+        self._settled_ns: dict[str, int] = {}  # the modification times of up-to-date folders
         self._uncounted: set[str] = set()  # tried already, so that a full disk starts no process
 
     def start(self, folders: Sequence[str], days: Sequence[str] = ()) -> None:
@@ -91,19 +67,23 @@ class CacheRefresher:
         self._uncounted = set(uncounted)
 
     def _hours_to_refresh(self, folders: Sequence[str]) -> list[str]:
-        previous = self._current
-        self._current = {}
+        """Returns the first of *folders* that is behind, and the later ones that may be."""
+        settled_ns: dict[str, int] = {}
         for index, folder in enumerate(folders):
             with suppress(OSError):
-                changed_ns = os.stat(folder).st_mtime_ns
-                changed_files = [] if previous.get(folder) == changed_ns else result_files(folder)
+                modified_ns = os.stat(folder).st_mtime_ns
+                is_unchanged = self._settled_ns.get(folder) == modified_ns
+                changed_files = [] if is_unchanged else result_files(folder)
                 if any(map(_is_behind, changed_files)):
-                    self._current = previous | self._current
-                    unchecked = [later for later in folders[index + 1 :] if later not in previous]
-                    return [folder, *unchecked]
-                # Appending leaves a folder's time as it is.
+                    self._settled_ns.update(settled_ns)
+                    later_hours = folders[index + 1 :]
+                    return [folder, *(hour for hour in later_hours if hour not in self._settled_ns)]
+
+                # Appending leaves a folder's time as it is, so only a packed hour is settled.
                 if not any(files.lines for files in changed_files):
-                    self._current[folder] = changed_ns
+                    settled_ns[folder] = modified_ns
+
+        self._settled_ns = settled_ns  # a complete pass forgets the folders that have expired
         return []
 
     def close(self) -> None:
@@ -112,34 +92,17 @@ class CacheRefresher:
             self._process.kill(wait_s=0.2)
 
 
-def _summarise(data: bytes) -> bytes:
-    request = msgspec.json.decode(data, type=_Summarise)
-    summaries: list[CachedEvents] = []
-    deadline_s = time.monotonic() + request.seconds
-
-    for files in request.files:
-        if summaries and time.monotonic() > deadline_s:
-            break
-        try:
-            summaries.append(updated(files, read_cache(files)))
-        except FileNotFoundError:  # packed or deleted meanwhile
-            summaries.append(CachedEvents())
-        except OSError as error:
-            raise HistoryError(str(error)) from None
-    return msgspec.json.encode(summaries)
-
-
 def _refresh(data: bytes) -> None:
     from edgesdk.history.counts.days import count_day, save_day
 
     def read_hour(files: ResultFiles) -> tuple[dict[str, SlotCounts], str]:
         header = read_header(files)
-        if header is None or header.read < files.lines or not applies_to(header, files):
-            header = updated(files, read_cache(files)).header
+        if header is None or header.read < files.lines or not cache.applies_to(header, files):
+            header = cache.updated(files, read_cache(files)).header
         return header.counts, header.error
 
     def read_logs(files: ResultFiles) -> Mapping[str, CounterLog]:
-        return updated(files, read_cache(files)).logs
+        return cache.updated(files, read_cache(files)).logs
 
     request = msgspec.json.decode(data, type=_Refresh)
     for folder in request.folders:

@@ -11,7 +11,8 @@ from typing import BinaryIO, NamedTuple
 
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.history.events.cache import result_files
-from edgesdk.history.events.result_columns import ResultLine, decode_lines, read_packed
+from edgesdk.history.events.packed_results import read_packed
+from edgesdk.history.events.result_columns import ResultLine, decode_lines
 from edgesdk.support.time_units import HOUR, SECOND
 
 HOLD_MS = 2000

@@ -9,7 +9,7 @@ import pytest
 
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.graph.operators import OPERATORS
-from edgesdk.history.events.result_columns import PackedResults
+from edgesdk.history.events.packed_results import PackedResults
 from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.sql import packing
 from edgesdk.history.sql.catalog import ResultCatalog, common_outputs
