@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import sqlite3
 import threading
-from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
@@ -32,8 +31,8 @@ from edgesdk.support.time_units import SECOND
 log = logging.getLogger(__name__)
 
 # The warm-up in which a gate learns the background, and a detector finds the standing objects.
-_LEAD_NS = 3 * SECOND
-_MIN_SPLIT_NS = 4 * _LEAD_NS
+_WARM_UP_NS = 3 * SECOND
+_MIN_SPLIT_NS = 4 * _WARM_UP_NS
 # A single file may exceed these limits.
 _MAX_SEGMENT_NS = 120 * SECOND
 _MAX_SEGMENT_BYTES = 64 << 20
@@ -41,18 +40,17 @@ _MAX_SEGMENT_FILES = 16
 _RETRY_SECONDS = 2.0
 _MAX_FAILURES = 3  # in a row, after which a peer is no longer asked
 _BUSY = "its live work left no capacity"
+_SEGMENT_ERRORS = EdgeError, msgspec.ValidationError, OSError, sqlite3.Error, IndexError
 
 SEGMENTS_PER_NODE = 2
 """One segment is transferred while the other is processed."""
 
 
-class Piece(NamedTuple):
-    """Describes a segment of a selection for one node. Rows from *lead* to *end* are requested;
-    those from *first* up to *lead* warm up gates.
-    """
+class _Segment(NamedTuple):
+    """The rows from *begin* up to *end* for one peer. Those from *warm_up* on prepare its gates."""
 
-    first: int
-    lead: int
+    warm_up: int
+    begin: int
     end: int
 
 
@@ -93,7 +91,7 @@ class Helpers:
         self._ask = ask
         self._local_progress = local_progress
         self._rows: NDArray[np.void] = np.memmap(selection, SELECTED_ROW, mode="r+")
-        self._unclaimed = _undecoded_files(self._rows)
+        self._unclaimed = _pending_files(self._rows)  # ranges of rows, in order
         self._lock = threading.Lock()
         self._stopping = threading.Event()
 
@@ -115,43 +113,38 @@ class Helpers:
     def _serve(self, node: Any) -> None:
         failures = 0
         while failures < _MAX_FAILURES and not self._stopping.is_set():
-            piece = self._next_piece(node)
-            if piece is None:
+            segment = self._claim_segment(node)
+            if segment is None:
                 return
 
-            done_row = piece.lead
+            done_row = segment.begin
             try:
-                answer = msgspec.convert(self._ask(node, self._request(piece)), FillAnswer)
+                answer = msgspec.convert(self._ask(node, self._request(segment)), FillAnswer)
                 if self._stopping.is_set():
                     return
                 self._store(answer)
-            except (
-                EdgeError,
-                msgspec.ValidationError,
-                OSError,
-                sqlite3.Error,
-                IndexError,
-            ) as error:
+            except _SEGMENT_ERRORS as error:
                 log.info("a peer cannot process recordings: %s", error)
                 failures += 1
                 problem = str(error)
             else:
                 failures = 0
-                done_row = self._mark_done(node, piece, answer)
+                done_row = self._mark_done(node, segment, answer)
                 problem = "" if answer.done else _BUSY
 
             with self._lock:
-                self._unclaimed += _undecoded_files(self._rows, done_row, piece.end)
+                self._unclaimed += _pending_files(self._rows, done_row, segment.end)
                 self._unclaimed.sort()
             if not self._stopping.is_set():
                 self.problems[node] = problem
             if problem:
                 self._stopping.wait(_RETRY_SECONDS)
 
-    def _mark_done(self, node: Any, piece: Piece, answer: FillAnswer) -> int:
-        """Spares the local reader the completed rows of *piece*, and returns where they end."""
-        done_row = min(piece.end, piece.lead + answer.done)
-        completed = piece.lead + np.setdiff1d(np.arange(done_row - piece.lead), answer.skipped)
+    def _mark_done(self, node: Any, segment: _Segment, answer: FillAnswer) -> int:
+        """Spares the local reader the completed rows of *segment*, and returns where they end."""
+        done_row = min(segment.end, segment.begin + answer.done)
+        offsets = np.setdiff1d(np.arange(done_row - segment.begin), answer.skipped)
+        completed = segment.begin + offsets
         with self._lock:
             ahead = completed[completed >= self._local_progress()]
             self.frames_by_node[node] += int(self._rows["decode"][ahead].sum())
@@ -170,37 +163,47 @@ class Helpers:
                 entries.append(KeptValue(self._folder.name, filled.utc_ns, *frame, key, content))
             values.write(entries)
 
-    def _next_piece(self, node: Any) -> Piece | None:
+    def _claim_segment(self, node: Any) -> _Segment | None:
         """Claims the last files that this node has not reached.
 
         Each segment costs a warm-up, so most are large. The first of *node* is small, so that a
         slow link still finishes it, and so are the last, so that all nodes finish together.
         """
         with self._lock:
-            del self._unclaimed[: bisect_left(self._unclaimed, (self._local_progress() + 1,))]
+            local_row = self._local_progress()
+            self._unclaimed = [(begin, end) for begin, end in self._unclaimed if begin > local_row]
             if not self._unclaimed:
                 return None
+
             node_count = len(self.frames_by_node) + 1
             fair_share = len(self._unclaimed) // (SEGMENTS_PER_NODE * node_count)
             file_count = min(fair_share, self._max_files[node])
             self._max_files[node] = _MAX_SEGMENT_FILES
 
-            begin, end = self._unclaimed.pop()
-            times_ns = self._rows["utc_ns"]
-            if not fair_share and times_ns[end - 1] - times_ns[begin] > _MIN_SPLIT_NS:
-                middle = (begin + end) // 2
-                self._unclaimed.append((begin, middle))
-                begin = middle
+            begin, end = self._claim_files(file_count) if file_count else self._claim_half_file()
+            return _with_warm_up(self._rows, begin, end)
 
-            size = self._file_size(begin)
-            for _ in range(file_count - 1):
-                file_begin, file_end = self._unclaimed[-1]
-                size += self._file_size(file_begin)
-                length_ns = times_ns[end - 1] - times_ns[file_begin]
-                if file_end != begin or size > _MAX_SEGMENT_BYTES or length_ns > _MAX_SEGMENT_NS:
-                    break
-                begin, _ = self._unclaimed.pop()
-            return _piece(self._rows, begin, end)
+    def _claim_files(self, max_count: int) -> tuple[int, int]:
+        """Claims the last file, and as many adjacent ones as fit into a segment."""
+        begin, end = self._unclaimed.pop()
+        size = self._file_size(begin)
+        for _ in range(max_count - 1):
+            file_begin, file_end = self._unclaimed[-1]
+            size += self._file_size(file_begin)
+            length_ns = self._rows["utc_ns"][end - 1] - self._rows["utc_ns"][file_begin]
+            if file_end != begin or size > _MAX_SEGMENT_BYTES or length_ns > _MAX_SEGMENT_NS:
+                break
+            begin, _ = self._unclaimed.pop()
+        return begin, end
+
+    def _claim_half_file(self) -> tuple[int, int]:
+        """Claims the second half of the last file, or all of a short one."""
+        begin, end = self._unclaimed.pop()
+        if self._rows["utc_ns"][end - 1] - self._rows["utc_ns"][begin] <= _MIN_SPLIT_NS:
+            return begin, end
+        middle = (begin + end) // 2
+        self._unclaimed.append((begin, middle))
+        return middle, end
 
     def _video(self, row: np.void) -> Path:
         return self._folder / str(row["hour"].decode()) / video_name(int(row["file_ms"]))
@@ -211,17 +214,17 @@ class Helpers:
         except OSError:  # it has expired
             return 0
 
-    def _request(self, piece: Piece) -> Any:
-        rows = np.array(self._rows[piece.first : piece.end])
+    def _request(self, segment: _Segment) -> Any:
+        rows = np.array(self._rows[segment.warm_up : segment.end])
         rows["decode"] = True
-        lead = piece.lead - piece.first
+        lead = segment.begin - segment.warm_up
         stored = self._stored_values(rows)
         request = FillRequest(
             self._app, self._folder.name, self._operators, rows.tobytes(), lead, {}, stored=stored
         )
 
         body = msgspec.to_builtins(request, builtin_types=(bytes,))
-        for begin, _ in _undecoded_files(rows):
+        for begin, _ in _pending_files(rows):
             row = rows[begin]
             video = self._video(row)
             name = f"{row['hour'].decode()}/{row['file_ms']}"
@@ -230,10 +233,9 @@ class Helpers:
 
     def _stored_values(self, rows: NDArray[np.void]) -> list[FilledValue]:
         stored = []
+        frames = rows[["incarnation", "sequence", "utc_ns"]].tolist()
         with closing(self._open_values()) as reader:
-            for incarnation, sequence, utc_ns in rows[
-                ["incarnation", "sequence", "utc_ns"]
-            ].tolist():
+            for incarnation, sequence, utc_ns in frames:
                 for operator in self._operators:
                     place = (incarnation, sequence), utc_ns
                     key = reader.key_of(operator, *place)
@@ -243,7 +245,7 @@ class Helpers:
         return stored
 
 
-def _undecoded_files(
+def _pending_files(
     rows: NDArray[np.void], begin: int = 0, end: int | None = None
 ) -> list[tuple[int, int]]:
     """Returns the range of rows of each file, from *begin* to *end*, that needs decoding."""
@@ -253,10 +255,10 @@ def _undecoded_files(
     return [(first, stop) for first, stop in ranges if rows["decode"][first:stop].any()]
 
 
-def _piece(rows: NDArray[np.void], begin: int, end: int) -> Piece:
+def _with_warm_up(rows: NDArray[np.void], begin: int, end: int) -> _Segment:
     """Returns the segment of *rows* from *begin* to *end*, with the warm-up for gates."""
     times_ns = rows["utc_ns"]
     first = begin
-    while first and 0 <= times_ns[begin] - times_ns[first - 1] <= _LEAD_NS:
+    while first and 0 <= times_ns[begin] - times_ns[first - 1] <= _WARM_UP_NS:
         first -= 1
-    return Piece(first, begin, end)
+    return _Segment(first, begin, end)
