@@ -21,7 +21,19 @@ _MAX_REMEMBERED = 10_000
 
 TrackKey = tuple[Hashable, int]
 """A tracker, and one of its ids."""
-_Candidate = tuple[Hashable, int, dict[str, Any]]
+
+
+class _Crossing(NamedTuple):
+    """Identifies a crossing. The line's *totals* tell it from the same track's next one."""
+
+    line: str
+    operator_key: Hashable
+    totals: tuple[int, int]
+    direction: str
+
+
+_Candidate = tuple[_Crossing | str | None, int, dict[str, Any]]
+"""An event's place (a crossing, a zone's name, or None for the view), track id and attributes."""
 
 
 class ObjectEvent(NamedTuple):
@@ -91,18 +103,18 @@ class ObjectEvents:
             for place, track, details in candidates + _of_riders(candidates, tracks, context):
                 # What a pan or a restart brings into view has not arrived.
                 was_there = origin.view_moves or are_known or track in context.resting_ids
-                is_crossing = details["event_type"] == "crossed"
-                is_suspended = was_there and not is_crossing
-                if self._is_new((tracker, place, track)) and not is_suspended:
+                is_suspended = was_there and not isinstance(place, _Crossing)
+                key = tracker, place, track
+                if key not in self._reported and not is_suspended:
                     events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
+                self._remember(key)
         return events
 
-    def _is_new(self, key: Hashable) -> bool:
-        is_new = self._reported.pop(key, True) is True
+    def _remember(self, key: Hashable) -> None:
+        self._reported.pop(key, None)  # so that it moves to the end
         self._reported[key] = None
         if len(self._reported) > _MAX_REMEMBERED:
             del self._reported[next(iter(self._reported))]
-        return is_new
 
 
 def _candidates(
@@ -112,13 +124,8 @@ def _candidates(
     outputs: Mapping[str, Any],
     tracks: Iterable[int],
 ) -> list[_Candidate]:
-    """Returns the events that one output shows, whether or not they have been reported.
-
-    Each is a key of where it happens, the track id, and the event's attributes.
-    """
-    candidates: list[_Candidate] = []
-    for track in tracks:
-        candidates.append((None, track, {"event_type": "appeared"}))
+    """Returns the events that one output shows, whether or not they have been reported."""
+    candidates: list[_Candidate] = [(None, track, {"event_type": "appeared"}) for track in tracks]
 
     if operator.is_zone:
         classes = {entry["track_id"]: entry["label"] for entry in value.fields.get("entries", ())}
@@ -128,16 +135,11 @@ def _candidates(
                 details["class"] = classes[track]
             candidates.append((output, track, details))
     elif operator.counts == "line":
-        totals = (output, operator.key, value.fields["in"], value.fields["out"])
+        totals = value.fields["in"], value.fields["out"]
         for crossing in outputs[output].fields["crossings"]:
-            direction = crossing["direction"]
-            details = {
-                "event_type": "crossed",
-                "class": crossing["label"],
-                "line": output,
-                "direction": direction,
-            }
-            candidates.append(((*totals, direction), crossing["track_id"], details))
+            place = _Crossing(output, operator.key, totals, crossing["direction"])
+            details = {"event_type": "crossed", "line": output, "direction": place.direction}
+            candidates.append((place, crossing["track_id"], details | {"class": crossing["label"]}))
     return candidates
 
 
