@@ -11,6 +11,7 @@ from edgesdk.errors import HistoryError, UsageError, WireError
 from edgesdk.history.retention.deletion import Erasure, folders_of, forget_span, log_erasure
 from edgesdk.history.sql.query import ask
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.verbs import read_body
 
 
 class QueryRequest(msgspec.Struct, frozen=True):
@@ -37,7 +38,7 @@ def answer_query(root: str | None, body: Any) -> Any:
     """Returns ``columns`` and ``rows`` for a QueryRequest about the history in *root*. Raises
     UsageError, also where nothing is stored, and WireError.
     """
-    request = _read(body, QueryRequest)
+    request = read_body(body, QueryRequest, WireError, "malformed request")
     if root is None:
         raise UsageError("this node keeps no results")
 
@@ -62,7 +63,7 @@ def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
     """Executes a ForgetRequest, or in a *dry_run* only counts. Raises WireError, HistoryError and
     UsageError.
     """
-    request = _read(body, ForgetRequest)
+    request = read_body(body, ForgetRequest, WireError, "malformed request")
     erasure = Erasure()
     if root is not None:
         archive = Archive(Path(root))
@@ -75,10 +76,3 @@ def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
         if erasure and not dry_run:
             log_erasure(request.camera, erasure)
     return msgspec.to_builtins(erasure) if request.details else [erasure.frames, erasure.results]
-
-
-def _read(body: Any, kind: type[Any]) -> Any:
-    try:
-        return msgspec.convert(body, kind)
-    except msgspec.ValidationError as error:
-        raise WireError(f"malformed request: {error}") from None

@@ -27,6 +27,7 @@ from edgesdk.history.replay.segment_pipeline import process_segment
 from edgesdk.history.replay.segment_uploads import SegmentUpload, SegmentUploads
 from edgesdk.runtime import Node
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.support.verbs import read_body
 
 # No segment is started while live work uses more than this fraction of the devices.
 _MAX_UTILISATION = 0.7
@@ -54,10 +55,7 @@ class FillServer:
 
         Returns a FillAnswer to a FillRequest, both of msgpack's types. Raises EdgeError.
         """
-        try:
-            request = msgspec.convert(body, FillRequest)
-        except msgspec.ValidationError as error:
-            raise WireError(f"malformed request: {error}") from None
+        request = read_body(body, FillRequest, WireError, "malformed request")
         answer = self._answer(request, SegmentUpload(), wait_s=0)
         return msgspec.to_builtins(answer, builtin_types=(bytes,))
 
