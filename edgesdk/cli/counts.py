@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
 
+_VERB = "history.counts"
 _NODE_TIMEOUT_S = 30.0
 
 
@@ -134,19 +135,14 @@ def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None
     report_periods(converted(query, CountQuery), time.time())
 
     note = read_note(settings) if settings.history is None else None
-    if settings.cluster is not None:
-        bundle = settings.cluster.bundle
-        listen = settings.cluster.listen
-    elif note is not None and note.bundle:
-        bundle = note.bundle
-        listen = note.listen
-    else:
+    cluster = settings.cluster or (note if note is not None and note.bundle else None)
+    if cluster is None:
         return None
 
     from edgesdk.cluster.administration import ask_own_node
 
     def ask() -> Any:
-        reply = ask_own_node(bundle, listen, "history.counts", query, _NODE_TIMEOUT_S)
+        reply = ask_own_node(cluster.bundle, cluster.listen, _VERB, query, _NODE_TIMEOUT_S)
         return converted(reply, CountReport)
 
     try:
@@ -161,7 +157,7 @@ def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -
     from edgesdk.history.web_view import HistoryPage
 
     page = HistoryPage(history_root(settings, folder), lambda: None, config=settings)
-    return _when_complete(lambda: page.call("counts", query))
+    return _when_complete(lambda: page.counts(query))
 
 
 def _when_complete(ask: Callable[[], CountReport]) -> CountReport:

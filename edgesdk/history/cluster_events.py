@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from edgesdk.history.events.index import EventRow
-    from edgesdk.history.operations import NodeEvents
+    from edgesdk.history.view_requests import NodeEvents
 
 # The longest pause in a track whose camera is handed over, with the difference between two clocks.
 _HANDOVER_US = 3_000_000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import cv2
@@ -73,7 +73,7 @@ class FrameDetails:
         _, jpeg = cv2.imencode(".jpg", _crop_around(pixels, box))
         return jpeg.tobytes()
 
-    def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+    def frame_outputs(self, camera: str, utc_ns: int) -> dict[str, Any] | None:
         """Returns the operators' outputs for the nearest processed frame, and its annotations.
 
         ``note`` says why stored outputs cannot be read. Returns None without recordings.

@@ -5,16 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal
-
-import msgspec
+from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
 from edgesdk.history.corrections.marks import group_id_of_event, unmark
-from edgesdk.history.corrections.report import CorrectionReport, read_report
+from edgesdk.history.corrections.report import CameraLearning, read_report
 from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_suspects
 from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
-from edgesdk.history.operation_body import BoundedName, converted
+from edgesdk.history.operation_body import LearningAction
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import read_heads
@@ -29,53 +27,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-
-class LearningAction(msgspec.Struct, frozen=True):
-    """Learns from the marks of *camera*, confirms the result, or undoes the update in use.
-
-    ``unmark`` takes back the suspect whose id is *mark*, and learns again.
-    """
-
-    camera: BoundedName
-    action: Literal["learn", "confirm", "undo", "unmark"]
-    mark: BoundedName = ""
-
-
-class CameraLearning(msgspec.Struct, kw_only=True):
-    """Describes the marks of a camera on one node, and what was learnt from them.
-
-    classes: those of its detectors.
-    marks: the events and single boxes that are marked as wrong or missing.
-    step, share: the progress of learning; the step is empty unless it is under way.
-    error: why the node's latest attempt failed.
-    outcome, report: the latest result, which may be that of ``edgesdk models adapt``.
-    updates: those in use, named as in provenance.
-    """
-
-    camera: BoundedName
-    title: BoundedName = ""
-    classes: list[str] = []
-    marks: int = 0
-    step: str = ""
-    share: float | None = None
-    error: str = ""
-    outcome: str = ""
-    report: CorrectionReport | None = None
-    updates: list[str] = []
-
-
-CHANGES: dict[str, type] = {"annotate": Verdict, "mark": EventMark, "learn": LearningAction}
-"""The body of each operation that changes something."""
-
 _marking_lock = threading.Lock()  # the UI and the peers are served by different instances
 
 
 class MarkOperations:
     """Runs the operations on the marks in *archive*. Only a running *node* learns. Thread-safe.
-
-    A *caller* may change only the cameras whose frames it may see. Methods raise EdgeError and
-    OSError.
-    """
+    Methods raise EdgeError and OSError."""
 
     def __init__(
         self,
@@ -93,24 +50,11 @@ class MarkOperations:
         history = None if node is None else node.inference.history
         self._process: LearningProcess | None = getattr(history, "learning", None)
 
-    def change(self, operation: str, body: Any, caller: str | None) -> MarkedTrack | None:
-        """Runs one of the :data:`CHANGES`."""
-        request = converted(body, CHANGES[operation])
-        if request.camera not in self._archive.cameras():
-            raise UsageError(f"no such frame is recorded: {request.camera[:80]!r} has no history")
-        if refusal := self._access.refusal(request.camera, caller):
-            raise UsageError(refusal)
-        self._archive.check_version([request.camera])
+    def begin_change(self, body: Verdict | EventMark | LearningAction, caller: str | None) -> None:
+        """Refuses to change a newer store, and logs who asks from elsewhere."""
+        self._archive.check_version([body.camera])
         if caller is not None:
-            log.info("%s requests %r", f"node {caller}" if caller else "an administrator", request)
-
-        if isinstance(request, EventMark):
-            return self._mark(request)
-        if isinstance(request, Verdict):
-            self._annotate(request)
-        else:
-            self._act(request)
-        return None
+            log.info("%s requests %r", f"node {caller}" if caller else "an administrator", body)
 
     def status(self, caller: str | None) -> list[CameraLearning]:
         """Describes each camera that *caller* may change."""
@@ -152,7 +96,7 @@ class MarkOperations:
                 detectors |= dict.fromkeys(operator.model.classes, operator.name)
         return detectors
 
-    def _mark(self, mark: EventMark) -> MarkedTrack:
+    def mark(self, mark: EventMark) -> MarkedTrack:
         detectors = self._detector_by_class(mark.camera)
         if mark.correct_label and detectors and mark.correct_label not in detectors:
             raise UsageError(
@@ -167,7 +111,7 @@ class MarkOperations:
                 withdraw_suspects(state, mark.camera, [group_id_of_event(marked.event)])
         return marked
 
-    def _annotate(self, verdict: Verdict) -> None:
+    def annotate(self, verdict: Verdict) -> None:
         if not len(self._archive.frame_rows(verdict.camera, verdict.utc_ns, verdict.utc_ns + 1)):
             raise UsageError("no such frame is recorded")
         try:
@@ -175,7 +119,7 @@ class MarkOperations:
         except OSError as error:
             raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
 
-    def _act(self, request: LearningAction) -> None:
+    def act(self, request: LearningAction) -> None:
         camera = request.camera
         if self._node is None or self._process is None or not self._access.is_configured(camera):
             raise UsageError(f"{camera} is not a camera of this node now; use edgesdk models adapt")

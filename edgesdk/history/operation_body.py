@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from edgesdk.errors import UsageError
 from edgesdk.history.events.summary import Box
@@ -12,10 +13,11 @@ from edgesdk.history.events.summary import Box
 BoundedName = Annotated[str, msgspec.Meta(max_length=1000)]
 _Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 42)]
 _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+_MissingPeriods = list[dict[str, Any]] | UnsetType  # set only for a shared camera
 
 
 class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the arguments of all operations but ``events``. *at* is a time or a period's start."""
+    """Holds the arguments of a request for a timeline or frames. A period begins at *at*."""
 
     camera: BoundedName = ""
     at: _Time = 0.0
@@ -43,22 +45,58 @@ def _to_ns(milliseconds: float) -> int:
     return round(milliseconds * 1000) * 1000
 
 
+class LearningAction(msgspec.Struct, frozen=True):
+    """Learns from the marks of *camera*, confirms the result, or undoes the update in use.
+
+    ``unmark`` takes back the suspect whose id is *mark*, and learns again.
+    """
+
+    camera: BoundedName
+    action: Literal["learn", "confirm", "undo", "unmark"]
+    mark: BoundedName = ""
+
+
+class TimelineRow(msgspec.Struct):
+    """Holds a camera's recorded periods, and the step, count and time of its peaks in *found*."""
+
+    title: str = ""
+    video: list[tuple[int, int]] = []
+    found: list[tuple[int, int, int]] = []
+    refusal: str = ""
+    missing: _MissingPeriods = UNSET
+
+
+class NodeTimeline(msgspec.Struct):
+    """Holds what one node has recorded and detected, by camera."""
+
+    step_ms: float = 1.0
+    cameras: dict[str, TimelineRow] = {}
+    note: str = ""
+    complete: bool = True
+
+
+class PreparedClip(msgspec.Struct):
+    """Describes a clip that a node holds; see :class:`~edgesdk.history.video.clips.ClipFacts`."""
+
+    id: str
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    marks: Annotated[list[tuple[float, float]], msgspec.Meta(min_length=1)]
+    end_ms: float
+    seconds: float
+    codec: str
+    reencoded: str
+    gaps: int
+    damaged: int
+    start_ms: float | UnsetType = UNSET  # only a playback has these two
+    next_ms: float | UnsetType = UNSET
+    missing: _MissingPeriods = UNSET
+
+
 class ClipChunk(msgspec.Struct):
     """The reply to ``read``: the *size* of the whole clip in bytes, and a part of its *data*."""
 
-    size: int
+    size: Annotated[int, msgspec.Meta(gt=0, le=1 << 30)]
     data: bytes
-
-
-def checked_body(body: Any, kind: type | None = None) -> Any:
-    """Returns the arguments of an operation, fit to be sent to a peer. *kind* is their struct, by
-    default OperationBody. Raises UsageError."""
-    arguments = msgspec.to_builtins(converted(body, kind or OperationBody))
-    try:
-        msgspec.msgpack.encode(arguments)
-    except OverflowError:
-        raise UsageError("invalid request: a number has more than 64 bits") from None
-    return arguments
 
 
 def converted(data: Any, kind: Any) -> Any:

@@ -1,34 +1,28 @@
-"""The requests of the web UI about one node's history, from that node or from a peer."""
+"""Answers the requests in :mod:`~edgesdk.history.view_requests` from one node's history."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
-from edgesdk.history.counts.node_counts import CountReader, CountRequest
+from edgesdk.history import view_requests as requests
+from edgesdk.history.counts.node_counts import CountReader
 from edgesdk.history.counts.repeated_events import repeated_crossings
-from edgesdk.history.events.index import (
-    MAX_EVENTS,
-    EventIndex,
-    EventQuery,
-    EventRow,
-    Position,
-    bounded_names,
-)
+from edgesdk.history.events.index import EventIndex, EventQuery, EventRow, bounded_names
 from edgesdk.history.events.marks import show_marks
 from edgesdk.history.events.summary import PEAK_US, highest
 from edgesdk.history.frame_details import FrameDetails
-from edgesdk.history.mark_operations import CHANGES, MarkOperations
-from edgesdk.history.operation_body import BoundedName, OperationBody, converted
+from edgesdk.history.mark_operations import MarkOperations
+from edgesdk.history.operation_body import NodeTimeline, OperationBody, PreparedClip, TimelineRow
 from edgesdk.history.store.archive import Archive
-from edgesdk.support.snapshot import OwnerPeriod
-from edgesdk.support.time_units import HOUR, MICROSECOND, SECOND
+from edgesdk.history.view_requests import NodeEvents
+from edgesdk.support.node_requests import UNKNOWN_VERB
+from edgesdk.support.time_units import HOUR, MICROSECOND, MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
@@ -40,28 +34,7 @@ _TIMELINE_STEPS = 240
 _COUNTING_S = 2.0  # a request that takes longer returns what it has
 _MAX_NOTES = 5
 _OVERLAY_NS = 120 * SECOND
-
-
-class NodeEvents(msgspec.Struct):
-    """Holds one node's page of events; see :class:`~edgesdk.history.events.index.FoundEvents`.
-
-    *cameras* maps the names of those with stored data to their titles. It is None if the node has
-    no history. *zones* is None in the replies of releases that ignore the filter by zone.
-    *shared* names the cameras that have ``nodes``, and *duplicates* the periods in which the node
-    ran one at the same time as a node that kept it, if either has release 0.5. Later releases have
-    a *source*, and name the other sources that have the *repeated* crossings, by event id.
-    """
-
-    events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
-    next: Position | None = None
-    labels: list[BoundedName] = []
-    notes: list[str] = []
-    cameras: dict[BoundedName, BoundedName] | None = None
-    zones: list[BoundedName] | None = None
-    shared: list[BoundedName] = []
-    duplicates: list[OwnerPeriod] = []
-    source: BoundedName | None = None
-    repeated: dict[str, list[BoundedName]] = {}
+_EventsByHour = dict[tuple[str, int], list[EventRow]]  # by camera and hour
 
 
 class HistoryOperations:
@@ -83,58 +56,64 @@ class HistoryOperations:
         self._store: ClipStore | None = None
         self._lock = threading.Lock()
 
-    def run(self, operation: str, body: Any, caller: str | None = None) -> Any:
-        """Returns the result as plain data or structs. Raises UsageError and HistoryError.
+    def run(self, operation: str, body: object, caller: str | None = None) -> Any:
+        """Answers the request named *operation*. Raises UsageError and HistoryError.
 
-        *caller* is the name of the requesting peer, empty for an administrator's certificate, and
-        None for this node's own UI.
+        *body* is validated, unless it is the request's struct already. *caller* is the name of the
+        requesting peer, empty for an administrator's certificate, and None for this node's own UI.
         """
         try:
             self._archive.check_version()
-            if operation == "events":
-                return self._events(converted(body, EventQuery), caller)
-            if operation == "counts":
-                return self._counts.read(converted(body, CountRequest), caller, _COUNTING_S)
-            if operation == "learning":
-                return self._marks.status(caller)
-            if operation in CHANGES:
-                return self._marks.change(operation, body, caller)
+            request = requests.BY_NAME.get(operation)
+            if request is None:
+                raise UsageError(f"the operation {operation[:80]!r} {UNKNOWN_VERB}")
 
-            request = converted(body, OperationBody)
-            if operation == "timeline":
-                return self._timeline(request.at_ns, request.until_ns, caller)
-
-            camera_operation = self._camera_operation(operation, request)
-            if camera_operation is None:
-                raise UsageError(f"the operation {operation[:80]!r} is unknown to this version")
-            if request.camera not in self._archive.cameras():
+            arguments = request.read_body(body)
+            if request not in requests.SUMMARIES and not self._has_frames(arguments.camera, caller):
+                if request in requests.CHANGES:
+                    camera = arguments.camera[:80]
+                    raise UsageError(f"no such frame is recorded: {camera!r} has no history")
                 return None
-            if refusal := self._access.refusal(request.camera, caller):
-                raise UsageError(refusal)
-            return camera_operation()
+
+            if request in requests.CHANGES:
+                self._marks.begin_change(arguments, caller)
+            return self._handlers(caller)[request](arguments)
         except CaptureError:  # the file is damaged, or has just expired
             return None
         except OSError as error:
             raise HistoryError(f"{error.filename}: {error.strerror}") from None
 
-    def _camera_operation(self, name: str, body: OperationBody) -> Callable[[], Any] | None:
-        """Returns the operation *name* on one camera, whose frames need permission."""
+    def _handlers(self, caller: str | None) -> dict[object, Callable[[Any], Any]]:
         frames = self._frames
-        camera = body.camera
-        operations: dict[str, Callable[[], Any]] = {
-            "image": lambda: frames.image(camera, body.at_ns),
-            "thumbnail": lambda: frames.thumbnail(camera, body.at_ns, body.box),
-            "moment": lambda: frames.frame_outputs(camera, body.at_ns),
-            "why": lambda: frames.trace(camera, body.at_ns, body.place),
-            "locate": lambda: self._locate(body),
-            "overlay": lambda: self._overlay(body),
-            "playback": lambda: self._clips.playback(
-                camera, body.at_ns, body.codecs, seek=body.seek
+        bindings = [
+            requests.EVENTS.bind(lambda query: self._events(query, caller)),
+            requests.COUNTS.bind(lambda body: self._counts.read(body, caller, _COUNTING_S)),
+            requests.LEARNING.bind(lambda _: self._marks.status(caller)),
+            requests.TIMELINE.bind(lambda body: self._timeline(body.at_ns, body.until_ns, caller)),
+            requests.IMAGE.bind(lambda body: frames.image(body.camera, body.at_ns)),
+            requests.THUMBNAIL.bind(
+                lambda body: frames.thumbnail(body.camera, body.at_ns, body.box)
             ),
-            "export": lambda: self._export(body),
-            "read": lambda: self._clips.read(camera, body.clip, body.offset, body.length),
-        }
-        return operations.get(name)
+            requests.MOMENT.bind(lambda body: frames.frame_outputs(body.camera, body.at_ns)),
+            requests.WHY.bind(lambda body: frames.trace(body.camera, body.at_ns, body.place)),
+            requests.LOCATE.bind(self._locate),
+            requests.OVERLAY.bind(self._overlay),
+            requests.PLAYBACK.bind(lambda body: self._clips.playback(body)),
+            requests.EXPORT.bind(self._export),
+            requests.READ.bind(lambda body: self._clips.read(body)),
+            requests.ANNOTATE.bind(self._marks.annotate),
+            requests.MARK.bind(self._marks.mark),
+            requests.LEARN.bind(self._marks.act),
+        ]
+        return dict(bindings)
+
+    def _has_frames(self, camera: str, caller: str | None) -> bool:
+        """Returns whether *camera* has a history. Raises UsageError if *caller* may not see it."""
+        if camera not in self._archive.cameras():
+            return False
+        if refusal := self._access.refusal(camera, caller):
+            raise UsageError(refusal)
+        return True
 
     @property
     def _clips(self) -> ClipStore:
@@ -149,15 +128,17 @@ class HistoryOperations:
         cameras = [name for name in titles if query.camera in ("", name)]
         page = self._index.search(query, cameras, self._access.node)
 
-        events_by_hour: dict[tuple[str, int], list[EventRow]] = {}
         for event in page.events:
             event.title = titles[event.camera]
-            hour = event.best_us * MICROSECOND // HOUR
-            events_by_hour.setdefault((event.camera, hour), []).append(event)
-        for (camera, _), events in events_by_hour.items():
+        for (camera, _), events in _by_hour(page.events, lambda event: event.best_us).items():
             self._mark_recorded(camera, events, caller)
         with suppress(OSError):  # unreadable marks must not hide the events
             show_marks(self._archive, self._index, page.events)
+
+        repeated: dict[str, list[str]] = {}
+        for (camera, _), events in _by_hour(page.events, lambda event: event.start_us).items():
+            folder = self._archive.root / camera
+            repeated |= repeated_crossings(folder, self._access.owner, events, self._index)
 
         return NodeEvents(
             events=page.events,
@@ -169,20 +150,8 @@ class HistoryOperations:
             shared=self._access.shared_cameras(),
             duplicates=self._access.duplicate_periods(),
             source=self._access.owner,
-            repeated=self._repeated(page.events),
+            repeated=repeated,
         )
-
-    def _repeated(self, events: list[EventRow]) -> dict[str, list[str]]:
-        events_by_hour: dict[tuple[str, int], list[EventRow]] = {}
-        for event in events:
-            hour = event.start_us * MICROSECOND // HOUR
-            events_by_hour.setdefault((event.camera, hour), []).append(event)
-
-        repeated: dict[str, list[str]] = {}
-        for (camera, _), hour_events in events_by_hour.items():
-            folder = self._archive.root / camera
-            repeated |= repeated_crossings(folder, self._access.owner, hour_events, self._index)
-        return repeated
 
     def _mark_recorded(self, camera: str, events: list[EventRow], caller: str | None) -> None:
         """Sets ``video`` of those *events* that have a recorded frame within a second."""
@@ -196,57 +165,51 @@ class HistoryOperations:
             for index in np.flatnonzero(first < end):
                 events[index].video = "private" if is_private else "recorded"
 
-    def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
+    def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> NodeTimeline:
         """Returns each camera's recorded periods, and its object counts per time step."""
         titles = self._access.titles(self._archive.cameras(), caller)
         start_us = start_ns // 1000
         end_us = end_ns // 1000
         step_us = max(PEAK_US, (end_us - start_us) // _TIMELINE_STEPS)
 
+        timeline = NodeTimeline(step_ms=step_us / 1000)
         peaks: Mapping[str, list[tuple[int, int]]] = {}
-        note = ""
-        is_complete = True
         try:
-            peaks, is_complete = self._index.peaks(list(titles), start_us, end_us, step_us)
+            peaks, timeline.complete = self._index.peaks(list(titles), start_us, end_us, step_us)
         except HistoryError as error:
-            note = str(error)
+            timeline.note = str(error)
 
-        cameras = {}
         for camera, title in titles.items():
-            relative_peaks = (
-                (time_us - start_us, count) for time_us, count in peaks.get(camera, ())
-            )
-            periods = self._archive.recorded(camera, start_ns, end_ns)
-            cameras[camera] = {
-                "title": title,
-                "video": [[begin // 1_000_000, end // 1_000_000] for begin, end in periods],
-                "found": [
-                    [time_us // step_us, count, (start_us + time_us) // 1000]
-                    for time_us, count in highest(relative_peaks, step_us)
-                ],
-                "refusal": self._access.refusal(camera, caller),
-            }
-        return {
-            "step_ms": step_us / 1000,
-            "cameras": cameras,
-            "note": note,
-            "complete": is_complete,
-        }
+            row = TimelineRow(title, refusal=self._access.refusal(camera, caller))
+            for first_ns, last_ns in self._archive.recorded(camera, start_ns, end_ns):
+                row.video.append((first_ns // MILLISECOND, last_ns // MILLISECOND))
+
+            offsets = [(time_us - start_us, count) for time_us, count in peaks.get(camera, ())]
+            for offset_us, count in highest(offsets, step_us):
+                row.found.append((offset_us // step_us, count, (start_us + offset_us) // 1000))
+            timeline.cameras[camera] = row
+        return timeline
 
     def _locate(self, body: OperationBody) -> float | None:
         """Returns the time at which a playback would begin."""
         start_ns = self._archive.playback_start(body.camera, body.at_ns, seek=body.seek)
         return None if start_ns is None else start_ns / 1e6
 
-    def _overlay(self, body: OperationBody) -> Any:
+    def _overlay(self, body: OperationBody) -> dict[str, Any]:
         with suppress(HistoryError):  # the video plays anyway, and the frame's note has the reason
             end_ns = min(body.until_ns, body.at_ns + _OVERLAY_NS)
-            return self._frames.overlay(body.camera, body.at_ns, end_ns)
+            return dict(self._frames.overlay(body.camera, body.at_ns, end_ns))
         return {}
 
-    def _export(self, body: OperationBody) -> Any:
+    def _export(self, body: OperationBody) -> PreparedClip:
         def overlay(start_ns: int, end_ns: int) -> Any:
             return self._frames.overlay(body.camera, start_ns, end_ns + SECOND)
 
-        span = body.at_ns, body.until_ns
-        return self._clips.export(body.camera, *span, overlay if body.boxes else None)
+        return self._clips.export(body, overlay if body.boxes else None)
+
+
+def _by_hour(events: list[EventRow], time_us: Callable[[EventRow], int]) -> _EventsByHour:
+    groups: _EventsByHour = {}
+    for event in events:
+        groups.setdefault((event.camera, time_us(event) * MICROSECOND // HOUR), []).append(event)
+    return groups

@@ -3,72 +3,41 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Container, Sequence
 from functools import cached_property
-from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
-import msgspec
+from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.operation_body import ClipChunk, OperationBody, converted
-from edgesdk.history.shared_periods import (
-    RecordedPart,
-    missing_periods,
-    recorded_parts,
-    united,
-)
-from edgesdk.support.node_requests import Replies, fan_out
+from edgesdk.history.operation_body import OperationBody, PreparedClip, converted
+from edgesdk.history.shared_periods import RecordedPart, merged_row, missing_periods, recorded_parts
+from edgesdk.history.view_requests import EXPORT, LOCATE, MOMENT, PLAYBACK, READ, TIMELINE
+from edgesdk.support.node_requests import fan_out
 
 if TYPE_CHECKING:
+    from edgesdk.history.operation_body import ClipChunk, NodeTimeline
     from edgesdk.history.video.playback import HeldClips
+    from edgesdk.history.view_requests import HistoryRequest
+    from edgesdk.history.web_view import HistoryPage
     from edgesdk.runtime import Node
 
-# No node's name has it, and a clip's id from one node has only hexadecimal digits.
+# The browser knows a clip as HOLDER~ID. Neither a node's name nor its own ids have the separator.
 _CLIP_SEPARATOR = "~"
+_JOINED_HERE = ""  # the holder of a clip that has parts from several nodes
 _CHUNK_BYTES = 4 << 20
-_GAP_MS = 2000
-
-AskNode = Callable[[str, str, Mapping[str, Any]], Any]
-"""Runs an operation with its body on the node of that name. Raises EdgeError."""
-
-
-class _Row(msgspec.Struct):
-    title: str = ""
-    video: list[tuple[int, int]] = []
-    found: list[tuple[int, int, int]] = []
-    refusal: str = ""
-
-
-class NodeTimeline(msgspec.Struct):
-    """Holds what one node has recorded and detected, by camera."""
-
-    step_ms: float = 1.0
-    cameras: dict[str, _Row] = {}
-    complete: bool = True
-
-
-class _Clip(msgspec.Struct):
-    id: str
-    size: Annotated[int, msgspec.Meta(ge=0)]
-    marks: Annotated[list[tuple[float, float]], msgspec.Meta(min_length=1)]
-    end_ms: float
-    reencoded: str = ""
-    gaps: int = 0
-    damaged: int = 0
+_TOO_LARGE = "that is too much video for a download; shorten the period"
 
 
 class SharedRecordings:
-    """Runs the web UI's operations on the shared cameras of *node*, named *name*. Thread-safe.
+    """Sends the requests of *page* about the shared cameras of *node*, named *name*, to the nodes
+    that have recorded them. Thread-safe. Methods raise EdgeError."""
 
-    Methods raise EdgeError.
-    """
-
-    def __init__(self, node: Node, name: str, ask: AskNode) -> None:
+    def __init__(self, node: Node, name: str, page: HistoryPage) -> None:
         self._node = node
         self._name = name
-        self._ask = ask
+        self._ask = page.ask
 
     @cached_property
     def _joined_clips(self) -> HeldClips:
@@ -76,195 +45,132 @@ class SharedRecordings:
 
         return HeldClips()
 
-    def timeline(self, body: Mapping[str, Any], node: str) -> dict[str, Any]:
-        """Returns the timeline of *node*, with the shared cameras' rows from all of their nodes.
+    def run(self, request: HistoryRequest[Any, Any], body: OperationBody, preferred: str) -> object:
+        """Asks the node that has the requested time, which is *preferred* if that has it too."""
+        if request is TIMELINE:
+            return self._timeline(body, preferred)
+        if request is READ:
+            return self._read(body, preferred)
+        if request is EXPORT:
+            return self._export(body, preferred)
 
-        Such a row also lists the periods that are ``missing`` because their node does not answer.
-        """
-        request: OperationBody = converted(body, OperationBody)
-        shared = self._node.pipeline_manager.shared
-        nodes = {holder for camera in shared for holder in self._holders(camera)}
-        replies = fan_out(lambda name: self._ask(name, "timeline", body), [node, *sorted(nodes)])
-        if node in replies.errors:
-            raise replies.errors[node]
-
-        timeline = dict(replies.answers[node])
-        timeline["cameras"] = dict(timeline["cameras"])
-        timelines = {
-            name: converted(reply, NodeTimeline) for name, reply in replies.answers.items()
-        }
-
-        for camera in shared:
-            holders = self._holders(camera)
-            rows = []
-            for name, node_timeline in timelines.items():
-                if name in holders and camera in node_timeline.cameras:
-                    rows.append(node_timeline.cameras[camera])
-            missing = self._missing(camera, replies, request)
-            if rows or missing:
-                title = self._node.spec.cameras[camera].title
-                timeline["cameras"][camera] = {
-                    **_merged_row(rows),
-                    "title": title,
-                    "missing": missing,
-                }
-                timeline["note"] = ""
-
-        timeline["step_ms"] = max(part.step_ms for part in timelines.values())
-        timeline["complete"] = all(part.complete for part in timelines.values())
-        return timeline
-
-    def run(self, operation: str, body: Mapping[str, Any], preferred: str) -> Any:
-        """Runs an operation of a shared camera on the node that has the requested time, which is
-        *preferred* if that has it too."""
-        request: OperationBody = converted(body, OperationBody)
-        if operation == "read":
-            return self._read(request, body, preferred)
-        if operation == "export":
-            return self._export(request, body, preferred)
-
-        node = self._locate(request, preferred)
-        reply = self._ask(node, operation, body)
-        if operation == "playback":
-            return _with_node_in_id(reply, node)
-        if operation == "moment" and isinstance(reply, Mapping):
+        node = self._locate(body, preferred)
+        reply = self._ask(node, request, body)
+        if request is PLAYBACK and reply is not None:
+            return _with_holder(reply, node)
+        if request is MOMENT and reply is not None:
             return {**reply, "node": "" if node == self._name else node}
         return reply
 
+    def _timeline(self, body: OperationBody, node: str) -> NodeTimeline:
+        """Returns the timeline of *node*, with the shared cameras' rows from all of their nodes."""
+        shared = self._node.pipeline_manager.shared
+        nodes = {holder for camera in shared for holder in self._holders(camera)}
+        replies = fan_out(lambda name: self._ask(name, TIMELINE, body), [node, *sorted(nodes)])
+        if node in replies.errors:
+            raise replies.errors[node]
+
+        timeline = replies.answers[node]
+        for camera in shared:
+            holders = self._holders(camera)
+            parts = [part for name, part in replies.answers.items() if name in holders]
+            rows = [part.cameras[camera] for part in parts if camera in part.cameras]
+            missing = self._missing(camera, replies.errors, body)
+            if rows or missing:
+                title = self._node.spec.cameras[camera].title
+                timeline.cameras[camera] = replace(merged_row(rows), title=title, missing=missing)
+                timeline.note = ""
+
+        timeline.step_ms = max(part.step_ms for part in replies.answers.values())
+        timeline.complete = all(part.complete for part in replies.answers.values())
+        return timeline
+
     def _holders(self, camera: str) -> list[str]:
         """Returns the nodes that may have recordings of *camera*, including former ones."""
-        former_nodes = (
-            period.node for period in self._node.host.owner_periods() if period.camera == camera
-        )
+        periods = self._node.host.owner_periods()
+        former_nodes = [period.node for period in periods if period.camera == camera]
         listed_nodes = self._node.pipeline_manager.shared.get(camera, ())
         return list(dict.fromkeys((self._name, *listed_nodes, *former_nodes)))
 
     def _missing(
-        self, camera: str, replies: Replies[str, Any], request: OperationBody
+        self, camera: str, absent: Container[str], body: OperationBody
     ) -> list[dict[str, Any]]:
         periods = self._node.host.owner_periods()
-        return missing_periods(periods, replies.errors, camera, (request.at, request.until))
+        return missing_periods(periods, absent, camera, (body.at, body.until))
 
-    def _locate(self, request: OperationBody, preferred: str) -> str:
+    def _locate(self, body: OperationBody, preferred: str) -> str:
         """Returns the node whose frame is nearest to the requested time."""
-        body = {"camera": request.camera, "at": request.at, "seek": request.seek}
-        nodes = [preferred, *self._holders(request.camera)]
-        replies = fan_out(
-            lambda node: converted(self._ask(node, "locate", body), float | None), nodes
-        )
-        distances = {
-            node: abs(time_ms - request.at)
-            for node, time_ms in replies.answers.items()
-            if time_ms is not None
-        }
-        return min(distances, key=distances.__getitem__, default=preferred)
+        moment = OperationBody(camera=body.camera, at=body.at, seek=body.seek)
+        nodes = [preferred, *self._holders(body.camera)]
+        replies = fan_out(lambda node: self._ask(node, LOCATE, moment), nodes)
 
-    def _read(self, request: OperationBody, body: Mapping[str, Any], preferred: str) -> Any:
-        node, separator, clip = request.clip.rpartition(_CLIP_SEPARATOR)
-        if separator and not node:
-            return self._joined_clips.read(request.camera, clip, request.offset, request.length)
-        return self._ask(node or preferred, "read", {**body, "clip": clip})
+        distances_ms = {}
+        for node, time_ms in replies.answers.items():
+            if time_ms is not None:
+                distances_ms[node] = abs(time_ms - body.at)
+        return min(distances_ms, key=distances_ms.__getitem__, default=preferred)
 
-    def _export(self, request: OperationBody, body: Mapping[str, Any], preferred: str) -> Any:
+    def _read(self, body: OperationBody, preferred: str) -> ClipChunk | None:
+        if _CLIP_SEPARATOR not in body.clip:  # it was prepared before the camera was shared
+            return self._ask(preferred, READ, body)
+
+        holder, clip_id = body.clip.rsplit(_CLIP_SEPARATOR, 1)
+        if holder == _JOINED_HERE:
+            return self._joined_clips.read(replace(body, clip=clip_id))
+        return self._ask(holder, READ, replace(body, clip=clip_id))
+
+    def _export(self, body: OperationBody, preferred: str) -> PreparedClip | None:
         from edgesdk.history.video.playback import check_export
 
-        check_export(request.at_ns, request.until_ns)
-        camera = request.camera
-        span = {"at": request.at, "until": request.until}
+        check_export(body.at_ns, body.until_ns)
+        span = OperationBody(at=body.at, until=body.until)
+        replies = fan_out(lambda node: self._ask(node, TIMELINE, span), self._holders(body.camera))
+        rows = {node: reply.cameras.get(body.camera) for node, reply in replies.answers.items()}
 
-        replies = fan_out(
-            lambda node: converted(self._ask(node, "timeline", span), NodeTimeline),
-            self._holders(camera),
-        )
-        rows = {
-            node: timeline.cameras.get(camera, _Row()) for node, timeline in replies.answers.items()
-        }
-        parts = recorded_parts({node: row.video for node, row in rows.items()})
-        missing = self._missing(camera, replies, request)
-
+        parts = recorded_parts({node: row.video for node, row in rows.items() if row is not None})
+        missing = self._missing(body.camera, replies.errors, body)
         if not parts and missing:
             raise UsageError(f"the video of that period is on {missing[0]['node']}, which is off")
         if len(parts) > 1:
-            parts[-1] = parts[-1]._replace(end_ms=request.until)
-            clip = _with_node_in_id(self._join(parts, body), "")
-        else:
-            node = parts[0].node if parts else preferred
-            clip = _with_node_in_id(self._ask(node, "export", body), node)
-        if clip is None:
-            return None
-        return {**clip, "missing": missing}
+            parts[-1] = parts[-1]._replace(end_ms=body.until)
+            return replace(_with_holder(self._join(parts, body), _JOINED_HERE), missing=missing)
 
-    def _join(self, parts: Sequence[RecordedPart], body: Mapping[str, Any]) -> dict[str, Any]:
+        holder = parts[0].node if parts else preferred
+        clip = self._ask(holder, EXPORT, body)
+        return None if clip is None else replace(_with_holder(clip, holder), missing=missing)
+
+    def _join(self, parts: Sequence[RecordedPart], body: OperationBody) -> PreparedClip:
         """Has each node export its part, and makes one clip of these."""
         from edgesdk.history.video.clips import segment_of_clip
         from edgesdk.history.video.playback import EXPORT_BYTES
 
-        camera = body["camera"]
-        clips: list[_Clip] = []
+        clips: list[PreparedClip] = []
         segments = []
         try:
             with tempfile.TemporaryDirectory(prefix="edgesdk-parts-") as folder:
-                for number, part in enumerate(parts):
+                for number, (node, start_ms, end_ms) in enumerate(parts):
                     # The end is exclusive, and a recorded period ends at its last frame.
-                    span = {"at": part.start_ms, "until": max(part.end_ms, part.start_ms + 1)}
-                    clips.append(converted(self._ask(part.node, "export", {**body, **span}), _Clip))
+                    span = replace(body, at=float(start_ms), until=float(max(end_ms, start_ms + 1)))
+                    clips.append(converted(self._ask(node, EXPORT, span), PreparedClip))  # not None
                     if sum(clip.size for clip in clips) > EXPORT_BYTES:
-                        raise UsageError(
-                            "that is too much video for a download; shorten the period"
-                        )
+                        raise UsageError(_TOO_LARGE)
+
                     file = Path(folder, f"{number}.mp4")
-                    self._download(part.node, camera, clips[-1], file)
+                    self._download(node, body.camera, clips[-1], file)
                     segments.append(segment_of_clip(file, clips[-1].marks))
-                joined = self._joined_clips.join(camera, segments)
+                return self._joined_clips.join(body.camera, clips, segments)
         except OSError as error:
             raise HistoryError(f"the clip cannot be written: {error.strerror}") from None
-        return joined | _joined_facts(joined, clips)
 
-    def _download(self, node: str, camera: str, clip: _Clip, file: Path) -> None:
+    def _download(self, node: str, camera: str, clip: PreparedClip, file: Path) -> None:
+        body = OperationBody(camera=camera, clip=clip.id, length=_CHUNK_BYTES)
         with file.open("wb") as output:
             while output.tell() < clip.size:
-                body = {
-                    "camera": camera,
-                    "clip": clip.id,
-                    "offset": output.tell(),
-                    "length": _CHUNK_BYTES,
-                }
-                chunk = converted(self._ask(node, "read", body), ClipChunk | None)
+                chunk = self._ask(node, READ, replace(body, offset=output.tell()))
                 if chunk is None or not chunk.data:
                     raise HistoryError(f"the part of the clip on {node} has expired; try again")
                 output.write(chunk.data)
 
 
-def _joined_facts(joined: Mapping[str, Any], clips: Sequence[_Clip]) -> dict[str, Any]:
-    """Returns the facts that the clip *joined* of *clips* inherits from them."""
-    marks = []
-    for (offset_s, _), clip in zip(joined["marks"], clips, strict=False):
-        marks += [(offset_s + seconds, captured_ms) for seconds, captured_ms in clip.marks]
-    pauses_ms = [later.marks[0][1] - earlier.end_ms for earlier, later in pairwise(clips)]
-    reasons = [joined["reencoded"], *(clip.reencoded for clip in clips)]
-    return {
-        "marks": marks,
-        "end_ms": clips[-1].end_ms,
-        "gaps": sum(clip.gaps for clip in clips) + sum(pause > _GAP_MS for pause in pauses_ms),
-        "damaged": sum(clip.damaged for clip in clips),
-        "reencoded": next(filter(None, reasons), ""),
-    }
-
-
-def _merged_row(rows: Sequence[_Row]) -> dict[str, Any]:
-    """Returns one timeline row for *rows*. A time step has the highest of their counts."""
-    peaks = sorted(peak for row in rows for peak in row.found)
-    highest_by_step = {peak[0]: peak for peak in peaks}
-    refusals = [row.refusal for row in rows]
-    return {
-        "video": united(period for row in rows for period in row.video),
-        "found": list(highest_by_step.values()),
-        "refusal": refusals[0] if refusals and all(refusals) else "",
-    }
-
-
-def _with_node_in_id(clip: Any, node: str) -> dict[str, Any] | None:
-    """Returns *clip* with an id that leads to *node*; to the joined clips if that is empty."""
-    if not isinstance(clip, Mapping):
-        return None
-    return {**clip, "id": f"{node}{_CLIP_SEPARATOR}{clip.get('id')}"}
+def _with_holder(clip: PreparedClip, holder: str) -> PreparedClip:
+    return replace(clip, id=f"{holder}{_CLIP_SEPARATOR}{clip.id}")

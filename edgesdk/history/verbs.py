@@ -78,7 +78,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
             raise UsageError("only this node's own machine may ask for the counts of its site")
         with creation_lock:
             local = page()
-        return local.call("counts", body)
+        return local.counts(body)
 
     def recipients(request: tuple[str, Any], inverse: bool = False) -> Any:
         """Answers a command on this node's machine, which has the node's own certificate."""

@@ -1,4 +1,4 @@
-"""Implements the web UI's history requests; see :class:`edgesdk.support.snapshot.HistoryView`.
+"""Implements the web UI's history requests; see :class:`edgesdk.support.web.views.HistoryView`.
 
 Every node with a web UI has one, so the modules that do the work are imported on first use.
 """
@@ -11,34 +11,27 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.support.node_requests import NodeRequest, NodeTooOld
+from edgesdk.support.node_requests import Body, NodeTooOld, Reply
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
     from edgesdk.history.counts.report import CountReport
+    from edgesdk.history.operation_body import ClipChunk, OperationBody
     from edgesdk.history.operations import HistoryOperations
     from edgesdk.history.shared_recordings import SharedRecordings
     from edgesdk.history.store.archive import Archive
+    from edgesdk.history.view_requests import HistoryRequest
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import OwnerPeriod
 
-_VERB = "history.view"
-_TIMEOUTS = {
-    "counts": 10.0,
-    "events": 6.0,
-    "export": 300.0,
-    "learning": 6.0,
-    "locate": 3.0,
-    "timeline": 8.0,
-}
-_TIMEOUT_SECONDS = 30.0
 _CLIP_PART_S = 1.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
@@ -51,13 +44,8 @@ class _PeerRequest(msgspec.Struct):
     body: dict[str, Any]
 
 
-def _view_request(operation: str) -> NodeRequest[dict[str, Any], Any]:
-    """Returns the request for a peer's *operation*, whose caller validates the reply."""
-    return NodeRequest(_VERB, Any, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
-
-
 class HistoryPage:
-    """Implements :class:`~edgesdk.support.snapshot.HistoryView` over the folder *root*, which is
+    """Implements :class:`~edgesdk.support.web.views.HistoryView` over the folder *root*, which is
     None for a node without a history. Thread-safe.
 
     *plan* returns what the node runs now. *node* supplies camera settings and peers; without one,
@@ -76,9 +64,8 @@ class HistoryPage:
         self._root = root
         self._plan = plan
         self._node = node
-        self._peers: Any = None
-        if node is not None:
-            self._peers = getattr(node.inference.member, "peer_requests", None)
+        member = None if node is None else node.inference.member
+        self._peers: Any = getattr(member, "peer_requests", None)
         self._lock = threading.Lock()
         self._loaded: tuple[CameraAccess, HistoryOperations | None] | None = None
         self._shared_recordings: SharedRecordings | None = None
@@ -89,38 +76,41 @@ class HistoryPage:
         return self._root is not None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs *operation* on *node*, by default this one; ``events``, ``counts`` and ``learning``
-        on all, and one that reads a shared camera wherever it was recorded. ``csv`` returns the
-        chunks of a local query's result, and ``counts_csv`` those of the counts. Raises EdgeError.
+        """Answers an HTTP route, which has an untrusted *body* and cannot import the requests.
+
+        *operation* names one of the reports below, or else a request to *node*, by default this
+        one. A shared camera is read wherever it was recorded. Raises EdgeError.
         """
-        from edgesdk.history.mark_operations import CHANGES, CameraLearning
+        from edgesdk.history.view_requests import BY_NAME, CHANGES, FRAME_READS, THUMBNAIL, TIMELINE
 
-        if operation == "events":
-            return self._events(body)
-        if operation == "counts":
-            return self._counts(body)
-        if operation == "counts_csv":
-            return self._counts_csv(body)
-        if operation == "csv":
-            return self._csv(body["sql"])
+        reports: dict[str, Callable[[Mapping[str, Any]], object]] = {
+            "events": self._events,
+            "counts": self.counts,
+            "counts_csv": self._counts_csv,
+            "csv": self._csv,
+            "learning": self._learning,
+        }
+        if operation in reports:
+            return reports[operation](body)
 
+        request = BY_NAME[operation]
         access = self._access()
         node = node or access.node
-        if operation == "learning":
-            cameras, absent = self._ask_all(operation, {}, list[CameraLearning])
-            return {"node": access.node, "nodes": cameras, "absent": absent}
-        if operation in CHANGES:
-            try:
-                return self._ask(node, operation, body)
-            except NodeTooOld:
-                raise UsageError(f"node {node}: {_NO_MARKS}") from None
-
         shared = access.shared_cameras()
-        if operation == "timeline" and shared:
-            return self._shared().timeline(body, node)
-        if operation != "thumbnail" and body.get("camera") in shared:  # an event names its node
-            return self._shared().run(operation, body, node)
-        return self._ask(node, operation, body)
+        reads_shared = request in FRAME_READS and body.get("camera") in shared
+        # A thumbnail belongs to an event, which names its node.
+        if (request is TIMELINE and shared) or (reads_shared and request is not THUMBNAIL):
+            return self._shared().run(request, request.read_body(body), node)
+        if node == access.node:
+            return self._run(operation, body, None)
+
+        self._require_cluster(node)
+        try:
+            return self.ask(node, request, request.read_body(body))
+        except NodeTooOld:
+            if request in CHANGES:
+                raise UsageError(f"node {node}: {_NO_MARKS}") from None
+            raise
 
     def _shared(self) -> SharedRecordings:
         from edgesdk.history.shared_recordings import SharedRecordings
@@ -129,45 +119,46 @@ class HistoryPage:
         name = self._access().node
         with self._lock:
             if self._shared_recordings is None:
-                self._shared_recordings = SharedRecordings(self._node, name, self._ask)
+                self._shared_recordings = SharedRecordings(self._node, name, self)
             return self._shared_recordings
 
-    def _ask(self, node: str, operation: str, body: Mapping[str, Any]) -> Any:
+    def ask(self, node: str, request: HistoryRequest[Body, Reply], body: Body) -> Reply:
+        """Returns the reply of *node*, which is this one or a peer. Raises EdgeError."""
+        from edgesdk.history.view_requests import READ
+
         if node == self._access().node:
-            return self._run(operation, body, None)
+            return request.read_reply(self._run(request.name, body, None))
+
+        self._require_cluster(node)
+        if request is READ:
+            return cast("Reply", self._read_clip(node, READ.read_body(body)))
+        return request.read_reply(self._peers.ask(node, request.for_peers, request.message(body)))
+
+    def _require_cluster(self, node: str) -> None:
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
-        from edgesdk.history.mark_operations import CHANGES
-        from edgesdk.history.operation_body import checked_body
 
-        arguments = checked_body(body, CHANGES.get(operation))
-        if operation == "read":
-            return self._read_clip(node, arguments)
-        request = {"operation": operation, "body": arguments}
-        return self._peers.ask(node, _view_request(operation), request)
-
-    def _read_clip(self, node: str, arguments: dict[str, Any]) -> dict[str, Any] | None:
+    def _read_clip(self, node: str, body: OperationBody) -> ClipChunk | None:
         """Runs ``read`` on a peer, in chunks that yield to live frames.
 
         Over a slow link it returns fewer bytes than requested, so that a player gets them soon.
         """
-        from edgesdk.history.operation_body import ClipChunk, converted
+        from edgesdk.history.view_requests import READ, VERB
 
         data = bytearray()
         deadline_s = time.monotonic() + _CLIP_PART_S
-        with self._peers.connect_for_download(node, _TIMEOUT_SECONDS) as client:
+        with self._peers.connect_for_download(node, READ.timeout_s) as client:
             while True:
-                length = min(client.chunk_bytes(), arguments["length"] - len(data))
-                body = {**arguments, "offset": arguments["offset"] + len(data), "length": length}
-                answer = client.transfer(_VERB, {"operation": "read", "body": body})
-                chunk = converted(answer, ClipChunk | None)
+                length = min(client.chunk_bytes(), body.length - len(data))
+                part = replace(body, offset=body.offset + len(data), length=length)
+                chunk = READ.read_reply(client.transfer(VERB, READ.message(part)))
                 if chunk is None:
                     return None
 
                 data += chunk.data
-                is_complete = len(data) >= arguments["length"] or len(chunk.data) < length
+                is_complete = len(data) >= body.length or len(chunk.data) < length
                 if is_complete or time.monotonic() > deadline_s:
-                    return {"size": chunk.size, "data": bytes(data)}
+                    return replace(chunk, data=bytes(data))
 
     def answer_peer(self, caller: str, request: Any) -> Any:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""
@@ -178,22 +169,17 @@ class HistoryPage:
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""
-        reply: Mapping[str, Any] = self.call(
-            "timeline", {"at": start_ns / 1e6, "until": end_ns / 1e6}
-        )
-        return reply
+        timeline = self.call("timeline", {"at": start_ns / 1e6, "until": end_ns / 1e6})
+        return msgspec.json.decode(msgspec.json.encode(timeline), type=dict[str, Any])
 
     def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame nearest to *utc_ns* as a JPEG."""
-        reply: bytes | None = self.call("image", {"camera": camera, "at": utc_ns / 1e6})
-        return reply
+        return cast("bytes | None", self.call("image", {"camera": camera, "at": utc_ns / 1e6}))
 
     def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the processed frame nearest to *utc_ns*."""
-        reply: Mapping[str, Any] | None = self.call(
-            "moment", {"camera": camera, "at": utc_ns / 1e6}
-        )
-        return reply
+        body = {"camera": camera, "at": utc_ns / 1e6}
+        return cast("Mapping[str, Any] | None", self.call("moment", body))
 
     def judge(self, body: bytes) -> None:
         """Stores an annotation, given as JSON of
@@ -223,18 +209,16 @@ class HistoryPage:
         result = ask(self._archive().root, sql)
         return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MAX_ROWS}
 
-    def _csv(self, sql: str) -> Iterator[bytes]:
+    def _csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
         from edgesdk.history.sql.query_csv import table_csv
 
-        result = self.query(sql)
-        notes = []
+        result = self.query(body["sql"])
+        rows = list(result["rows"])
+        reasons = list(result["warnings"])
         if result["truncated"]:
-            row_count = len(result["rows"])
-            notes.append(
-                f"Incomplete: only {row_count} rows; use edgesdk query --csv for all of them"
-            )
-        notes += [f"Incomplete: {warning}" for warning in result["warnings"]]
-        return table_csv(result["columns"], [*result["rows"], *([note] for note in notes)])
+            reasons.insert(0, f"only {len(rows)} rows; use edgesdk query --csv for all of them")
+        rows += [[f"Incomplete: {reason}"] for reason in reasons]
+        return table_csv(result["columns"], rows)
 
     def _archive(self) -> Archive:
         from edgesdk.history.store.archive import Archive
@@ -260,55 +244,55 @@ class HistoryPage:
                 self._loaded = access, operations
             return self._loaded
 
-    def _run(self, operation: str, body: Any, caller: str | None) -> Any:
-        from edgesdk.history.mark_operations import CHANGES
+    def _run(self, operation: str, body: object, caller: str | None) -> object:
+        from edgesdk.history.view_requests import BY_NAME, CHANGES
 
         _, operations = self._load()
         if operations is not None:
             return operations.run(operation, body, caller)
-        if operation in CHANGES:
+        if BY_NAME.get(operation) in CHANGES:
             raise UsageError(_NO_HISTORY)
         timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
         return {"counts": {}, "events": {}, "learning": [], "timeline": timeline}.get(operation)
 
     def _ask_all(
-        self, operation: str, request: object, reply_type: Any
-    ) -> tuple[dict[str, Any], dict[str, str]]:
-        """Runs *operation* here and on all peers. Returns the replies, and the reason for each
-        node that gave none, by name."""
-        from edgesdk.history.operation_body import converted
-
-        body = msgspec.to_builtins(request)
+        self, request: HistoryRequest[Body, Reply], body: Body
+    ) -> tuple[dict[str, Reply], dict[str, str]]:
+        """Asks this node and all peers. Returns the replies, and the reason for each node that gave
+        none, by name."""
         own_name = self._access().node
-        answers: dict[str, Any] = {}
+        answers: dict[str, object] = {}
         absent: dict[str, str] = {}
-        with ThreadPoolExecutor(1, operation) as thread:
-            local = thread.submit(self._run, operation, body, None)
+        with ThreadPoolExecutor(1, request.name) as thread:
+            local = thread.submit(self._run, request.name, body, None)
             if self._peers is not None:
-                peer_request = {"operation": operation, "body": body}
-                answers, absent = self._peers.ask_all(_view_request(operation), peer_request)
+                answers, absent = self._peers.ask_all(request.for_peers, request.message(body))
 
         replies = {}
         for node in (own_name, *answers):
             try:
                 answer = local.result() if node == own_name else answers[node]
-                replies[node] = converted(answer, reply_type)
+                replies[node] = request.read_reply(answer)
             except EdgeError as error:  # noqa: PERF203
                 absent[node] = str(error)
         return replies, absent
+
+    def _learning(self, body: Mapping[str, Any]) -> dict[str, Any]:
+        from edgesdk.history.view_requests import LEARNING
+
+        cameras, absent = self._ask_all(LEARNING, {})
+        return {"node": self._access().node, "nodes": cameras, "absent": absent}
 
     def _owner_periods(self) -> Sequence[OwnerPeriod]:
         return () if self._node is None else self._node.host.owner_periods()
 
     def _events(self, body: Mapping[str, Any]) -> Any:
         from edgesdk.history.cluster_events import merge_events
-        from edgesdk.history.events.index import EventQuery
-        from edgesdk.history.operation_body import converted
-        from edgesdk.history.operations import NodeEvents
         from edgesdk.history.shared_periods import missing_periods
+        from edgesdk.history.view_requests import EVENTS
 
-        query = converted(body, EventQuery)
-        pages, absent = self._ask_all("events", query, NodeEvents)
+        query = EVENTS.read_body(body)
+        pages, absent = self._ask_all(EVENTS, query)
         for node, page in list(pages.items()):
             if query.zone and page.zones is None and page.cameras is not None:
                 absent[node] = _NO_ZONES
@@ -319,17 +303,19 @@ class HistoryPage:
         own_name = self._access().node
         return {**merge_events(pages, absent, query.limit, own_name), "missing": missing}
 
-    def _counts(self, body: Mapping[str, Any]) -> CountReport:
-        from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
+    def counts(self, body: Mapping[str, Any]) -> CountReport:
+        """Returns the cluster's counts for an untrusted CountQuery. Raises UsageError."""
+        from edgesdk.history.counts.node_counts import CountRequest
         from edgesdk.history.counts.periods import CountQuery, report_periods
         from edgesdk.history.counts.report import merge_counts
         from edgesdk.history.operation_body import converted
+        from edgesdk.history.view_requests import COUNTS
 
         query = converted(body, CountQuery)
         now_s = time.time()
         periods = report_periods(query, now_s)
         request = CountRequest(periods.requested(), query.camera, query.name, picks_copies=True)
-        answers, absent = self._ask_all("counts", request, NodeCounts)
+        answers, absent = self._ask_all(COUNTS, request)
 
         report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)
         if not report.counters and not self.has_history:
@@ -340,7 +326,7 @@ class HistoryPage:
         from edgesdk.history.counts.report import report_csv
 
         deadline_s = time.monotonic() + _CSV_PATIENCE_S
-        report = self._counts(body)
+        report = self.counts(body)
         while not report.complete and time.monotonic() < deadline_s:
-            report = self._counts(body)  # each request continues where the last one stopped
+            report = self.counts(body)  # each request continues where the last one stopped
         return report_csv(report)

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from edgesdk.history.operation_body import BoundedName
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.support.files import write_atomically
 
@@ -88,6 +89,29 @@ class StoredReport(msgspec.Struct, frozen=True, kw_only=True):
     outcome: Literal["accepted", "unconfirmed", "refused", "undone"]
     proposal: ScoreHead | None = None
     compared_with: str | None = None
+
+
+class CameraLearning(msgspec.Struct, kw_only=True):
+    """Describes the marks of a camera on one node, and what was learnt from them.
+
+    classes: those of its detectors.
+    marks: the events and single boxes that are marked as wrong or missing.
+    step, share: the progress of learning; the step is empty unless it is under way.
+    error: why the node's latest attempt failed.
+    outcome, report: the latest result, which may be that of ``edgesdk models adapt``.
+    updates: those in use, named as in provenance.
+    """
+
+    camera: BoundedName
+    title: BoundedName = ""
+    classes: list[str] = []
+    marks: int = 0
+    step: str = ""
+    share: float | None = None
+    error: str = ""
+    outcome: str = ""
+    report: CorrectionReport | None = None
+    updates: list[str] = []
 
 
 def read_report(state: Path, camera: str) -> StoredReport | None:

@@ -11,11 +11,15 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.operation_body import ClipChunk, OperationBody, PreparedClip
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
 from edgesdk.support.durations import format_size
@@ -36,6 +40,7 @@ _EXPORT_NS = HOUR
 EXPORT_BYTES = min(512 << 20, memory_bytes() // 8)
 _EXPORT_SECONDS = 240.0
 _EXPORT_NICE = 10
+_GAP_MS = 2000  # between the parts of a joined clip
 
 _HELD_CLIPS = 32
 _HELD_BYTES = EXPORT_BYTES * 3 // 2
@@ -72,22 +77,34 @@ class HeldClips:
         self._open_clips: dict[str, _OpenClip] = {}
         self._timer: threading.Timer | None = None
 
-    def join(self, camera: str, segments: Sequence[VideoSegment]) -> dict[str, Any]:
-        """Returns one clip of *segments*, whose files the caller may then delete."""
-        return self._cut(camera, segments, _EXPORT_NICE, is_recording=False)
+    def join(
+        self, camera: str, parts: Sequence[PreparedClip], segments: Sequence[VideoSegment]
+    ) -> PreparedClip:
+        """Returns one clip of *parts*. The caller may then delete their *segments*."""
+        joined = self._cut(camera, segments, _EXPORT_NICE, is_recording=False)
+        marks = []
+        for (offset_s, _), part in zip(joined.marks, parts, strict=False):
+            marks += [(offset_s + seconds, captured_ms) for seconds, captured_ms in part.marks]
+        pauses_ms = [later.marks[0][1] - earlier.end_ms for earlier, later in pairwise(parts)]
 
-    def read(self, camera: str, clip: str, offset: int, length: int) -> dict[str, Any] | None:
-        """Returns the ``size`` of a *clip* of *camera* and a part of its ``data``; None once it has
-        expired."""
+        joined.marks = marks
+        joined.end_ms = parts[-1].end_ms
+        joined.gaps = sum(part.gaps for part in parts) + sum(pause > _GAP_MS for pause in pauses_ms)
+        joined.damaged = sum(part.damaged for part in parts)
+        joined.reencoded = next((clip.reencoded for clip in (joined, *parts) if clip.reencoded), "")
+        return joined
+
+    def read(self, body: OperationBody) -> ClipChunk | None:
+        """Returns the requested part of a clip; None once it has expired."""
         with self._lock:
-            open_clip = self._open_clips.get(clip)
-            if open_clip is None or open_clip.camera != camera:
+            open_clip = self._open_clips.get(body.clip)
+            if open_clip is None or open_clip.camera != body.camera:
                 return None
             open_clip.used = time.monotonic()
         if open_clip.is_deleted():
             self._expire()
             return None
-        return {"size": open_clip.size, "data": os.pread(open_clip.descriptor, length, offset)}
+        return ClipChunk(open_clip.size, os.pread(open_clip.descriptor, body.length, body.offset))
 
     def _cut(
         self,
@@ -97,7 +114,7 @@ class HeldClips:
         *,
         is_recording: bool = True,
         **options: Any,
-    ) -> dict[str, Any]:
+    ) -> PreparedClip:
         deadline_s = time.monotonic() + _EXPORT_SECONDS
         sources = [segment.path for segment in segments if is_recording and segment.path.exists()]
         try:
@@ -124,7 +141,8 @@ class HeldClips:
         with self._lock:
             self._open_clips[name] = open_clip
         self._expire()
-        return {"id": name, "size": open_clip.size, **clip._asdict(), "damaged": len(clip.damaged)}
+        facts: dict[str, Any] = {**clip._asdict(), "damaged": len(clip.damaged)}
+        return PreparedClip(name, open_clip.size, **facts)
 
     def _expire(self) -> None:
         with self._lock:
@@ -156,40 +174,36 @@ class ClipStore(HeldClips):
         self._players = threading.Semaphore(_CONCURRENT_PLAYBACKS)
         self._exports = threading.Semaphore(1)
 
-    def playback(
-        self, camera: str, utc_ns: int, codecs: Sequence[str], *, seek: bool
-    ) -> dict[str, Any] | None:
-        """Returns a short clip without gaps, in one of *codecs* or in H.264; None at the end of the
-        recordings.
+    def playback(self, body: OperationBody) -> PreparedClip | None:
+        """Returns a short clip without gaps, in a requested codec or in H.264; None at the end.
 
-        It begins at the first frame from *utc_ns* on or, with *seek*, at the nearest one.
+        It begins at the first frame from the requested time on or, for a seek, at the nearest one.
         ``next_ms`` is where the following clip begins.
         """
-        nearest_ns = self._archive.playback_start(camera, utc_ns, seek=seek)
+        nearest_ns = self._archive.playback_start(body.camera, body.at_ns, seek=body.seek)
         if nearest_ns is None:
             return None
-        stretch = find_segments(self._archive, camera, nearest_ns, nearest_ns + _WINDOW_NS)
-        segments = _first_stretch(stretch, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
+        stretch = find_segments(self._archive, body.camera, nearest_ns, nearest_ns + _WINDOW_NS)
+        transcoded_us = _FIRST_TRANSCODED_US if body.seek else _TRANSCODED_US
+        segments = _first_stretch(stretch, body.codecs, transcoded_us)
 
         if not self._players.acquire(timeout=_WAIT_SECONDS):
             raise UsageError("the node is busy with other clips; try again")
         try:
-            nice, side = (0, _FIRST_SIDE) if seek else (_PLAYBACK_NICE, _SIDE)
-            clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
+            nice, side = (0, _FIRST_SIDE) if body.seek else (_PLAYBACK_NICE, _SIDE)
+            clip = self._cut(body.camera, segments, nice, codecs=body.codecs, preview=side)
         finally:
             self._players.release()
 
         # Just after the last frame, because the next may have arrived in the same burst.
         last = segments[-1]
         next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
-        return {**clip, "start_ms": nearest_ns / 1e6, "next_ms": next_ms}
+        return replace(clip, start_ms=nearest_ns / 1e6, next_ms=next_ms)
 
-    def export(
-        self, camera: str, start_ns: int, end_ns: int, overlay: Callable[[int, int], Any] | None
-    ) -> dict[str, Any]:
+    def export(self, body: OperationBody, boxes: Callable[[int, int], Any] | None) -> PreparedClip:
         """Returns the clip of a period, as ``edgesdk export`` writes it."""
-        check_export(start_ns, end_ns)
-        segments = find_segments(self._archive, camera, start_ns, end_ns)
+        check_export(body.at_ns, body.until_ns)
+        segments = find_segments(self._archive, body.camera, body.at_ns, body.until_ns)
         size = 0
         for segment in segments:
             with suppress(OSError):
@@ -203,7 +217,7 @@ class ClipStore(HeldClips):
         if not self._exports.acquire(blocking=False):
             raise UsageError("the node is preparing another download; try again when it is done")
         try:
-            return self._cut(camera, segments, _EXPORT_NICE, overlay=overlay)
+            return self._cut(body.camera, segments, _EXPORT_NICE, overlay=boxes)
         finally:
             self._exports.release()
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 from edgesdk.config import Config, state_directory
 from edgesdk.errors import EdgeError
 from edgesdk.history.counts.logs import TimeSpan
-from edgesdk.history.shared_recordings import NodeTimeline
+from edgesdk.history.operation_body import NodeTimeline, OperationBody
 from edgesdk.history.store.location import read_note
+from edgesdk.history.view_requests import TIMELINE, VERB
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.node_requests import NodeRequest
@@ -17,7 +18,7 @@ from edgesdk.support.node_requests import NodeRequest
 if TYPE_CHECKING:
     from edgesdk.cluster.pki.credentials import Credentials
 
-_TIMELINE = NodeRequest[object, NodeTimeline]("history.view", NodeTimeline, timeout_s=30.0)
+_TIMELINE = NodeRequest[object, NodeTimeline](VERB, NodeTimeline, timeout_s=30.0)
 _MILLISECOND_US = 1000
 
 
@@ -87,6 +88,6 @@ def _timelines(config: Config, span: TimeSpan) -> dict[str, NodeTimeline]:
     from edgesdk.cluster.transport.requests import sender
 
     credentials, names = connection
-    body = {"at": span[0] / _MILLISECOND_US, "until": span[1] / _MILLISECOND_US}
-    replies = _TIMELINE.ask_all(sender(credentials), names, {"operation": "timeline", "body": body})
+    body = OperationBody(at=span[0] / _MILLISECOND_US, until=span[1] / _MILLISECOND_US)
+    replies = _TIMELINE.ask_all(sender(credentials), names, TIMELINE.message(body))
     return {names[address]: timeline for address, timeline in replies.answers.items()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncIterator
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from starlette.requests import Request
@@ -18,17 +18,15 @@ from edgesdk.node.web.history_requests import ask_node, posted, reporting, time_
 from edgesdk.node.web.routing import json_response
 from edgesdk.support.web.views import HistoryView
 
+if TYPE_CHECKING:
+    from edgesdk.history.operation_body import ClipChunk
+
 _log = logging.getLogger("edgesdk.node.web")
 
 # The first part is small, so that a player can begin.
 _FIRST_BYTES = 512 << 10
 _PART_BYTES = 4 << 20
 _RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
-
-
-class _Part(msgspec.Struct):
-    size: Annotated[int, msgspec.Meta(gt=0, le=1 << 30)]
-    data: bytes
 
 
 class _ClipResponse(StreamingResponse):
@@ -63,11 +61,9 @@ def clip_routes(history: HistoryView) -> list[Route]:
         that name, and ``node=`` names a peer.
         """
 
-        async def read(offset: int, length: int) -> _Part | None:
+        async def read(offset: int, length: int) -> ClipChunk | None:
             body = {**request.path_params, "offset": offset, "length": length}
-            part: _Part | None = msgspec.convert(
-                await ask_node(history, request, "read", **body), _Part | None
-            )
+            part: ClipChunk | None = await ask_node(history, request, "read", **body)
             return part
 
         async def parts(offset: int, end: int) -> AsyncIterator[bytes]:

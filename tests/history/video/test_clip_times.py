@@ -10,6 +10,7 @@ import pytest
 
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.recording.files import FRAME_ROW
+from edgesdk.history.operation_body import OperationBody
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import ClipEncoder
 from edgesdk.history.video.clips import find_segments, write_clip
@@ -80,9 +81,12 @@ def test_marks_give_each_frame_its_capture_time(root):
 
 @pytest.mark.slow
 def test_playback_has_every_frame_once(root):
-    store, at_ns, seconds = ClipStore(Archive(root)), START, 0.0
-    while clip := store.playback("door", at_ns, ["h264"], seek=at_ns == START):
-        at_ns, seconds = round(clip["next_ms"] * 1e6), seconds + clip["seconds"]
+    store = ClipStore(Archive(root))
+    at_ms = START / 1e6
+    seconds = 0.0
+    while clip := store.playback(OperationBody(camera="door", at=at_ms, seek=not seconds)):
+        at_ms = clip.next_ms
+        seconds += clip.seconds
     assert seconds == pytest.approx(24, abs=0.15)
 
 
