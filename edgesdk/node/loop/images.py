@@ -9,6 +9,7 @@ import os
 import select
 import threading
 from collections.abc import Callable, Iterable
+from itertools import chain
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -19,7 +20,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.pipe import HEADER, JOURNAL_SUFFIX
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_video
-from edgesdk.node.loop.video_files import MIXED_SOURCE, PlayedVideos
+from edgesdk.node.loop.video_files import PlayedVideos, leading_items, videos_among
 from edgesdk.support.images.files import read_image
 
 log = logging.getLogger(__name__)
@@ -36,8 +37,8 @@ class ImageFeeder:
     The pipe is short, so *images* is read only a few frames ahead of the analysis. An unreadable
     file is skipped with a warning. Any other error ends the stream.
 
-    With *check_video*, which returns a video's path, they may be videos instead. The first readable
-    item decides, because a generator must not be read in advance on the caller's thread.
+    With *check_video*, which returns a video's path, they may be videos instead. They are played
+    if no image is among the leading items.
 
     Attributes:
         uri: The source that reads the frames.
@@ -80,7 +81,12 @@ class ImageFeeder:
     def _run(self) -> None:
         count = 0
         try:
-            for image in self._images:
+            items = iter(self._images)
+            leading = leading_items(items)
+            if not videos_among(leading):
+                self._check_video = None
+
+            for image in chain(leading, items):
                 if self._send(image, count):
                     count += 1
                 if self._stopping.is_set():
@@ -97,8 +103,7 @@ class ImageFeeder:
     def _send(self, item: Any, index: int) -> bool:
         """Writes an image, or a video's path. Returns False if *item* is skipped."""
         videos = self.videos.paths
-        follows_images = index > len(videos)
-        if self._check_video is not None and is_video(item) and not follows_images:
+        if self._check_video is not None and is_video(item):
             videos.append(self._check_video(item))
             name = os.fsencode(videos[-1].absolute())
             self._write(HEADER.pack(index, len(name), 0) + name)
@@ -108,7 +113,7 @@ class ImageFeeder:
         if frame is None:
             return False
         if videos:
-            raise UsageError(MIXED_SOURCE.format(videos[0].name))
+            raise UsageError(f"the source gives an image after {videos[-1]}; yield only videos")
         self._write(HEADER.pack(index, frame.shape[1], frame.shape[0]))
         self._write(frame.reshape(-1).data)
         return True

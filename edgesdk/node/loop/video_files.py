@@ -6,7 +6,8 @@ import bisect
 import json
 import logging
 import os
-from collections.abc import Collection
+import time
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,20 +18,24 @@ from edgesdk.support.redaction import redact_url
 
 log = logging.getLogger(__name__)
 
-MIXED_SOURCE = "the source has both images and videos, such as {}; pass one kind, as in 'day/*.mp4'"
+_LISTING_S = 1.0
 FPS_OF_VIDEO = "run: fps is for images and arrays; for a video, use sample(fps=...)"
 
 
 def videos_among(items: Collection[Any]) -> list[Any]:
-    """Returns the videos in *items*; none if they are only strays among more images.
+    """Returns the videos in *items*; none if it has an image, since they are skipped then."""
+    return [] if any(map(is_image, items)) else list(filter(is_video, items))
 
-    Raises UsageError for any other mixture.
-    """
-    videos = list(filter(is_video, items))
-    image_count = sum(map(is_image, items)) if videos else 0
-    if 0 < image_count <= len(videos):
-        raise UsageError(MIXED_SOURCE.format(Path(videos[0]).name))
-    return [] if image_count else videos
+
+def leading_items(items: Iterator[Any]) -> list[Any]:
+    """Takes *items* up to the first image, or until they prove to be no ready listing of files."""
+    taken = []
+    deadline_s = time.monotonic() + _LISTING_S
+    for item in items:
+        taken.append(item)
+        if is_image(item) or time.monotonic() > deadline_s:
+            break
+    return taken
 
 
 def checked_video(item: Any, *, output: Path | None, has_fps: bool) -> Path:

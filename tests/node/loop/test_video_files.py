@@ -49,8 +49,6 @@ def test_a_folder_gives_its_videos_unless_it_has_images(tmp_path, caplog):
     ("second", "options", "message"),
     [
         ("b.mp4", {}, "b.mp4: no such video file"),
-        ("b.jpg", {}, "both images and videos"),
-        (grey(0), {}, "both images and videos"),
         ("a.mp4", {"fps": 5}, "fps is for images"),
         ("a.mp4", {"live": True}, "live=True is for"),
         ("a.mp4", {"video": "a.mp4"}, "overwrite the source"),
@@ -64,20 +62,23 @@ def test_a_list_is_checked_before_the_loop(tmp_path, monkeypatch, second, option
 
 
 @pytest.mark.slow
-def test_a_stray_video_among_images_is_skipped(make_clip, tmp_path):
+@pytest.mark.parametrize("collect", [list, iter])
+def test_videos_among_images_are_skipped(make_clip, tmp_path, collect):
     clip = make_clip(2)
     image = str(tmp_path / "a.png")
     cv2.imwrite(image, grey(7))
-    run = edge.run(levels, [clip, image, image])
-    assert means(run) == [7, 7]
-    assert run.unreadable == [clip]
+    run = edge.run(levels, collect([clip, clip, image]))
+    assert means(run) == [7]
+    assert run.unreadable == [clip, clip]
 
 
 @pytest.mark.slow
-def test_the_loop_raises_what_only_reading_shows(tmp_path):
+def test_the_loop_raises_what_only_reading_shows(tmp_path, monkeypatch):
     empty = tmp_path / "a.mp4"
     empty.touch()
     with pytest.raises(CaptureError, match="no readable video"):
         list(edge.run(levels, [empty]))
-    with pytest.raises(UsageError, match="both images and videos"):
+
+    monkeypatch.setattr("edgesdk.node.loop.video_files._LISTING_S", -1)
+    with pytest.raises(UsageError, match="gives an image after"):
         list(edge.run(levels, iter([empty, grey(0)])))
