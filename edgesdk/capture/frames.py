@@ -5,19 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.ring import ColourRange, ColourSpace, FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
-
-if TYPE_CHECKING:  # the import hook forwards these at run time
-    from edgesdk.capture.colours.conversion import FrameConverter as FrameConverter
-    from edgesdk.capture.colours.conversion import default_colour_space as default_colour_space
-    from edgesdk.capture.colours.conversion import frame_colours as frame_colours
-    from edgesdk.capture.colours.conversion import is_turned as is_turned
 
 SPARE_BYTES = 64
 """Padding after the last row, because FFmpeg's vectorized conversion writes past it."""

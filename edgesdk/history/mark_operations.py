@@ -117,7 +117,7 @@ class MarkOperations:
         try:
             keep_verdict(self._archive.root, verdict)
         except OSError as error:
-            raise UsageError(f"the annotation cannot be stored: {error.strerror}") from None
+            raise UsageError(f"the mark cannot be stored: {error.strerror}") from None
 
     def act(self, request: LearningAction) -> None:
         camera = request.camera

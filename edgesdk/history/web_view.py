@@ -188,7 +188,7 @@ class HistoryPage:
         try:
             self.call("annotate", msgspec.json.decode(body))
         except msgspec.MsgspecError as error:
-            raise UsageError(f"invalid annotation: {error}") from None
+            raise UsageError(f"invalid mark: {error}") from None
 
     def export(self) -> bytes:
         """Returns all annotations and their images as a ZIP archive in COCO format."""

@@ -5,7 +5,7 @@ Never remove an entry. When a module moves again, change the value of its entry 
 
 PUBLIC_PATHS = frozenset(
     {"assembly", "deprecated", "host", "host.unit", "models.verify", "profiling"}
-    | {"capture.frames", "graph", "runtime.model_manager", "schemas", "toml", "web"}
+    | {"graph", "runtime.model_manager", "schemas", "toml", "web"}
 )
 """Former paths that a release's manual or ``__all__`` made public. They give no warning."""
 

@@ -31,7 +31,7 @@ from edgesdk.models.corrections.false_objects import (
     tolerance_of,
 )
 from edgesdk.models.score_head import Corrections, glance
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.values import Detections
 
 # These bound the time per frame, and the size of a head. The oldest examples give way.

@@ -17,7 +17,7 @@ from edgesdk.graph.regions.mosaic_images import BLANK
 from edgesdk.models.corrections.classes import MIN_CANDIDATE_SCORE, RAW_SCORES, relative_size
 from edgesdk.models.postprocess.boxes import overlaps
 from edgesdk.runtime.execution.request import ImageRegion
-from edgesdk.runtime.models.session import LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.values import Detections
 
 MIRRORINGS = ((-1, 1), (1, -1), (-1, -1))

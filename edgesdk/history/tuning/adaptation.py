@@ -39,8 +39,9 @@ from edgesdk.models.score_head import (
     train_head,
 )
 from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.manager import open_sessions
-from edgesdk.runtime.models.session import LoadedModel, ModelLoader
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.values import Detections

@@ -12,8 +12,13 @@ import av
 import cv2
 import numpy as np
 
+from edgesdk.capture.colours.conversion import (
+    FrameConverter,
+    default_colour_space,
+    frame_colours,
+    is_turned,
+)
 from edgesdk.capture.colours.tags import LIMITED_RANGE_TAG, MATRIX_TAGS, tag_colours
-from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_colours, is_turned
 from edgesdk.capture.readers.geometry import AS_STATED, CameraGeometry
 from edgesdk.core.limits import available_bytes
 from edgesdk.core.ring import ColourRange, ColourSpace

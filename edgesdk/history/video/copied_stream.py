@@ -11,8 +11,8 @@ from typing import Any
 import av
 from av.bitstream import BitStreamFilterContext
 
+from edgesdk.capture.colours.conversion import default_colour_space
 from edgesdk.capture.colours.tags import BT709_TAG, FULL_RANGE_TAG, MATRIX_TAGS, UNSPECIFIED_TAG
-from edgesdk.capture.frames import default_colour_space
 from edgesdk.capture.readers.geometry import (
     AS_STATED,
     TAG_KEY,

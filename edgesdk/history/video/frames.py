@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.frames import FrameConverter
+from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.files import unpadded_size, video_name
 from edgesdk.errors import CaptureError

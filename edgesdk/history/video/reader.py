@@ -39,7 +39,7 @@ def upright_pixels(
     frame: Any, stream: Any, geometry: CameraGeometry = AS_STATED
 ) -> NDArray[np.uint8]:
     """Returns *frame* as BGR, as capture gives it to a model: rotated, and with square pixels."""
-    from edgesdk.capture.frames import FrameConverter
+    from edgesdk.capture.colours.conversion import FrameConverter
 
     with closing(FrameConverter(geometry)) as converter:
         return converter.pixels(frame, aspect=stated_pixel_aspect(stream))

@@ -94,7 +94,7 @@ def history_routes(history: HistoryView) -> list[Route]:
 
     @reporting
     async def export(request: Request) -> Response:
-        """Returns all annotations and their images as a ZIP archive in COCO format."""
+        """Returns all marks and their images as a ZIP archive in COCO format."""
         archive = await run_in_threadpool(history.export)
         disposition = 'attachment; filename="verdicts-coco.zip"'
         return Response(
@@ -135,7 +135,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
 
     @reporting
     async def judge(request: Request) -> Response:
-        """Stores an annotation. The JSON body identifies the frame (``camera``, ``utc_ns``,
+        """Marks a box. The JSON body identifies the frame (``camera``, ``utc_ns``,
         ``incarnation``, ``sequence``) and has a ``verdict`` (``right``, ``wrong`` or ``missing``),
         a ``label``, a ``box`` (x1, y1, x2, y2 as fractions of the frame) and, optionally, the
         ``operator`` that made the detection. ``node=`` names a peer. An account needs the right to
@@ -145,7 +145,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
 
     @reporting
     async def mark(request: Request) -> Response:
-        """Marks an event by annotating up to eight frames of its track, and replaces its earlier
+        """Marks an event in up to eight frames of its track, and replaces its earlier
         mark. The JSON body has the event's ``camera``, ``app``, ``output``, ``label``, ``track``
         and ``start_us``, a ``verdict`` (``wrong``, or ``right`` to take a mark back) and,
         optionally, a ``correct_label``. ``node=`` names the event's node. The status is 403

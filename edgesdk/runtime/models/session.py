@@ -47,7 +47,7 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.cpu_comparison import CpuComparison
 from edgesdk.runtime.models.device_report import DeviceReport
-from edgesdk.runtime.models.loaded_model import LoadedModel as LoadedModel
+from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.runtime_comparison import (
     load_in_child,
     may_have_accelerator,

@@ -22,7 +22,7 @@ class HistoryView(Protocol):
         ...
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs an *operation* of :mod:`edgesdk.history.operations` on *node*, by default
+        """Runs an *operation* of :mod:`edgesdk.history.view_requests` on *node*, by default
         this one. Raises EdgeError."""
         ...
 
