@@ -33,7 +33,8 @@ def is_path(reference: str) -> bool:
     """Returns whether *reference*, without a size, has the form of a card's or a model's path."""
     if is_address(reference):
         return False
-    has_suffix = reference.lower().endswith((*CARD_SUFFIXES, *MODEL_SUFFIXES, *PYTORCH_SUFFIXES))
+    suffixes = (*CARD_SUFFIXES, *MODEL_SUFFIXES, *PYTORCH_SUFFIXES, ".zip")
+    has_suffix = reference.lower().endswith(suffixes)
     if has_suffix or reference.startswith(("/", "./", "../", "~/")):
         return True
     return "/" in reference and not _lists_requirements(reference)

@@ -32,6 +32,7 @@ from edgesdk.models.labels import LABEL_FILE, parse_labels
 from edgesdk.models.metadata import ExportedFacts, facts_of, sidecar_metadata
 from edgesdk.models.postprocess.outputs import real_values
 from edgesdk.models.signature import input_quantisation
+from edgesdk.support.toml import read_text
 
 _COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
 _PRECISIONS = {"fp32+int8": "int8"}
@@ -321,6 +322,10 @@ class _Drafting:
         except (CardError, ConfigError) as error:
             self._doubtful.append(f"labels_file ({LABEL_FILE} is not used: {error})")
             return {}
+
+        if set(labels) != set(range(len(labels))):  # names such as "30 kmh" begin with no id
+            text = read_text(self._file.path.with_name(LABEL_FILE), most_mib=8, expected="labels")
+            labels = dict(enumerate(line.strip() for line in text.splitlines() if line.strip()))
 
         has_surplus = decoding.task == "classify" and len(labels) > decoding.classes
         if has_surplus or max(labels) < decoding.classes - 1:

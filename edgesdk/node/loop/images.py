@@ -20,7 +20,12 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.pipe import HEADER, JOURNAL_SUFFIX
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_video
-from edgesdk.node.loop.video_files import PlayedVideos, leading_items, videos_among
+from edgesdk.node.loop.video_files import (
+    PlayedVideos,
+    leading_items,
+    refusing_rewrites,
+    videos_among,
+)
 from edgesdk.support.images.files import read_image
 
 log = logging.getLogger(__name__)
@@ -81,7 +86,7 @@ class ImageFeeder:
     def _run(self) -> None:
         count = 0
         try:
-            items = iter(self._images)
+            items = refusing_rewrites(self._images)
             leading = leading_items(items)
             if not videos_among(leading):
                 self._check_video = None

@@ -85,7 +85,9 @@ def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
     images = list(filter(is_image, files))
     videos = list(filter(is_video, files))
     if not images and not videos:
-        raise CaptureError(f"{source}: no images or videos; expected files such as .jpg or .mp4")
+        raise CaptureError(
+            f"{source}: no images or videos; expected files such as .jpg or .mp4, without options"
+        )
     if images and videos:
         pattern = videos[0].with_stem("*")
         log.warning("%s: only its images are read; for its videos, pass '%s'", source, pattern)

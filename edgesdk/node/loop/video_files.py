@@ -7,10 +7,12 @@ import json
 import logging
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import cv2
 
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_image, is_video
@@ -35,7 +37,23 @@ def leading_items(items: Iterator[Any]) -> list[Any]:
         taken.append(item)
         if is_image(item) or time.monotonic() > deadline_s:
             break
+        # A temporary image may have no suffix, and is gone when its generator continues.
+        if os.path.isfile(item) and cv2.haveImageReader(os.fsencode(item)):
+            break
     return taken
+
+
+def refusing_rewrites(items: Iterable[Any]) -> Iterator[Any]:
+    """Yields *items*. Raises UsageError if a video comes again with other content, because its
+    earlier content may not have been played."""
+    fingerprints: dict[Path, tuple[int, int]] = {}
+    for item in items:
+        if is_video(item) and os.path.isfile(item):
+            status = os.stat(item)
+            fingerprint = status.st_size, status.st_mtime_ns
+            if fingerprints.setdefault(Path(item), fingerprint) != fingerprint:
+                raise UsageError(f"{item} was overwritten; give each video a file of its own")
+        yield item
 
 
 def checked_video(item: Any, *, output: Path | None, has_fps: bool) -> Path:

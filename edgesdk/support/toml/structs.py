@@ -232,8 +232,8 @@ class _Builder:
             message = f"unknown key {dotted(unknown_path)} = {format_value(value[key])}"
             if isinstance(value[key], dict):
                 message = f"unknown table [{dotted(unknown_path)}]"
-            hint = self._key_hint(unknown_path) or nearest(key, fields)
-            self._errors.add(unknown_path, f"{message}: {hint}")
+            hints = filter(None, (self._key_hint(unknown_path), nearest(key, fields)))
+            self._errors.add(unknown_path, f"{message}: {'; '.join(hints)}")
 
         built = {}
         is_complete = True

@@ -67,6 +67,9 @@ def test_an_object_gets_one_box_and_its_name(tmp_path, is_separate):
     (tmp_path / "labels.txt").write_text("person\n")
     assert "labels.txt is not used" in str(draft_card(model).doubtful)
 
+    (tmp_path / "labels.txt").write_text("30 kmh\n50 kmh\n")
+    assert '"50 kmh"' in draft_card(model).text
+
     (tmp_path / "labels.txt").write_text("person\nhard hat\n")
     detections, _ = run(model, "onnxruntime")
     assert detections.labels == ("hard hat",)

@@ -82,3 +82,15 @@ def test_the_loop_raises_what_only_reading_shows(tmp_path, monkeypatch):
     monkeypatch.setattr("edgesdk.node.loop.video_files._LISTING_S", -1)
     with pytest.raises(UsageError, match="gives an image after"):
         list(edge.run(levels, iter([empty, grey(0)])))
+
+
+@pytest.mark.slow
+def test_a_generator_may_reuse_the_file_of_an_image_but_not_of_a_video(make_clip, tmp_path):
+    def snapshots():
+        for level in (10, 200):
+            cv2.imencode(".png", grey(level))[1].tofile(tmp_path / "snapshot")
+            yield tmp_path / "snapshot"
+
+    assert means(edge.run(levels, snapshots())) == [10, 200]
+    with pytest.raises(UsageError, match="was overwritten"):
+        list(edge.run(levels, (make_clip(count, "clip.mp4") for count in (2, 3))))
