@@ -19,6 +19,8 @@ from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError, without_traceback
 
+__all__ = ["CameraClient", "HlsPlaylist", "HttpReader", "NotJpeg", "http_error"]
+
 # A JPEG at maximum quality has about one byte per pixel, so anything larger is invalid.
 BYTES_PER_PIXEL_MAX = 3
 MIN_IMAGE_LIMIT_BYTES = 1 << 20
