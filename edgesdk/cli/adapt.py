@@ -52,7 +52,9 @@ def adapt(
             "marked events, the best local model.",
         ),
     ] = None,
-    undo: Annotated[bool, typer.Option("--undo", help="Revert the latest update.")] = False,
+    undo: Annotated[
+        bool, typer.Option("--undo", help="Revert the latest update or score head.")
+    ] = False,
     history: HistoryFolder = None,
     config: ConfigFile = None,
     as_json: Json = False,
@@ -188,7 +190,7 @@ _OUTCOME_MESSAGES = {
     "accepted": "the new scores are now in use; revert with --undo",
     "trial": "the new scores are on trial on 10% of the frames until the result is conclusive",
     "refused": "the new scores are no better and were discarded",
-    "undone": "the latest update was reverted\n"
+    "undone": "the latest update or score head was reverted\n"
     "The stored results, events and counts of its period still lack what it removed. To count "
     "those recordings again without it, use edgesdk counts --recompute.",
 }
