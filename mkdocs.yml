@@ -149,4 +149,5 @@ nav:
       - project/simulator.md
       - repository/CONTRIBUTING.md
       - repository/CHANGELOG.md
+      - project/licences.md
       - project/credits.md
