@@ -12,15 +12,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import cv2
-
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_image, is_video
+from edgesdk.support.images.stated_size import stated_size
 from edgesdk.support.redaction import redact_url
 
 log = logging.getLogger(__name__)
 
 _LISTING_S = 1.0
+_HEADER_BYTES = 1 << 20
 FPS_OF_VIDEO = "run: fps is for images and arrays; for a video, use sample(fps=...)"
 
 
@@ -38,9 +38,15 @@ def leading_items(items: Iterator[Any]) -> list[Any]:
         if is_image(item) or time.monotonic() > deadline_s:
             break
         # A temporary image may have no suffix, and is gone when its generator continues.
-        if os.path.isfile(item) and cv2.haveImageReader(os.fsencode(item)):
+        if not is_video(item) and os.path.isfile(item) and _has_image_header(item):
             break
     return taken
+
+
+def _has_image_header(path: Any) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return stated_size(file.read(_HEADER_BYTES)) is not None
+    return False
 
 
 def refusing_rewrites(items: Iterable[Any]) -> Iterator[Any]:
