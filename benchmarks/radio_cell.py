@@ -1,6 +1,7 @@
 """Measures cameras that offload over one shared link, beside the simulator's prediction.
 
 usage: python benchmarks/radio_cell.py VIDEO [CELL ...] [--seconds 20] [--fetch MB] [--simulate]
+                                       [--baselines]
 
 A CELL is SCENE:MBIT:DEADLINE_MS, such as turns:4:2000. With two rates, as in turns:12~3:1000, the
 link changes between them every 3 s. Both scenes have the capacity for every frame:
@@ -10,6 +11,7 @@ helper: four boards need 200 ms and have 10 FPS. A fifth node needs 25 ms and ha
 
 Real agents with emulated accelerators run in network namespaces, and read VIDEO at 640x360 from
 frame rings. It needs root, iproute2 and an idle machine, except with --simulate.
+--baselines also runs each cell with a fixed JPEG quality, and with nodes that have no peers.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ from edgesdk.testing.lan import Lan, lan_possible
 from edgesdk.testing.models import onnx_file
 
 CELLS = ("turns:12:2000", "turns:4:2000", "turns:12~3:1000", "helper:4:1000", "helper:2:1000")
+BASELINES: dict[str, dict[str, Any]] = {"fixed": {"min_jpeg_quality": 95}, "alone": {"seeds": []}}
 CAMERAS = 4
 DEVICE_MS = {"turns": [100] * CAMERAS, "helper": [200] * CAMERAS + [25]}
 WIDTH = 640
@@ -93,6 +96,7 @@ class Cell:
     scene: str
     rates_mbit: tuple[float, ...]
     deadline_ms: int
+    baseline: str = ""
 
     def rate_at(self, time_s: float) -> float:
         return self.rates_mbit[int(time_s / RATE_PERIOD_S) % len(self.rates_mbit)]
@@ -261,6 +265,7 @@ class Site:
                 "listen": f"{self.lan.address(node + 1)}:{PORT}",
                 "seeds": [f"{self.lan.address(other + 1)}:{PORT}" for other in range(node)],
                 "discovery": False,
+                **BASELINES.get(self._cell.baseline, {}),
             },
         }
         if node < CAMERAS:
@@ -358,6 +363,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=20)
     parser.add_argument("--fetch", type=int, default=0, metavar="MB", help="also fetch a model")
     parser.add_argument("--simulate", action="store_true", help="run only the simulator")
+    parser.add_argument("--baselines", action="store_true")
     arguments = parser.parse_args()
     if not arguments.video.is_file():
         parser.error(f"{arguments.video} is not a file; check the path")
@@ -367,9 +373,12 @@ def main() -> None:
     frames = [] if arguments.simulate else read_frames(arguments.video)
     for cell in arguments.cells or map(parse_cell, CELLS):
         print(f"{cell.name:16} simulated: {simulate(cell, arguments.seconds)}", flush=True)
-        if not arguments.simulate:
-            outcome = measure(cell, frames, arguments.seconds, arguments.fetch)
-            print(f"{cell.name:16} real:      {outcome}", flush=True)
+        if arguments.simulate:
+            continue
+        for baseline in ("", *BASELINES) if arguments.baselines else ("",):
+            variant = replace(cell, baseline=baseline)
+            outcome = measure(variant, frames, arguments.seconds, arguments.fetch)
+            print(f"{cell.name:16} {baseline or 'real':>9}: {outcome}", flush=True)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,8 @@ object and a duplicate in one scene cancel out. With several phases, the figures
 
 With --better, it compares the defaults with a list of that model and YOLOX-Nano instead. The better
 model gets all frames, and then every second one.
+
+If the packages supervision and trackers are installed, ByteTrack counts the clips too.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import subprocess
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -154,6 +157,10 @@ def measure_settings(
         sums["defaults"] += measure(scene, clip, model, delay_s)
         if not better:
             sums["whole frame"] += measure(scene, clip, model, delay_s, regions="frame")
+            if find_spec("trackers"):
+                from bytetrack_counts import measure_bytetrack
+
+                sums["ByteTrack"] += measure_bytetrack(scene, clip, model, delay_s)
             continue
 
         from better_detector import capacity_for_one_frame_in

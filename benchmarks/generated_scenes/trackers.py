@@ -16,6 +16,7 @@ from .truth import Tally
 from .world import FRAME_SIZE, Scene
 
 LABELS = list(SIZES)
+LINE_ZONE_DIRECTIONS = "out", "in"  # edgesdk's names for supervision's "in" and "out"
 
 
 def columns(frame: list[DetectedBox]) -> tuple[NDArray[Any], NDArray[Any], NDArray[Any]]:
@@ -53,12 +54,11 @@ def count_with_edgesdk(scene: Scene, frames: list[list[DetectedBox]], rate: floa
     return tally
 
 
-def count_with_supervision(scene: Scene, frames: list[list[DetectedBox]], rate: float) -> Tally:
-    """Runs Roboflow's ByteTrack with LineZone and PolygonZone, and the thresholds of watch."""
-    import supervision as sv
+def byte_track(rate: float) -> Any:
+    """Returns Roboflow's ByteTrack with the thresholds of watch."""
     from trackers import ByteTrackTracker
 
-    tracker = ByteTrackTracker(
+    return ByteTrackTracker(
         lost_track_buffer=60,  # in frames at 30 FPS
         frame_rate=rate,
         track_activation_threshold=0.6,
@@ -66,10 +66,22 @@ def count_with_supervision(scene: Scene, frames: list[list[DetectedBox]], rate: 
         minimum_iou_threshold=0.01,  # the default loses fast cars
         high_conf_det_threshold=0.5,
     )
-    lines = []
-    for line in scene.lines:
-        start, end = (sv.Point(*point) for point in np.multiply(line, FRAME_SIZE))
-        lines.append(sv.LineZone(start, end, [sv.Position.BOTTOM_CENTER], 2))
+
+
+def line_zone(line: Any, frame_size: tuple[int, int]) -> Any:
+    """Returns supervision's counter for a *line* in fractions of the frame."""
+    import supervision as sv
+
+    start, end = (sv.Point(*point) for point in np.multiply(line, frame_size))
+    return sv.LineZone(start, end, [sv.Position.BOTTOM_CENTER], minimum_crossing_threshold=2)
+
+
+def count_with_supervision(scene: Scene, frames: list[list[DetectedBox]], rate: float) -> Tally:
+    """Runs ByteTrack with LineZone and PolygonZone."""
+    import supervision as sv
+
+    tracker = byte_track(rate)
+    lines = [line_zone(line, FRAME_SIZE) for line in scene.lines]
     zones = [sv.PolygonZone(np.multiply(zone, FRAME_SIZE).astype(int)) for zone in scene.zones]
 
     tally = Tally()
@@ -83,9 +95,8 @@ def count_with_supervision(scene: Scene, frames: list[list[DetectedBox]], rate: 
         labels = np.array(LABELS)[tracks.class_id]
         tracks.class_id = np.zeros(len(tracks), int)  # a changing class must not lose a crossing
 
-        for index, line_zone in enumerate(lines):
-            # Its directions are the opposite of edgesdk's.
-            for direction, rows in zip(("out", "in"), line_zone.trigger(tracks), strict=True):
+        for index, line in enumerate(lines):
+            for direction, rows in zip(LINE_ZONE_DIRECTIONS, line.trigger(tracks), strict=True):
                 tally.labels[direction, index].update(labels[rows].tolist())
         for index, zone in enumerate(zones):
             for row in np.flatnonzero(zone.trigger(tracks)):
