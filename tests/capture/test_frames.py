@@ -192,7 +192,7 @@ def test_an_interlaced_frame_shows_one_instant() -> None:
 def test_the_converter_uses_pyavs_ffmpeg_although_opencv_loads_another() -> None:
     # Only PyAV's is silenced: the other warns on stderr about the pixel format of every JPEG.
     code = """import av, cv2
-from edgesdk.capture.frames import FrameConverter
+from edgesdk.capture.colours.conversion import FrameConverter
 converter = FrameConverter()
 assert converter._scaler is not None
 converter.pixels(av.VideoFrame(64, 48, "yuvj420p"))"""
