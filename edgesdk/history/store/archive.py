@@ -357,9 +357,21 @@ def live_incarnations(
         if abs(offset_ns - previous_offset_ns) > _SAME_CLOCK_NS:
             restarts[index - 1] = False
 
+    # After a reload, the old recorder may append its last rows behind the new one's first.
+    for index in np.flatnonzero(restarts & ~is_same) + 1:
+        earlier_sequences = sequence[:index][indexed[:index] == indexed[index]]
+        if len(earlier_sequences) and sequence[index] > earlier_sequences[-1]:
+            restarts[index - 1] = False
+
     restored: NDArray[np.uint64] = indexed.copy()
     for index in np.flatnonzero(np.isin(utc_ns, list(incarnation_at))):
-        restored[index] = max(int(indexed[index]), incarnation_at[int(utc_ns[index])])
+        stored_incarnation = incarnation_at[int(utc_ns[index])]
+        if stored_incarnation <= indexed[index]:
+            continue
+        # A ring that is reopened at once delivers its last frames to both incarnations.
+        if stored_incarnation not in indexed[utc_ns == utc_ns[index]]:
+            restored[index] = stored_incarnation
+
     if restarts.any() or (restored != indexed).any():
         previous = 0
         for run in np.split(restored, np.flatnonzero(restarts | ~is_same) + 1):

@@ -100,3 +100,24 @@ def test_a_later_period_takes_its_ids_from_the_stored_values(tmp_path):
     value = KeptValue("door", later + SECOND, 2, 2, "model", True)
     write_values(hour_folder(tmp_path / "door", later), [value])
     assert ids(tmp_path, later) == [(2, 1), (2, 2)]
+
+
+def test_the_rows_of_two_recorders_may_alternate_after_a_reload(tmp_path):
+    # The second one begins with frames that have waited in the ring, so they are older.
+    for offset_s, *run in [(0, 2, [1]), (1, 3, [66]), (2, 2, [6]), (3, 3, [78, 90])]:
+        index(tmp_path / "door", NOW + offset_s * SECOND, *run)
+    assert ids(tmp_path) == [(2, 1), (2, 6), (3, 66), (3, 78), (3, 90)]
+
+
+def test_ids_that_begin_again_after_a_reconnection_get_the_next_incarnation(tmp_path):
+    for number, run in enumerate([(1, [1, 2]), (2, [3]), (1, [1, 2])]):
+        index(tmp_path / "door", NOW + number * 10 * SECOND, *run)
+    assert ids(tmp_path) == [(1, 1), (1, 2), (2, 3), (3, 1), (3, 2)]
+
+
+def test_a_frame_that_two_incarnations_have_recorded_keeps_both_ids(tmp_path):
+    index(tmp_path / "door", NOW, 1, [1, 2])
+    index(tmp_path / "door", NOW + SECOND, 2, [2, 3])
+    value = KeptValue("door", NOW + SECOND, 2, 2, "model", True)
+    write_values(hour_folder(tmp_path / "door", NOW), [value])
+    assert ids(tmp_path) == [(1, 1), (1, 2), (2, 2), (2, 3)]
