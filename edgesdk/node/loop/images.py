@@ -8,10 +8,11 @@ import logging
 import os
 import select
 import threading
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import numpy as np
@@ -19,13 +20,8 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.pipe import HEADER, JOURNAL_SUFFIX
 from edgesdk.errors import CaptureError, UsageError
-from edgesdk.node.loop.sources import is_video
-from edgesdk.node.loop.video_files import (
-    PlayedVideos,
-    leading_items,
-    refusing_rewrites,
-    videos_among,
-)
+from edgesdk.node.loop.sources import is_image, is_video
+from edgesdk.node.loop.video_files import PlayedVideos, refusing_rewrites
 from edgesdk.support.images.files import read_image
 
 log = logging.getLogger(__name__)
@@ -33,7 +29,16 @@ log = logging.getLogger(__name__)
 MAX_PIXELS = 64_000_000  # as for any source
 _PIPE_BYTES = 1 << 20
 _POLL_MS = 100
+_LISTING_S = 1.0
 STOP_S = 1.0
+
+
+class _LoadedItem(NamedTuple):
+    """Holds an *item* of the source, with its file's *image* or the *problem* of reading that."""
+
+    item: Any
+    image: NDArray[np.uint8] | None = None
+    problem: str = ""
 
 
 class ImageFeeder:
@@ -86,13 +91,8 @@ class ImageFeeder:
     def _run(self) -> None:
         count = 0
         try:
-            items = refusing_rewrites(self._images)
-            leading = leading_items(items)
-            if not videos_among(leading):
-                self._check_video = None
-
-            for image in chain(leading, items):
-                if self._send(image, count):
+            for loaded in self._loaded_items():
+                if self._send(loaded, count):
                     count += 1
                 if self._stopping.is_set():
                     break
@@ -105,8 +105,31 @@ class ImageFeeder:
         self._stopping.wait()  # closing the pipe would discard what is unread
         os.close(self._pipe)
 
-    def _send(self, item: Any, index: int) -> bool:
-        """Writes an image, or a video's path. Returns False if *item* is skipped."""
+    def _loaded_items(self) -> Iterator[_LoadedItem]:
+        """Decides whether videos are played, and returns all items.
+
+        It reads ahead up to the first image, or until the source proves to be no ready listing.
+        Each file is read at once, because a temporary one is gone when its generator continues.
+        """
+        items = iter(self._images)
+        checked_items = map(_load, refusing_rewrites(items))
+        leading_items = []
+        has_image = False
+        deadline_s = time.monotonic() + _LISTING_S
+        for loaded in checked_items:
+            leading_items.append(loaded)
+            has_image = is_image(loaded.item) or loaded.image is not None
+            if has_image or time.monotonic() > deadline_s:
+                break
+
+        if not has_image and any(is_video(loaded.item) for loaded in leading_items):
+            return chain(leading_items, checked_items)
+        self._check_video = None
+        return chain(leading_items, map(_load, items))
+
+    def _send(self, loaded: _LoadedItem, index: int) -> bool:
+        """Writes an image, or a video's path. Returns False if the item is skipped."""
+        item = loaded.item
         videos = self.videos.paths
         if self._check_video is not None and is_video(item):
             videos.append(self._check_video(item))
@@ -114,35 +137,40 @@ class ImageFeeder:
             self._write(HEADER.pack(index, len(name), 0) + name)
             return True
 
-        frame = self._load(item, index)
-        if frame is None:
+        if loaded.problem:
+            log.warning("%s; it is skipped", loaded.problem)
+            self.unreadable.append(Path(item))
             return False
+
+        if loaded.image is None:
+            frame = as_bgr(item, f"frame {index}")
+        else:
+            frame = loaded.image
+            self.paths[index] = Path(item)
         if videos:
             raise UsageError(f"the source gives an image after {videos[-1]}; yield only videos")
         self._write(HEADER.pack(index, frame.shape[1], frame.shape[0]))
         self._write(frame.reshape(-1).data)
         return True
 
-    def _load(self, image: Any, index: int) -> NDArray[np.uint8] | None:
-        if not isinstance(image, str | os.PathLike):
-            return as_bgr(image, f"frame {index}")
-        path = Path(image)
-        try:
-            if is_video(path):
-                raise CaptureError(f"{path} is a video among images, and needs a run of its own")
-            frame = read_image(path, MAX_PIXELS)
-        except CaptureError as error:
-            log.warning("%s; it is skipped", error)
-            self.unreadable.append(path)
-            return None
-        self.paths[index] = path
-        return frame
-
     def _write(self, data: bytes | memoryview) -> None:
         remaining = memoryview(data)
         while len(remaining) and not self._stopping.is_set():
             if self._writable.poll(_POLL_MS):
                 remaining = remaining[os.write(self._pipe, remaining) :]
+
+
+def _load(item: Any) -> _LoadedItem:
+    if not isinstance(item, str | os.PathLike):
+        return _LoadedItem(item)
+    path = Path(item)
+    if is_video(path):
+        problem = f"{path} is a video among images, and needs a run of its own"
+        return _LoadedItem(item, problem=problem)
+    try:
+        return _LoadedItem(item, read_image(path, MAX_PIXELS))
+    except CaptureError as error:
+        return _LoadedItem(item, problem=str(error))
 
 
 def as_bgr(image: Any, name: str) -> NDArray[np.uint8]:

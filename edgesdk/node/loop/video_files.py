@@ -6,7 +6,6 @@ import bisect
 import json
 import logging
 import os
-import time
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -14,39 +13,16 @@ from typing import Any
 
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_image, is_video
-from edgesdk.support.images.stated_size import stated_size
 from edgesdk.support.redaction import redact_url
 
 log = logging.getLogger(__name__)
 
-_LISTING_S = 1.0
-_HEADER_BYTES = 1 << 20
 FPS_OF_VIDEO = "run: fps is for images and arrays; for a video, use sample(fps=...)"
 
 
 def videos_among(items: Collection[Any]) -> list[Any]:
     """Returns the videos in *items*; none if it has an image, since they are skipped then."""
     return [] if any(map(is_image, items)) else list(filter(is_video, items))
-
-
-def leading_items(items: Iterator[Any]) -> list[Any]:
-    """Takes *items* up to the first image, or until they prove to be no ready listing of files."""
-    taken = []
-    deadline_s = time.monotonic() + _LISTING_S
-    for item in items:
-        taken.append(item)
-        if is_image(item) or time.monotonic() > deadline_s:
-            break
-        # A temporary image may have no suffix, and is gone when its generator continues.
-        if not is_video(item) and os.path.isfile(item) and _has_image_header(item):
-            break
-    return taken
-
-
-def _has_image_header(path: Any) -> bool:
-    with suppress(OSError), open(path, "rb") as file:
-        return stated_size(file.read(_HEADER_BYTES)) is not None
-    return False
 
 
 def refusing_rewrites(items: Iterable[Any]) -> Iterator[Any]:

@@ -79,7 +79,7 @@ def test_the_loop_raises_what_only_reading_shows(tmp_path, monkeypatch):
     with pytest.raises(CaptureError, match="no readable video"):
         list(edge.run(levels, [empty]))
 
-    monkeypatch.setattr("edgesdk.node.loop.video_files._LISTING_S", -1)
+    monkeypatch.setattr("edgesdk.node.loop.images._LISTING_S", -1)
     with pytest.raises(UsageError, match="gives an image after"):
         list(edge.run(levels, iter([empty, grey(0)])))
 
@@ -87,7 +87,10 @@ def test_the_loop_raises_what_only_reading_shows(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_a_generator_may_reuse_the_file_of_an_image_but_not_of_a_video(make_clip, tmp_path):
     def snapshots():
+        (tmp_path / "snapshot").write_text("a failed download")
+        yield tmp_path / "snapshot"
         for level in (10, 200):
+            yield make_clip(1 + level % 3, "skipped.mp4")
             cv2.imencode(".png", grey(level))[1].tofile(tmp_path / "snapshot")
             yield tmp_path / "snapshot"
 
