@@ -250,6 +250,12 @@ def test_importing_edgesdk_loads_no_heavy_library() -> None:
     assert not set(HEAVY) & {name.split(".")[0] for name in loaded}
 
 
+def test_the_commands_for_local_recordings_do_not_need_the_cluster_extra() -> None:
+    commands = "export, forget, history, recount, replay"
+    loaded = run_python(f"import sys; from edgesdk.cli import {commands}; print(*sys.modules)")
+    assert not {"cryptography", "zeroconf"} & set(loaded.split())
+
+
 def test_backends_are_installed_inside_edgesdk_only() -> None:
     code = (
         "import sys, edgesdk.backends; print('backends' in sys.modules, edgesdk.backends.__name__)"

@@ -7,6 +7,7 @@ import os
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -237,6 +238,8 @@ class _Recounter:
         try:
             return registry.obtain(self._model, fetching(progress)).card
         except ModelNotFound:
+            if find_spec("cryptography") is None:
+                raise  # without the cluster extra, there are no peers to ask
             from edgesdk.node.recount.peer_model import fetch_from_peers  # it imports the cluster
 
             progress("asking the peers for the model", None)

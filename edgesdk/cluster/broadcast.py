@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from edgesdk.cluster.administration import operator_of, status_collector
-from edgesdk.cluster.transport.requests import BulkClient, request
 from edgesdk.errors import ClusterError
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Replies, Reply
+
+if TYPE_CHECKING:  # commands for one machine import this module without the cluster extra
+    from edgesdk.cluster.transport.requests import BulkClient
 
 _ROSTER = NodeRequest[dict[str, Any], list[tuple[int, str]]](
     "roster", list[tuple[int, str]], timeout_s=5.0, total_s=12.0
@@ -54,11 +56,15 @@ class ClusterNodes:
 
     def request(self, node: str, verb: str, body: Any, seconds: float = LONG_REQUEST_S) -> Any:
         """Queries one *node* that is not absent. Raises EdgeError."""
+        from edgesdk.cluster.transport.requests import request
+
         address = self._addresses[node]
         return request(self.credentials, address, verb, body, timeout=seconds, expected=node)
 
     def connect_for_upload(self, node: str, seconds: float) -> BulkClient:
         """Connects to a *node* that is present, allowing *seconds* per chunk. Raises EdgeError."""
+        from edgesdk.cluster.transport.requests import BulkClient
+
         return BulkClient(self.credentials, self._addresses[node], timeout=seconds, expected=node)
 
     def _read_registry(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:

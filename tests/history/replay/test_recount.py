@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import sqlite3
+import sys
 from contextlib import closing
 from datetime import datetime
 from types import SimpleNamespace
@@ -380,5 +381,12 @@ def test_false_objects_serve_another_model(folder):
 def test_a_model_needs_a_recount_and_must_exist(folder):
     with pytest.raises(UsageError, match="--model needs --recompute"):
         printed(folder, "--model", "yolox-s")
+    with pytest.raises(ModelNotFound, match="did you mean"):
+        printed(folder, "--recompute", "--model", "yolox-ss")
+
+
+def test_an_unknown_model_is_named_without_the_cluster_extra(folder, monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    monkeypatch.setitem(sys.modules, "edgesdk.node.recount.peer_model", None)
     with pytest.raises(ModelNotFound, match="did you mean"):
         printed(folder, "--recompute", "--model", "yolox-ss")
