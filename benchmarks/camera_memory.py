@@ -80,7 +80,10 @@ class User:
     def export(self, *, boxes: bool = False) -> str:
         now_ms = 1000 * time.time()
         request = {"camera": CAMERA, "at": now_ms - 15_000, "until": now_ms - 5000, "boxes": boxes}
-        return outcome(self._client.post("/past/clips", json=request))
+        try:
+            return outcome(self._client.post("/past/clips", json=request))
+        except httpx.ReadTimeout:  # encoding yields to everything else on a busy machine
+            return "timed out"
 
     def export_with_boxes(self) -> str:
         return self.export(boxes=True)
