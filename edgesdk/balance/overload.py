@@ -231,7 +231,9 @@ class OverloadQueue:
 
         # The peer's own frames go first, or two overloaded nodes would only swap their work.
         other_work_ns = max(0, peer.other_work_ends_ns - now_ns)
-        if other_work_ns > max_backlog_ns // 2:
+        excess_work_ns = max(0, other_work_ns - max_backlog_ns // 2)
+        loses_own_frames = peer.digest is None or peer.digest.missed != 0
+        if excess_work_ns and loses_own_frames:
             return None
 
         # The first of this node's groups is half done, on average.
@@ -239,7 +241,8 @@ class OverloadQueue:
         backlog_ns = other_work_ns + int(own_groups_ahead * cost_ns * peer.cost_ratio)
         transmit_ns = context.congestion.transmit_ns(group.bytes_at(group.min_quality))
         network_ns = _ONE_WAY_TRIPS * peer.latency_ns + transmit_ns
-        if backlog_ns > max_backlog_ns + network_ns:
+        # Half of the backlog is open to this node, or another sender would keep a helper to itself.
+        if backlog_ns - excess_work_ns > max_backlog_ns + network_ns:
             return None
         return max(network_ns, backlog_ns) + cost_ns
 

@@ -140,3 +140,10 @@ def test_a_site_is_replayed_from_its_trace(tmp_path):
 def test_an_impossible_site_is_refused(changes, message):
     with pytest.raises(UsageError, match=message):
         case("site", **changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 4, 12])
+def test_two_overloaded_senders_share_their_helpers(seed):
+    site = Site(nodes=4, senders=2, cameras=3, device_ms=25, deadline_ms=1000, load=1.3, seed=seed)
+    assert site.figures.p10_camera >= 0.85 * site.figures.goodput
