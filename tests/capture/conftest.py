@@ -266,11 +266,11 @@ class Server:
 @pytest.fixture
 def rtsp(tmp_path: Path) -> Iterator[Server]:
     """Serves the videos of ``tmp_path``, each at ``/FILE?play_count=0``, for ever."""
-    program = str(Path(sys.executable).with_name("rtsp-server"))
+    program = str(Path(__file__).with_name("rtsp_server.py"))
     control = str(free_port())
     server = Server(
         lambda port: [
-            *(program, "-d", str(tmp_path), "-H", "127.0.0.1"),
+            *(sys.executable, program, "-d", str(tmp_path), "-H", "127.0.0.1"),
             *("-p", str(port), "-cp", control),
         ]
     )
