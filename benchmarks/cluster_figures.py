@@ -88,7 +88,7 @@ def main() -> None:
 def wanted(options: argparse.Namespace) -> Iterator[Work]:
     for name in options.cases.split(","):
         chosen = (
-            tuple(options.policies.split(","))
+            tuple(dict.fromkeys(["local", OURS, *options.policies.split(",")]))  # tables need both
             if options.policies
             else ((*BASELINES, OURS) if name == "reference" else FEW)
         )
