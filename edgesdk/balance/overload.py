@@ -23,6 +23,8 @@ _POLL_NS = 20 * MILLISECOND
 _SPARE_COSTS = 3
 """A device's backlog must leave time for this many groups before a deadline: the group that is
 added, the next frame's group, and that frame's wait for its turn."""
+_SHARED_SPARE_COSTS = 8
+"""The same for a helper that other senders keep busy, since each may add a group at once."""
 _ONE_WAY_TRIPS = 4
 """The offer to a peer, its reply, the data and the results each cross the link once."""
 _MAX_MODELS = 1024
@@ -232,8 +234,8 @@ class OverloadQueue:
         # The peer's own frames go first, or two overloaded nodes would only swap their work.
         other_work_ns = max(0, peer.other_work_ends_ns - now_ns)
         excess_work_ns = max(0, other_work_ns - max_backlog_ns // 2)
-        loses_own_frames = peer.digest is None or peer.digest.missed != 0
-        if excess_work_ns and loses_own_frames:
+        has_room = other_work_ns + _SHARED_SPARE_COSTS * cost_ns <= allowed_ns
+        if excess_work_ns and not (has_room and self._serves_own_frames(peer, group.model)):
             return None
 
         # The first of this node's groups is half done, on average.
@@ -245,6 +247,11 @@ class OverloadQueue:
         if backlog_ns - excess_work_ns > max_backlog_ns + network_ns:
             return None
         return max(network_ns, backlog_ns) + cost_ns
+
+    def _serves_own_frames(self, peer: PeerRecord, model: int) -> bool:
+        """Returns whether *peer* is known to lose no frames. Digests omit custom operators."""
+        is_custom_operator = model in self._context.local.installed()
+        return not is_custom_operator and peer.digest is not None and not peer.digest.missed
 
     def _max_backlog_ns(self, allowed_ns: int, cost_ns: int) -> int:
         """Returns the longest backlog at which a device gets another group.
