@@ -74,6 +74,7 @@ MODULES = (
     "edgesdk.testing",
     "edgesdk.testing.conformance",
     "edgesdk.testing.devices",
+    "edgesdk.testing.lan",
     "edgesdk.values",
 )
 

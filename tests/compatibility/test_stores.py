@@ -16,11 +16,13 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+import av
 import httpx
 import msgspec
 import pytest
 from cryptography import x509
 
+from edgesdk.capture.readers.geometry import recorded_rotation
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.cluster.roster import Roster
@@ -42,6 +44,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import read_verdicts
 from edgesdk.history.store.location import read_note, recorded_applications
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
+from edgesdk.history.store.values import ValueReader
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.pool.setup import write_config
@@ -60,6 +63,7 @@ from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, merge_heads, read_heads, write_heads
 from edgesdk.runtime.pipeline.stages import StageGraph
+from edgesdk.runtime.pipeline.tracking import NO_TOTALS_KEY, RESTART_KEY
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
@@ -87,6 +91,9 @@ since_c324fc69 = except_releases("9540f5f", "7956fbe8")
 since_0cce74c7 = except_releases("9540f5f", "7956fbe8", "c324fc69")
 since_0169e1ae = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7")
 since_a9a91872 = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae")
+since_55d0af1f = except_releases(
+    "9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae", "a9a91872"
+)
 
 
 @pytest.fixture(params=ARCHIVES, ids=release_of)
@@ -507,11 +514,8 @@ def test_a_renamed_camera_keeps_its_former_names(written) -> None:
 
 
 @since_a9a91872
-def test_unsent_notifications_keep_their_receipts(written) -> None:
-    unsent = [
-        {"notification": one.notification, "receipts": one.receipts}
-        for one in BacklogFile(Path("state")).unsent
-    ]
+def test_unsent_notifications_keep_their_receipts_and_attempts(written) -> None:
+    unsent = [one._asdict() for one in BacklogFile(Path("state")).unsent]
     assert_whole(unsent, written["notifications"]["unsent"])
 
 
@@ -567,3 +571,35 @@ def test_a_waiting_update_keeps_its_report_and_can_be_confirmed_and_undone(writt
     assert digests() == was["digests"]
     undo_update(state, "yard")
     assert digests() == was["digests"][:-1]
+
+
+@since_55d0af1f
+def test_video_states_the_rotation_of_its_camera(written) -> None:
+    for camera, degrees in {"raw": 0, "rotated": 90, "widened": 180}.items():
+        file = min(Path("recordings/history", camera).rglob("*.mp4"))
+        with av.open(file) as container:
+            assert recorded_rotation(container) == degrees
+
+
+@since_55d0af1f
+def test_stored_values_state_when_the_node_started(written) -> None:
+    first = written["history"]["cells"][0]
+    incarnations = range(first["incarnation"], first["incarnation"] + 1)
+    with closing(ValueReader(Path("history/door"))) as values:
+        assert values.decision_in(RESTART_KEY, incarnations, first["utc_ns"])
+        assert values.decision_in(NO_TOTALS_KEY, incarnations, first["utc_ns"])
+
+
+@since_55d0af1f
+def test_a_list_of_models_keeps_its_operators_and_results(written, in_process) -> None:
+    was = written["model_list"]
+    for card in ("cells.toml", "list/better.toml"):
+        assert in_process("models", "add", card)[0] == 0
+    entry = load_config("list.toml").apps["watch"]
+    app = load_application(entry.app).with_params(**entry.params)
+    plan = compile_applications([(app, "door")], ModelRegistry().resolve)
+    assert [operator.id for operator in plan.operators] == was["operators"]
+
+    code, out, err = in_process("query", was["sql"], "--history", "list/history", "--json")
+    assert code == 0, err
+    assert_whole([json.loads(line) for line in out.splitlines()], was["rows"])

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``a9a91872`` or later, with its
+Run it with the Python of an installation of the release, ``55d0af1f`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -208,7 +208,7 @@ discovery = false
 SHARED_CAMERA = """
 cameras.door = {{ uri = "{uri}", title = "Süd door", nodes = ["editor", "standby"] }}
 apps.walkers.app = "walkers.py:walkers"
-notifications.phone = {{ url = "https://ntfy.example/door", classes = ["cat"] }}
+notifications.phone = {{ url = "https://ntfy.invalid/door", classes = ["cat"] }}
 """
 CROSSINGS_SQL = "SELECT camera, epoch_us(time) AS us, label, direction FROM crossings ORDER BY 2"
 WATCH_SQL = """SELECT sequence, "Süd porch".now AS inside, gate FROM watch ORDER BY 1"""
@@ -305,6 +305,30 @@ def parameters() -> dict[str, Any]:
         "choices": registry.choices(),
         "sql": WATCH_SQL,
         "rows": lines(edgesdk("query", WATCH_SQL, "--history", "watch/history", "--json")),
+    }
+
+
+def model_list() -> dict[str, Any]:
+    """The results of a list of detectors, whose better one has a card with ``iou``."""
+    folder = Path("list")
+    folder.mkdir()
+    (folder / "better.onnx").write_bytes(cells_model(side=2 * SIDE))
+    card = CELLS_CARD.format(name="better", side=2 * SIDE) + "iou = 0.45\n"
+    (folder / "better.toml").write_text(card)
+    edgesdk("models", "add", "list/better.toml")
+
+    settings = WATCH.replace('"watch/', '"list/') + 'model = ["better", "cells"]\n'
+    Path("list.toml").write_text(settings, "utf-8")
+    edgesdk("run", "--config", "list.toml")
+    shutil.rmtree(folder / "state")  # it has this machine's paths
+
+    entry = load_config("list.toml").apps["watch"]
+    app = load_application(entry.app).with_params(**entry.params)
+    plan = compile_applications([(app, "door")], ModelRegistry().resolve)
+    return {
+        "operators": [operator.id for operator in plan.operators],
+        "sql": WATCH_SQL,
+        "rows": lines(edgesdk("query", WATCH_SQL, "--history", "list/history", "--json")),
     }
 
 
@@ -673,7 +697,7 @@ def renamed_camera() -> dict[str, Any]:
 
 
 def notifications() -> dict[str, Any]:
-    """A crossing that one of its recipients has received, and a summary that none has."""
+    """A crossing that one of its recipients has received, and a summary without an answer."""
     crossing = Notification(
         rule="phone",
         node="cam1",
@@ -688,7 +712,7 @@ def notifications() -> dict[str, Any]:
         track_id=7,
     )
     summary = msgspec.structs.replace(crossing, id="summary", earlier=6)
-    unsent = [Unsent(crossing, frozenset({"recipient"})), Unsent(summary, frozenset())]
+    unsent = [Unsent(crossing, frozenset({"recipient"})), Unsent(summary, frozenset(), 2)]
     BacklogFile(Path("state")).save(unsent)
     return {"unsent": [one._asdict() for one in BacklogFile(Path("state")).unsent]}
 
@@ -779,7 +803,7 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         *("history", "agent/history-owner", "state", "manager", "portal", "watch", "watch.toml"),
         *("shared/authority/standby.bundle", "shared/editor/history", "shared/standby/history"),
         *("shared/standby/state/site", "shared/standby/state/totals"),
-        *("renamed", "recordings", "yard/history", "yard/state/heads"),
+        *("renamed", "recordings", "yard/history", "yard/state/heads", "list", "list.toml"),
     )
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
@@ -795,7 +819,7 @@ def main(archive: Path) -> None:
             history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
             programs, roster, shared_cameras, copied_counts, takeover, problems, silences,
             web_accounts, home_assistant, kubernetes, portal, renamed_camera, notifications,
-            recordings, corrections,
+            recordings, corrections, model_list,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
