@@ -84,6 +84,7 @@ def open_rtsp(url: str) -> Any:
         *((one, False) for one in ("10.0.0.1", "100.64.0.1", "0.0.0.0", "224.0.0.1", "::")),
         *((one, False) for one in ("fe80::1%lo", "fec0::1", "fd00::1", "::ffff:10.0.0.1")),
         *((one, False) for one in ("::10.0.0.1", "64:ff9b::a00:1", "2002:a00:1::1")),
+        *((one, False) for one in ("169.254.169.254", "172.16.0.1", "192.168.0.1")),
     ],
 )
 def test_addresses_are_classified_by_where_they_lead(address: str, expected: bool) -> None:

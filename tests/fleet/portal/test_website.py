@@ -33,6 +33,7 @@ from edgesdk.fleet.portal.jobs.results import image_bytes, results_csv
 from edgesdk.fleet.portal.jobs.supervisor import _final_state
 from edgesdk.fleet.portal.lists.reader import read_camera_list
 from edgesdk.runtime.scripts.sandbox import check_sandbox
+from edgesdk.support.listen import free_port
 from edgesdk.support.web.server import HttpServer
 from tests.fleet.portal.conftest import RunningPortal
 from tests.models.tiny_detector import write_detector
@@ -177,14 +178,14 @@ def test_a_link_is_used_once_and_the_last_admin_stays(portal: RunningPortal) -> 
     assert portal.client().get("/api/users", headers=bearer).status_code == 200
 
 
-@pytest.mark.parametrize(
-    "host", ["127.0.0.1", "localhost", "10.0.0.1", "169.254.169.254", "[::1]", "[::ffff:10.0.0.1]"]
-)
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]", "[::ffff:127.0.0.1]"])
 def test_strangers_cannot_reach_into_the_portals_network(host: str) -> None:
+    # A broken guard would connect, so test_private_network.py only classifies other addresses.
+    address = f"{host}:{free_port()}"
     with pytest.raises(CaptureError, match="private network"):
-        fetch_jpeg(f"http://{host}/a.jpg", trusted=False)
+        fetch_jpeg(f"http://{address}/a.jpg", trusted=False)
     for scheme in ("http", "rtsp"):
-        source = parse_source(f"{scheme}://{host}/a?edge.private=0")
+        source = parse_source(f"{scheme}://{address}/a?edge.private=0")
         with pytest.raises(CaptureError, match="private network"):
             open_reader(source, time.sleep)
 
@@ -197,7 +198,7 @@ def test_nor_can_they_by_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
     async def redirect(request: Request) -> Response:
-        return RedirectResponse("http://127.0.0.1/inside.jpg")
+        return RedirectResponse(f"http://127.0.0.1:{free_port()}/inside.jpg")
 
     server = HttpServer(Starlette(routes=[Route("/a.jpg", redirect)]), "127.0.0.2:0")
     server.start()
