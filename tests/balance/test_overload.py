@@ -114,3 +114,39 @@ def test_a_camera_that_cannot_hold_its_frames_for_long_offloads_before_its_queue
         return len(net.of(RunLocally))
 
     assert (kept(), kept(hold_ns=160 * MILLISECOND)) == (8, 3)
+
+
+def uses_busy_helper(other_work_ms, *, loses_frames=False, is_custom_operator=False):
+    """Returns whether an overloaded node sends a frame to a helper that has others' work."""
+    node = OverloadedNode()
+    node.serve_one_at_a_time()
+    helper = Machine({5: COST_NS})
+    if is_custom_operator:
+        node.machine.operators = {5}
+        helper.operators = {5}
+    helper_balancer = node.net.add(2, helper)
+    digest = helper_balancer._digest
+    if loses_frames:
+        helper_balancer._digest = lambda *arguments: digest(*arguments)._replace(missed=5)
+    node.net.run(node.net.now + 100 * MILLISECOND)
+
+    # The reply to the first offer reports the backlog, which includes that group.
+    helper.extra_backlog = other_work_ms * MILLISECOND + COST_NS
+    first = node.frame(stream=7, payload_bytes=10_000)
+    node.net.run(node.net.now + 10 * MILLISECOND)
+    assert [action.group.id for action in node.net.of(SendGroup)] == [first.id]
+
+    second = node.frame(stream=8, payload_bytes=10_000)
+    node.net.run(node.net.now + 10 * MILLISECOND)
+    return node.net.of(SendGroup)[-1].group.id == second.id
+
+
+def test_a_busy_helper_is_shared_only_while_eight_more_groups_would_meet_the_deadline():
+    assert uses_busy_helper(590)
+    assert not uses_busy_helper(630)
+
+
+@pytest.mark.parametrize("condition", ["loses_frames", "is_custom_operator"])
+def test_a_busy_helper_is_not_shared_unless_it_is_known_to_serve_its_own_frames(condition):
+    assert not uses_busy_helper(590, **{condition: True})
+    assert uses_busy_helper(50, **{condition: True})
