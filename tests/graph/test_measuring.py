@@ -444,6 +444,7 @@ def test_rows_are_chosen_by_a_list_as_well(tracks: Tracks) -> None:
     assert [len(one) for one in chosen] == [1, 1, 0, 0]
 
 
+@pytest.mark.slow
 def test_detections_go_to_supervision_and_back(tracks: Tracks) -> None:
     pytest.importorskip("supervision")
     rows = tracks(t1=(0.1, 0.5), t2=(0.2, 0.5)).with_attribute("hat", ({"label": "cap"}, None))
