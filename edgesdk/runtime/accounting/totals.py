@@ -7,6 +7,7 @@ owns it, and a file ``reset-*.json`` for each reset that the owner has not yet c
 from __future__ import annotations
 
 import logging
+import math
 import os
 import secrets
 import threading
@@ -114,6 +115,7 @@ class TotalsStore:
         self._lock = threading.Lock()
         self._opening = threading.Lock()
         self._totals: dict[TotalName, Total] = {}
+        self._merged_ns: dict[TotalName, int] = {}
         self._is_open = False
         self._carried_out: set[Path] = set()
         self._saved: list[Total] = []
@@ -164,14 +166,22 @@ class TotalsStore:
         return self._totals.get(name)
 
     def add(
-        self, name: TotalName, increments: Mapping[str, int], now: int, at_s: float | None = None
+        self,
+        name: TotalName,
+        increments: Mapping[str, int],
+        now: int,
+        at_s: float | None = None,
+        started_ns: float = math.inf,
     ) -> Mapping[str, int]:
         """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts.
 
-        With the Unix time *at_s*, they also count for that day.
+        With the Unix time *at_s*, they also count for that day. *started_ns* is the monotonic time
+        at which the analysis of their frame began.
         """
         with self._lock:
             total = self._totals.get(name)
+            if total is not None and started_ns < self._merged_ns.get(name, 0):
+                now = total.now  # a node that thaws finishes frames older than its successor's
             if total is not None and total.now == now and not any(increments.values()):
                 return total.counts
 
@@ -201,6 +211,7 @@ class TotalsStore:
             if not is_taken or total == own:
                 return
             self._totals[total.name] = total
+            self._merged_ns[total.name] = time.monotonic_ns()
         self._loop.wake()
         self._on_replaced(total)
 

@@ -67,11 +67,11 @@ class Counting:
 
         value = self._tracking.run(stage, inputs, task)
         if (context := task.contexts.get(stage.index)) is not None:
-            task.contexts[stage.index] = self._with_presence(context, stage, value, task.info)
+            task.contexts[stage.index] = self._with_presence(context, stage, value, task)
         return value
 
     def _with_presence(
-        self, context: TrackContext, tracker: Stage, tracks: Detections, info: FrameInfo
+        self, context: TrackContext, tracker: Stage, tracks: Detections, task: FrameTask
     ) -> TrackContext:
         """Adds the objects from before a restart to *context*, and stores the present ones."""
         name = self._presence_names.get(tracker.index)
@@ -84,9 +84,9 @@ class Counting:
             objects = total.now if total is not None and is_recent else 0
             self._present_before[tracker.index] = PresentBefore(objects)
         if name.kind == tracker.planned.kind:  # or else a counter notes them
-            self._totals.add(name, {}, len(tracks))
+            self._totals.add(name, {}, len(tracks), started_ns=task.started_ns)
 
-        resting_ids = self._present_before[tracker.index].resting_tracks(tracks, info, context)
+        resting_ids = self._present_before[tracker.index].resting_tracks(tracks, task.info, context)
         return context._replace(resting_ids=resting_ids) if resting_ids else context
 
     def _count_with_totals(
@@ -111,9 +111,9 @@ class Counting:
 
         objects_present = measurement.fields.get("now", 0)
         capture_s = task.info.capture_utc_ns / SECOND
-        self._totals.add(first_name, increments, objects_present, capture_s)
+        self._totals.add(first_name, increments, objects_present, capture_s, task.started_ns)
         for name in other_names:
-            counts = self._totals.add(name, increments, objects_present, capture_s)
+            counts = self._totals.add(name, increments, objects_present, capture_s, task.started_ns)
             if counts != counter.totals:
                 value = Measurement(name.kind, {**measurement.fields, **counts})
                 task.output_totals[name.app, name.output, stage.index] = value

@@ -8,6 +8,7 @@ from datetime import datetime, timezone
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from edgesdk.config import parse_config
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
@@ -255,3 +256,27 @@ def test_a_second_node_with_the_same_state_leaves_the_totals_alone(tmp_path, cap
     owner.close(PATIENCE)
     assert "another node uses" in caplog.text
     assert count_one(tmp_path) == {"in": 2}
+
+
+def test_a_frame_from_before_a_freeze_keeps_the_objects_that_the_successor_has_counted(
+    yard, monkeypatch
+):
+    yard.parked = [10]
+    yard.start()
+    for _ in range(5):
+        yard.show()
+    store = yard.node.pipeline_manager.totals
+    name = TotalName("door", "yard", "objects", "count")
+    successors = replace(store.get(name), counts={"total": 2}, now=2)
+    add = store.add
+
+    def add_after_thawing(*arguments, **options):
+        store.merge(successors, is_current=False)
+        return add(*arguments, **options)
+
+    monkeypatch.setattr(store, "add", add_after_thawing)
+    yard.show()
+    assert store.get(name) == successors  # or a takeover would count the second car again
+
+    yard.show()
+    assert store.get(name).now == 1
