@@ -1,6 +1,7 @@
 /* Preloaded into an agent: its UTC is off by EDGE_TEST_CLOCK_OFF seconds, its other clocks are right. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <sys/time.h>
 #include <time.h>
@@ -39,4 +40,15 @@ int gettimeofday(struct timeval *now, void *zone)
     now->tv_sec = precise.tv_sec;
     now->tv_usec = precise.tv_nsec / 1000;
     return 0;
+}
+
+/* A Python built without sem_clockwait times its locks in UTC, which the kernel has not shifted.
+ * Every wait would end at once, and the agent's threads would spin. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline)
+{
+    static int (*real)(sem_t *, const struct timespec *);
+    if (!real)
+        real = (int (*)(sem_t *, const struct timespec *))dlsym(RTLD_NEXT, "sem_timedwait");
+    struct timespec unshifted = {deadline->tv_sec - off(), deadline->tv_nsec};
+    return real(semaphore, &unshifted);
 }
