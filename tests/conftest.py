@@ -26,10 +26,15 @@ from hypothesis import HealthCheck, settings
 from edgesdk.capture import fork_server, supervisor
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.cli import main as cli
-from tests import collecting, costs, preloading, tls_roots, waiting
+from edgesdk.cli.interrupts import interrupts
+from tests import collecting, costs, network_guard, preloading, tls_roots, waiting
 
 # For `benchmarks`. Last, so that edgesdk is the installed one: the checkout's has no native module.
 sys.path.append(str(Path(__file__).parents[1]))
+
+# The backends turn their runtimes' telemetry off, but some tests import a runtime themselves.
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+sys.modules["openvino_telemetry"] = None
 
 # A shell without job control starts what it puts in the background with SIGINT ignored, and every
 # process that a test starts and interrupts would inherit that.
@@ -61,12 +66,19 @@ LONGEST = (
 """Files that are run first: a long one at the end would leave the other workers idle."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--reverse-order", action="store_true", help="run the last test first")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def rank(item: pytest.Item) -> int:
         ranks = (n for n, prefix in enumerate(LONGEST) if f"tests/{prefix}" in item.nodeid)
         return next(ranks, len(LONGEST))
 
     items.sort(key=rank)
+    if config.getoption("reverse_order"):
+        items.reverse()
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -297,7 +309,20 @@ def shared_root_certificates() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def shared_fork_server(away_from_the_checkout: None) -> Iterator[None]:
+def guarded_network(tmp_path_factory: pytest.TempPathFactory) -> None:
+    network_guard.start(tmp_path_factory.mktemp("network") / "refused")
+
+
+@pytest.fixture(autouse=True)
+def stays_on_this_machine() -> Iterator[None]:
+    """Fails the test also if the product has handled the guard's error."""
+    yield
+    attempts = network_guard.take_attempts()
+    assert not attempts, f"the test tried to contact {attempts}; use loopback or its own namespace"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_fork_server(away_from_the_checkout: None, guarded_network: None) -> Iterator[None]:
     """All nodes of this process have their capture workers from one server: to start one takes
     0.3 s of CPU. It ends with the thread that has started it, so this one does."""
     # Each worker of a synthetic camera would import numpy.random, which is half of its start-up.
@@ -324,6 +349,11 @@ def cold_start(request: pytest.FixtureRequest) -> Iterator[None]:
     preloading.is_enabled = request.node.get_closest_marker("cold_start") is None
     yield
     preloading.is_enabled = True
+
+
+def pytest_runtest_setup() -> None:
+    # A command that was stopped in this process would make all later ones stop at once.
+    interrupts.requested.clear()
 
 
 def records_of(path: Path) -> list[dict[str, Any]]:

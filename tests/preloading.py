@@ -8,7 +8,8 @@ as does one that needs what a fork cannot imitate, and all of a test marked ``co
 Inference workers that find a vendor's mock through ``PYTHONPATH`` or ``LD_LIBRARY_PATH`` have a
 second parent. It starts with those variables, and imports only what each such worker imports first.
 
-A preloaded command has one child more than a real one: the parent for its own workers.
+A preloaded command has one child more than a real one: the parent for its own workers. No preloaded
+process lowers its priority.
 """
 
 from __future__ import annotations
@@ -449,7 +450,11 @@ def _warm_up() -> None:
 
 
 def _preload_and_serve() -> Request:
+    importlib.import_module("network_guard").install()
     del sys.path[0]  # this folder
+    # On a busy machine, a worker that lowered its priority would get almost no CPU time.
+    os.nice = lambda increment: os.getpriority(os.PRIO_PROCESS, 0)
+    os.sched_setscheduler = lambda pid, policy, parameters: None
     gc.disable()
     for module in sys.argv[2:] or PRELOADED:
         importlib.import_module(module)

@@ -17,6 +17,7 @@ import sys
 def audit(event, args):
     if event.startswith("socket."):
         print("SOCKET", event, args)
+        raise OSError("this test stays on its machine")
 sys.addaudithook(audit)
 from pathlib import Path
 from edgesdk.inference import ModelFile, get_backend, open_session
@@ -36,7 +37,8 @@ def test_loading_a_model_opens_no_socket_and_writes_nothing_to_the_home(name, tm
     path.write_bytes(models.tflite_cnn() if name == "litert" else models.onnx_cnn())
     home = tmp_path / "home"
     home.mkdir()
-    environment = {k: v for k, v in os.environ.items() if k not in ("CI", "TF_BUILD")}
+    opt_outs = "CI", "TF_BUILD", "ORT_DISABLE_TELEMETRY"
+    environment = {k: v for k, v in os.environ.items() if k not in opt_outs}
     done = subprocess.run(
         [sys.executable, "-c", WATCHED, name, str(path)],
         env={**environment, "HOME": str(home)},

@@ -184,7 +184,8 @@ def test_a_refused_connection_and_an_unknown_host_are_reported(
     camera_server: Server, cameras: Cameras
 ) -> None:
     refused = cameras.add(uri(camera_server, "stream"))
-    unknown = [cameras.add(f"{kind}://no-such-host.invalid/stream") for kind in ("http", "rtsp")]
+    # The resolver rejects a leading hyphen without asking a name server.
+    unknown = [cameras.add(f"{kind}://-no-such-host.invalid/stream") for kind in ("http", "rtsp")]
     assert "refused" in (cameras.wait_state(refused, "reconnecting").reason or "")
     for name in unknown:
         status = cameras.wait_state(name, "reconnecting")

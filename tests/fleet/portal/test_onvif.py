@@ -23,7 +23,7 @@ from tests.cluster.namespaces import needs_namespaces
 
 MATCH = """<e:Envelope xmlns:e="http://www.w3.org/2003/05/soap-envelope"
  xmlns:d="http://schemas.xmlsoap.org/ws/2005/04/discovery"><e:Body><d:ProbeMatches><d:ProbeMatch>
- <d:XAddrs>http://192.0.2.1:{port}/onvif/device_service</d:XAddrs>
+ <d:XAddrs>http://127.0.0.2:{port}/onvif/device_service</d:XAddrs>
  </d:ProbeMatch></d:ProbeMatches></e:Body></e:Envelope>"""
 
 

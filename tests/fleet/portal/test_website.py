@@ -50,9 +50,9 @@ while True:
     camera.save(bright=float(frame.mean()), home=os.path.exists("node.toml"))
 """
 LIST = f"""name,url,snapshot_url,lat,lon,tags
-<img src=x onerror=alert(1)>,rtsp://me:{SECRET}@198.51.100.1/1,http://198.51.100.1/i.jpg?pw={SECRET},10,179.5,traffic
-Fiji,http://198.51.100.2/a.jpg?p={SECRET},,-17,-179.5,traffic
-Nowhere,http://198.51.100.3/a.jpg,,,,snow
+<img src=x onerror=alert(1)>,rtsp://me:{SECRET}@one.invalid/1,http://one.invalid/i.jpg?pw={SECRET},10,179.5,traffic
+Fiji,http://two.invalid/a.jpg?p={SECRET},,-17,-179.5,traffic
+Nowhere,http://three.invalid/a.jpg,,,,snow
 """
 
 
