@@ -3,6 +3,7 @@
 import inspect
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -12,12 +13,13 @@ import pytest
 
 import edgesdk
 from edgesdk.models import ModelRegistry
-from tests.samples import shorten
+from tests.samples import share_compiled_models, shorten
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "examples/**/*.md", "benchmarks/*.md", "native/*/*.md")
 PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
+PLAIN_COMMAND = re.compile(r"edgesdk( [\w./:=-]+| '[^']*')+")
 BLOCK = re.compile(r"^(<!-- not run: .+ -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
 
 
@@ -74,6 +76,14 @@ def test_messages_name_existing_pages():
     assert not [name for name in named if not (ROOT / name).exists()]
 
 
+def commands_of(block):
+    """Leaves out the shell if *block* needs none, because it would start edgesdk cold."""
+    lines = block.splitlines()
+    if all(PLAIN_COMMAND.fullmatch(line) for line in lines):
+        return [shlex.split(line) for line in lines]
+    return [["bash", "-ec", block]]
+
+
 def follow(pages, folder):
     """Does what a reader of *pages* does in *folder*: saves each block that begins with a file
     name, and runs each shell block. Returns the number of shell blocks."""
@@ -95,11 +105,12 @@ def follow(pages, folder):
                 (directory / name[1]).write_text(text)
             elif language == "sh" and not skipped:
                 text = text.replace('cp "$(edgesdk sample)"', "cp short.avi")
-                done = subprocess.run(
-                    ["bash", "-ec", text], cwd=directory, env=environment, text=True,
-                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                )  # fmt: skip
-                assert done.returncode == 0, f"{page}:\n{text}\n{done.stdout[-3000:]}"
+                for command in commands_of(text):
+                    done = subprocess.run(
+                        command, cwd=directory, env=environment, text=True,
+                        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                    )  # fmt: skip
+                    assert done.returncode == 0, f"{page}:\n{text}\n{done.stdout[-3000:]}"
                 count += 1
                 if entered := re.search(r"&& cd (\w+)$", text):
                     directory /= entered[1]
@@ -116,6 +127,7 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
     shutil.copytree(registry.asset("bikes.mp4").parent, cache / "assets")
     for name in ("person-ssdlite", "objects-ssd"):
         shutil.copytree(registry.resolve(name).directory, cache / "models" / name)
+    share_compiled_models(cache)
     # A busy machine may time this model as too slow for a camera, and choose the other.
     ModelRegistry(cache).choose("detect, has class person", "person-ssdlite")
     pages = [

@@ -19,7 +19,7 @@ import pytest
 from edgesdk.errors import NetworkUnavailable
 from edgesdk.models import ModelRegistry, default_cache
 from tests.firmware.test_camera_app import build, need
-from tests.samples import FIRST_CROSSING_FRAMES, shorten
+from tests.samples import FIRST_CROSSING_FRAMES, share_compiled_models, shorten
 from tests.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
@@ -50,6 +50,7 @@ def cache_home(street_video: Path, tmp_path_factory: pytest.TempPathFactory) -> 
     """A cache that has the detector, and none of the user's own cards and choices."""
     cache = tmp_path_factory.mktemp("cache") / "edgesdk"
     shutil.copytree(CACHE / "models/person-ssdlite", cache / "models/person-ssdlite")
+    share_compiled_models(cache)
     ModelRegistry(cache).choose("detect, has class person", "person-ssdlite")
     return cache.parent
 

@@ -27,11 +27,12 @@ ENCODINGS = {
     "h264 B-frames": ("libx264", {"x264-params": f"{_KEYFRAMES}:b-adapt=0", "preset": "veryfast"}),
     "mpeg4": ("mpeg4", {"g": str(GOP), "qmin": "2", "qmax": "2", "sc_threshold": "1000000000"}),
 }
+_SCENE = scene(1, *SIZE)
 
 
 def image(index):
     pixels = np.empty((SIZE[1], SIZE[0], 3), np.uint8)
-    scene(1, *SIZE).draw(index, pixels)
+    _SCENE.draw(index, pixels)
     return pixels
 
 

@@ -86,7 +86,7 @@ def test_an_error_names_the_expected_value(uri: str, said: str) -> None:
     assert "s3cret" not in str(caught.value)
 
 
-words = st.text(st.characters(codec="utf-8", exclude_categories=["C", "Z"]), min_size=4)
+words = st.text(st.characters(exclude_categories=["C", "Z"]), min_size=4)
 
 
 @pytest.mark.slow

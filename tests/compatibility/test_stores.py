@@ -4,8 +4,10 @@ Nothing here depends on today's date: spans, certificates and retention are judg
 the archive records.
 """
 
+import functools
 import hashlib
 import json
+import os
 import sqlite3
 import tarfile
 import time
@@ -96,17 +98,24 @@ since_55d0af1f = except_releases(
 )
 
 
+@functools.cache
+def files_of(archive: Path) -> dict[tarfile.TarInfo, bytes]:
+    with tarfile.open(archive) as members:
+        return {member: members.extractfile(member).read() for member in members if member.isfile()}
+
+
 @pytest.fixture(params=ARCHIVES, ids=release_of)
 def written(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Unpacks a release's stores into the working folder; returns what that release read."""
-    with tarfile.open(request.param) as archive:
-        for member in archive:
-            if member.isfile():  # by hand: extractall's handling of owners depends on the version
-                file = tmp_path / member.name
-                file.parent.mkdir(parents=True, exist_ok=True)
-                file.write_bytes(archive.extractfile(member).read())
-                file.chmod(member.mode)
     monkeypatch.chdir(tmp_path)
+    # By hand: extractall's handling of owners depends on the version.
+    files = files_of(request.param)
+    for folder in sorted({os.path.dirname(member.name) for member in files} - {""}):
+        os.makedirs(folder)
+    for member, data in files.items():
+        with open(member.name, "wb") as file:
+            file.write(data)
+        os.chmod(member.name, member.mode)
     return json.loads(Path("expected.json").read_text())
 
 

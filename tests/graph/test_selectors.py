@@ -95,10 +95,13 @@ def street(noise: int = 3, seed: int = 1, size: tuple[int, int] = (360, 640)) ->
     """Frames of a still, noisy scene, with a bright square at (x, y) where one is given."""
     rng = np.random.default_rng(seed)
     scene = np.repeat(rng.integers(40, 200, (size[0] // 8, size[1] // 8, 3)), 8, axis=0)
-    scene = np.repeat(scene, 8, axis=1)
+    scene = np.repeat(scene, 8, axis=1).astype(np.int16)
+    # Each frame has another window of this noise, since drawing it takes longer than the gate.
+    grain = rng.integers(-noise, noise + 1, 2 * scene.size, np.int16)
 
     def shot(square: tuple[int, int] | None = None, light: int = 0) -> FrameView:
-        image = scene + rng.integers(-noise, noise + 1, scene.shape) + light
+        offset = rng.integers(scene.size)
+        image = scene + grain[offset : offset + scene.size].reshape(scene.shape) + light
         if square is not None:
             x, y = square
             image[y : y + 60, x : x + 40] = 255

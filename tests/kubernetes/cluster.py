@@ -35,8 +35,9 @@ def kubectl(*words, text=None):
 class Namespace:
     def __init__(self, name, folder):
         self.name, self.folder, self.token = name, folder, folder / "token"
-        kubectl("create", "namespace", name)
-        kubectl("label", "namespace", name, "pod-security.kubernetes.io/enforce=restricted")
+        metadata = {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+        manifest = {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}
+        kubectl("create", "--validate=false", "-f", "-", text=json.dumps(manifest))
         wait_for(lambda: self.get("serviceaccounts"))
 
     def kubectl(self, *words, text=None):

@@ -49,7 +49,7 @@ def detections(
         pytest.skip(f"no package registry: {error}")
     variant = card.variants[0]
     session = open_session(
-        get_backend(backend), card.model_file(variant), options=LoadOptions(threads=2)
+        get_backend(backend), card.model_file(variant), options=LoadOptions(threads=1)
     )
     codec = Codec(card, variant)
     with av.open(str(path)) as container:
@@ -66,7 +66,7 @@ def detections(
 @pytest.mark.parametrize("name", NAMES)
 def test_every_backend_agrees_with_the_golden_outputs(registry: ModelRegistry, name: str) -> None:
     card = pulled(registry, name)
-    verdicts = list(verify(card, threads=2))
+    verdicts = list(verify(card, threads=1))
     assert {v.outcome for v in verdicts} == {"agrees"}, verdicts
     assert {v.backend for v in verdicts} == set(card.variants[0].backends)
 

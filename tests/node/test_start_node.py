@@ -88,8 +88,9 @@ def started(way: str, file: Path) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["start_node", "run", "agent"])
-@pytest.mark.cold_start
+@pytest.mark.parametrize(
+    "way", ["start_node", "run", pytest.param("agent", marks=pytest.mark.cold_start)]
+)
 def test_every_table_is_applied(way: str, app: edgesdk.Application, tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
     port, out = free_port(3), tmp_path / "out.jsonl"

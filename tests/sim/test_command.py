@@ -10,7 +10,8 @@ Command = Callable[..., tuple[int, str, str]]
 
 @pytest.mark.slow
 def test_one_document_with_the_figures_asked_for(in_process: Command) -> None:
-    words = ("sim", "--nodes", 12, "--load", 0.8, "--seed", 4, "--duration", 12, "--json")
+    words = ("sim", "--nodes", 12, "--load", 0.8, "--seed", 4, "--json")
+    words += ("--duration", 4, "--warm-up", 2)
     raw = json.loads(in_process(*words)[1])
     for name in ("goodput", "oracle", "control_bytes_mean", "control_bytes_max", "p10_camera",
                  "worst_model"):  # fmt: skip

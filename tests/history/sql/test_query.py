@@ -1,6 +1,7 @@
 """A query reads only the hours that it needs, and one damaged file does not fail it."""
 
 import os
+import shutil
 from datetime import datetime, timezone
 
 import duckdb
@@ -69,16 +70,27 @@ def history(tmp_path_factory):
     return root
 
 
+@pytest.fixture(scope="module")
+def parser():
+    with connect() as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def unpruned_tables(history):
+    return ResultTables(Archive(history).results())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("sql", QUERIES)
-def test_a_query_reads_the_hours_that_can_affect_it(history, sql):
+def test_a_query_reads_the_hours_that_can_affect_it(history, parser, unpruned_tables, sql):
     days = {(START + hour * HOUR) // DAY * DAY for hour in HOURS}
-    scope = {name.lower(): hours for name, hours in query_scope(connect(), sql, days).items()}
+    scope = {name.lower(): hours for name, hours in query_scope(parser, sql, days).items()}
     needed = scope["gate"]
     if needed is not None:
         needed = {hour for hour in HOURS if START + hour * HOUR in needed}
     assert needed == QUERIES[sql]
-    unpruned = ResultTables(Archive(history).results()).query(sql).rows
+    unpruned = unpruned_tables.query(sql).rows
     assert sorted(rows(history, sql), key=repr) == sorted(unpruned, key=repr)
 
 
@@ -115,15 +127,22 @@ def test_a_column_or_table_that_the_span_lacks_is_null_or_empty(tmp_path):
     assert rows(tmp_path, "SHOW TABLES") == [("gate",), ("retired",)]
 
 
+@pytest.fixture(scope="module")
+def packed_hours(tmp_path_factory):
+    root = tmp_path_factory.mktemp("packed")
+    folders = [store(root, [{"n": n} for n in range(50)], hour) for hour in range(3)]
+    store(root, [{"m": 1}], app="other")
+    for folder in folders:
+        pack_hour(folder)
+    return root
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("damaged_hour", [0, 1])
 @pytest.mark.parametrize("damage", ["empty", "truncated", "overwritten", "other columns"])
-def test_a_damaged_hour_is_skipped_with_a_warning(tmp_path, damage, damaged_hour):
-    folders = [store(tmp_path, [{"n": n} for n in range(50)], hour) for hour in range(3)]
-    store(tmp_path, [{"m": 1}], app="other")
-    for folder in folders:
-        pack_hour(folder)
-    (file,) = folders[damaged_hour].glob("gate.*")
+def test_a_damaged_hour_is_skipped_with_a_warning(packed_hours, tmp_path, damage, damaged_hour):
+    shutil.copytree(packed_hours, tmp_path, dirs_exist_ok=True)
+    file = sorted(tmp_path.rglob("gate.*"))[damaged_hour]
     data = file.read_bytes()
     footer = int.from_bytes(data[-8:-4], "little") + 8
     overwritten = data[:4] + b"\xff" * (len(data) - 4 - footer) + data[-footer:]

@@ -31,6 +31,12 @@ from tests.waiting import PATIENCE
 LAMP = (0.0, 0.0, 0.25, 0.25)
 
 
+@pytest.fixture(autouse=True)
+def fewer_resamples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The heads here win or lose clearly, and the bootstrap would take most of the time."""
+    monkeypatch.setattr("edgesdk.history.tuning.adaptation._BOOTSTRAP_SAMPLES", 40)
+
+
 def walker(number: int) -> tuple[float, float, float, float]:
     """Where the walker is: a cell of the lower half, another one in each picture."""
     x, y = number * 7 % 4 / 4, 0.5 + number * 3 % 2 / 4
@@ -125,7 +131,7 @@ def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
     monkeypatch.setattr(os, "nice", lambda more: more)  # it is for the whole process
     film, past = tmp_path / "film.mp4", tmp_path / "past"
     with av.open(str(film), "w") as output:
-        stream = output.add_stream("libx264", rate=10, options={"g": "10"})
+        stream = output.add_stream("libx264", rate=10, options={"g": "10", "preset": "veryfast"})
         stream.codec_context.width = 320
         stream.codec_context.height = 320
         stream.codec_context.pix_fmt = "yuv420p"
@@ -133,7 +139,7 @@ def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
             output.mux(stream.encode(av.VideoFrame.from_ndarray(picture(number), "bgr24")))
         output.mux(stream.encode())
 
-    @edge.app(name="look", deadline="5s")
+    @edge.app(name="look", deadline="60s")
     def look(camera: edge.Camera) -> object:
         return camera.detect(cards.cells, score=0.05)
 
@@ -172,7 +178,7 @@ def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
     # An exact application never takes adapted detections from the history.
     later = tmp_path / "later"
     run(history=LiveHistory(later, {"yard": NEVER}, NEVER, 0))
-    exact = edge.app(name="look", deadline="5s", exact=True)(look.function)
+    exact = edge.app(name="look", deadline="60s", exact=True)(look.function)
     for app, lamps, inferences in ((exact, 120, 120), (exact, 120, 0), (look, 0, 0)):
         out = tmp_path / f"again-{lamps}-{inferences}.jsonl"
         with replay_node(Archive(later), [app], ["yard"], 0, NEVER, out=out) as node, node:

@@ -475,7 +475,7 @@ def connects_as(user, folder):
         f"import os, socket; os.setgroups([]); os.setgid({user}); os.setuid({user}); "
         "os._exit(socket.socket(socket.AF_UNIX).connect_ex('zmq_detector'))"
     )
-    return subprocess.run([sys.executable, "-c", program], cwd=folder).returncode == 0
+    return subprocess.run([sys.executable, "-S", "-c", program], cwd=folder).returncode == 0
 
 
 @pytest.mark.slow
