@@ -20,6 +20,12 @@ LIMITS = {
     "highway": (0, 0, 1.27),
     "fireplace": (0, 0, 1.43),
 }
+# The short form: the seconds of a scene's beginning, and the limits for them.
+EXCERPTS = {
+    "aisle": (4, LIMITS["aisle"]),
+    "highway": (7, (0, 0, 1.37)),
+    "fireplace": (4, (0, 0, 2.0)),
+}
 # Another CPU's rounding can move a score across a threshold.
 SPARE_ERRORS = 1  # in all scenes together
 SPARE_INFERENCES = 0.1  # per frame
@@ -43,6 +49,15 @@ def sampled_images(scene, path):
 
 @pytest.mark.slow
 def test_watch_stays_within_its_limits_on_real_scenes():
+    check_limits({name: (None, limits) for name, limits in LIMITS.items()})
+
+
+@pytest.mark.slow
+def test_watch_stays_within_its_limits_on_excerpts():
+    check_limits(EXCERPTS)
+
+
+def check_limits(excerpts):
     model = os.environ.get("EDGESDK_TEST_YOLOX")
     folder = os.environ.get("EDGESDK_TEST_SCENES")
     if not model or not folder:
@@ -51,8 +66,9 @@ def test_watch_stays_within_its_limits_on_real_scenes():
     scenes = read_scenes(Path(folder))
     excess_errors = Counter()
     too_expensive = []
-    for name, (crossing_limit, event_limit, inference_limit) in LIMITS.items():
-        scene = scenes[name]
+    for name, (seconds, limits) in excerpts.items():
+        crossing_limit, event_limit, inference_limit = limits
+        scene = scenes[name] if seconds is None else scenes[name] | {"seconds": seconds}
         figures = measure(scene, sampled_images(scene, Path(folder, scene["file"])), Path(model))
         wrong_crossings = figures["missed"] + figures["extra"]
         wrong_events = figures["lacking"] + figures["surplus"]
