@@ -11,10 +11,16 @@ _ALL_SLOW = re.compile(r"^pytestmark = .*pytest\.mark\.slow", re.MULTILINE)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keeps the quick suite from importing the files that have only slow tests."""
-    if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
+    """Avoids importing a file none of whose tests would be selected."""
+    if not collection_path.match("test_*.py"):
         return None
-    return True if _ALL_SLOW.search(collection_path.read_text("utf-8")) else None
+
+    source = collection_path.read_text("utf-8")
+    if config.option.markexpr == "not slow" and _ALL_SLOW.search(source):
+        return True
+    if config.option.markexpr == "realtime" and "mark.realtime" not in source:
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

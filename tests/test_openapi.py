@@ -37,7 +37,7 @@ DOCS = Path(__file__).parents[1] / "docs"
 JSON = "application/json"
 APPLICATION = """import edgesdk as edge
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def cells(camera):
     return camera.sample(fps=1).detect({models!r})
 """

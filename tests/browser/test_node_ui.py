@@ -50,7 +50,7 @@ def browser(playwright, lan, tmp_path_factory):
 def cluster(lan, cards, tmp_path_factory):
     with Cluster(tmp_path_factory.mktemp("cluster"), cards.cells, lan=lan) as made:
         more = OFFLINE_CAMERA.format(name="nvr", title=TITLE)
-        made.add("nvr", fps=10, service_ms=250, more=more)
+        made.add("nvr", fps=10, service_ms=250, deadline="3s", more=more)
         more = OFFLINE_CAMERA.format(name="desktop", title="Garage")
         made.add("desktop", fps=2, service_ms=10, more=more)
         made.start()
@@ -145,8 +145,7 @@ def test_the_cluster_page_explains_failed_offloads(signed_in, cluster):
 
 
 def test_a_node_that_does_not_answer_is_named(signed_in, cluster):
-    if cluster.agents["desktop"].process is not None:
-        cluster.agents["desktop"].kill()
-    signed_in.get_by_role("link", name="Cluster").click()
-    expect(signed_in.locator("#absent")).to_contain_text("desktop did not answer")
-    expect(signed_in.locator("#status")).to_have_text("1 of 2 nodes")
+    with cluster.without("desktop"):
+        signed_in.get_by_role("link", name="Cluster").click()
+        expect(signed_in.locator("#absent")).to_contain_text("desktop did not answer")
+        expect(signed_in.locator("#status")).to_have_text("1 of 2 nodes")

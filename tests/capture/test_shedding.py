@@ -128,6 +128,7 @@ def recorded_indices(folder):
         ("video.ts", "mpeg4"),
     ],
 )
+@pytest.mark.realtime
 def test_a_reader_that_falls_behind_skips_frames_but_records_and_dates_all(
     path, encoding, tmp_path
 ):
@@ -157,6 +158,7 @@ def test_a_reader_that_falls_behind_skips_frames_but_records_and_dates_all(
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_video_that_the_network_has_held_up_is_dated_by_its_capture():
     camera = LiveCamera()
     errors_s = []

@@ -14,12 +14,12 @@ import pytest
 APPLICATION = """
 import edgesdk as edge
 
-@edge.app(deadline="2s")
+@edge.app(deadline="60s")
 def bright(camera: edge.Camera):
     tracks = camera.detect({cells!r}, score=0.3).track(high=0.3, start=0.3)
     return {{"tracks": tracks, "bright": tracks.count()}}
 
-@edge.app(deadline="2s")
+@edge.app(deadline="60s")
 def other(camera: edge.Camera):
     return {{"found": camera.detect({cells!r}, score=0.5)}}
 """

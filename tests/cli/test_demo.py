@@ -25,7 +25,7 @@ NO_NETWORK = 6
 PATIENCE_S = 300.0
 """Seconds: the first demo on a machine compiles its detector."""
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.realtime]
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ import edgesdk as edge
 def brightness(pixels):
     return edge.Measurement("brightness", {"mean": float(pixels.mean())})
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def light(camera: edge.Camera):
     return {"light": camera.sample(fps=10).gate(threshold=0.001).apply(brightness)}
 """

@@ -108,7 +108,16 @@ def remaining_requests(process):
 
 @pytest.fixture(scope="module")
 def camera(cards, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("client")
+    yield from camera_with_nodes(cards, tmp_path_factory.mktemp("client"))
+
+
+@pytest.fixture
+def own_camera(cards, tmp_path):
+    """For a test that changes its cluster for good."""
+    yield from camera_with_nodes(cards, tmp_path)
+
+
+def camera_with_nodes(cards, folder):
     card = folder / "cells.toml"
     card.write_text(Path(cards.cells).read_text().replace('"bright"', '"person"'))
     shutil.copy(Path(cards.cells).with_suffix(".onnx"), folder)
@@ -279,13 +288,13 @@ def test_no_request_is_lost_with_the_only_seed(camera, build, fault):
     assert {row[5] for row in requests} & {"two", "three"}
 
 
-def test_a_client_outlives_all_nodes_and_avoids_a_removed_one(camera):
-    cluster = camera.cluster
+def test_a_client_outlives_all_nodes_and_avoids_a_removed_one(own_camera):
+    cluster = own_camera.cluster
     cluster.authority.remove("three")  # which never hears of it
     bundle = cluster.authority.add("yard", role="client").bundle
     for name in ("one", "two"):
         cluster.agents[name].kill()
-    with camera.load("openssl", bundle=bundle, seconds=200, deadline_ms=1000) as process:
+    with own_camera.load("openssl", bundle=bundle, seconds=200, deadline_ms=1000) as process:
         wait_for(lambda: "removed from the cluster" in next_request(process)[2], every=0)
         cluster.agents["two"].start()
         assert wait_for(lambda: next_request(process)[1].strip("-"), every=0) == "two"

@@ -26,6 +26,8 @@ from tests.waiting import PATIENCE, wait_for
 
 __all__ = ["Agent", "Cluster"]
 
+_REQUEST_S = PATIENCE / 4  # a test that polls can still ask again
+
 APPLICATION = """
 import edgesdk as edge
 
@@ -98,8 +100,19 @@ class Agent:
         self.process = None
         return dict(json.loads((self.folder / "summary").read_bytes().splitlines()[-1]))
 
+    def restart(self) -> dict[str, Any]:
+        """Returns the final counts of this run, and starts the next for the other tests."""
+        summary = self.stop()
+        self.results.unlink(missing_ok=True)
+        self._records.clear()
+        self._read_bytes = 0
+        self.start()
+        return summary
+
     def ask(self, verb: str, body: Any = None) -> Any:
-        return self.reach(lambda: request(self.credentials, self.address, verb, body, timeout=3))
+        return self.reach(
+            lambda: request(self.credentials, self.address, verb, body, timeout=_REQUEST_S)
+        )
 
     def status(self) -> dict[str, Any]:
         """What it tells of itself; empty while it does not answer."""
@@ -146,7 +159,7 @@ class Cluster:
         *,
         fps: float = 5,
         service_ms: float = 50,
-        deadline: str = "600ms",
+        deadline: str = "60s",
         exact: bool = False,
         frames: str = "cluster",
         site: str = "",
@@ -158,7 +171,10 @@ class Cluster:
         more: str = "",
         cluster_keys: str = "",
     ) -> Agent:
-        """An agent that is not started yet; *seeds* are all that there were before it."""
+        """An agent that is not started yet; *seeds* are all that there were before it.
+
+        A test that needs a short *deadline* also needs the mark ``realtime``.
+        """
         folder = self.folder / name
         folder.mkdir()
         host, port, inside = self._place()
@@ -210,6 +226,16 @@ base = "{service_ms:g}ms"
         for agent in started:
             agent.start()
         self.meet()
+
+    @contextlib.contextmanager
+    def without(self, *names: str) -> Iterator[None]:
+        """Kills those agents, and starts them again after the block for the other tests."""
+        for name in names:
+            self.agents[name].kill()
+        try:
+            yield
+        finally:
+            self.start(*names)
 
     def meet(self) -> None:
         """Returns once all running agents know each other and see their cameras."""

@@ -8,7 +8,6 @@ import random
 import signal
 import socket
 import threading
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,9 +19,12 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import NodeClient
 from edgesdk.errors import PeerError
 from edgesdk.models import ModelRegistry, load_card
-from tests.cluster.agents import Agent, Cluster, ledger_closes
+from tests.cluster.agent_results import check_ledgers, end, failed, wait_until_served, where
+from tests.cluster.agents import Agent, Cluster
 from tests.cluster.impostor import Impostor
 from tests.waiting import PATIENCE, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.realtime]
 
 
 @pytest.fixture(scope="module")
@@ -51,53 +53,6 @@ def model_of(cards: Any) -> int:
     return int(load_card(Path(cards.cells)).digest[:16], 16)
 
 
-def where(records: list[dict[str, Any]]) -> Counter[str]:
-    """Which node made each result that is good."""
-    return Counter(
-        record["provenance"][0]["executed_on"].partition("/")[0]
-        for record in records
-        if record["state"] == "ok"
-    )
-
-
-def failed(agent: Agent) -> list[dict[str, Any]]:
-    return [record for record in agent.records() if record["state"] == "failed"]
-
-
-def goodput(records: list[dict[str, Any]]) -> float:
-    return sum(record["state"] == "ok" for record in records) / len(records)
-
-
-def wait_until_served(agent: Agent, share: float = 0.8) -> list[dict[str, Any]]:
-    """Returns the newest 30 results once that *share* of them is good, all from now on."""
-    began = len(agent.records())
-
-    def served() -> list[dict[str, Any]]:
-        newest = agent.records()[began:][-30:]
-        return newest if len(newest) == 30 and goodput(newest) > share else []
-
-    return wait_for(served, f"{agent.name} gets results")
-
-
-def end(agent: Agent) -> None:
-    """Asks *agent* to end: every frame has one end."""
-    summary = agent.stop()
-    assert not list(ledger_closes(summary)), agent.name
-    ids = [record["id"] for record in agent.records()]
-    assert len(ids) == len(set(ids)), agent.name
-
-
-def check_ledgers(cluster: Cluster) -> None:
-    """While all runs: no result came twice, and the counts of each camera add up."""
-    for agent in cluster.agents.values():
-        ids = [record["id"] for record in agent.records()]
-        assert len(ids) == len(set(ids)), agent.name
-        for stream in agent.status().get("streams", ()):
-            ended = sum(stream[state] for state in ("ok", "late", "dropped", "failed", "open"))
-            assert stream["passed"] == ended
-
-
-@pytest.mark.slow
 def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None:
     places = where(wait_until_served(busy, 0.9))
     assert places["busy"] > 3
@@ -107,7 +62,6 @@ def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_the_operator_sees_members_residents_and_links(
     cluster: Cluster, busy: Agent, in_process: Any
 ) -> None:
@@ -126,7 +80,6 @@ def test_the_operator_sees_members_residents_and_links(
     assert sum(member["groups"]["returned"] for member in members.values()) > 0
 
 
-@pytest.mark.slow
 def test_a_killed_peer_is_replaced_at_once_and_rejoins_under_its_name(
     cluster: Cluster, busy: Agent
 ) -> None:
@@ -150,7 +103,6 @@ def test_a_killed_peer_is_replaced_at_once_and_rejoins_under_its_name(
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
     cluster: Cluster, busy: Agent
 ) -> None:
@@ -166,7 +118,6 @@ def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_a_slow_peer_slows_only_itself(cluster: Cluster, busy: Agent) -> None:
     victim = cluster.agents["three"]
     over = threading.Event()
@@ -188,7 +139,6 @@ def test_a_slow_peer_slows_only_itself(cluster: Cluster, busy: Agent) -> None:
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_a_member_that_lies_about_its_load_is_found_out(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -208,7 +158,6 @@ def link_to(agent: Agent, name: str) -> dict[str, Any]:
     return next(link for link in agent.status()["links"] if link["node"] == name)
 
 
-@pytest.mark.slow
 def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -223,7 +172,6 @@ def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_a_member_that_floods_malformed_messages_is_excluded_without_harm(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -256,7 +204,6 @@ def test_a_member_that_floods_malformed_messages_is_excluded_without_harm(
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_a_removed_member_is_cut_off_when_the_list_arrives(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -275,7 +222,6 @@ def test_a_removed_member_is_cut_off_when_the_list_arrives(
     wait_until_served(busy)
 
 
-@pytest.mark.slow
 def test_a_newer_version_may_send_more_fields(cluster: Cluster, cards: Any) -> None:
     credentials = Credentials.load(cluster.authority.add("newer").bundle)
     idle = cluster.agents["one"]
@@ -292,7 +238,6 @@ def test_a_newer_version_may_send_more_fields(cluster: Cluster, cards: Any) -> N
     check_ledgers(cluster)
 
 
-@pytest.mark.slow
 def test_unauthenticated_connections_cost_nothing(cluster: Cluster, busy: Agent) -> None:
     rng = random.Random(3)
     with contextlib.ExitStack() as stack:
@@ -314,7 +259,6 @@ load = "1s"
 """
 
 
-@pytest.mark.slow
 def test_a_newcomer_fetches_the_model_that_is_missed_loads_it_and_takes_its_share(
     cluster: Cluster, busy: Agent
 ) -> None:

@@ -13,9 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster
-from tests.cluster.namespaces import Lan, needs_namespaces
-from tests.cluster.test_failures import (
+from tests.cluster.agent_results import (
     check_ledgers,
     end,
     failed,
@@ -23,9 +21,11 @@ from tests.cluster.test_failures import (
     wait_until_served,
     where,
 )
+from tests.cluster.agents import Agent, Cluster
+from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, needs_namespaces]
+pytestmark = [pytest.mark.slow, pytest.mark.realtime, needs_namespaces]
 
 HOUR = 3600
 

@@ -23,7 +23,7 @@ from edgesdk.support.listen import free_port
 from tests.cluster.agents import APPLICATION
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.realtime]
 
 ROOT = Path(__file__).parents[2]
 
@@ -106,9 +106,9 @@ class Pair:
             self.told.append(self.member.status())
 
 
-@pytest.fixture(scope="module")
-def pair(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    made = Pair(tmp_path_factory.mktemp("pair"), cards.cells)
+@pytest.fixture
+def pair(cards: Any, tmp_path: Path) -> Iterator[Pair]:
+    made = Pair(tmp_path, cards.cells)
     try:
         made.node.start(made.loading)
         made.told.append(made.member.status())

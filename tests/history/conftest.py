@@ -21,7 +21,9 @@ def film(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Forty pictures with a bright square that walks from left to right; it has B-frames."""
     path = tmp_path_factory.mktemp("film") / "walk.mp4"
     with av.open(str(path), "w") as output:
-        stream = output.add_stream("libx264", rate=10, options={"g": "10", "bf": "2"})
+        stream = output.add_stream(
+            "libx264", rate=10, options={"g": "10", "bf": "2", "preset": "veryfast"}
+        )
         stream.codec_context.width = 320
         stream.codec_context.height = 320
         stream.codec_context.pix_fmt = "yuv420p"
@@ -34,7 +36,7 @@ def film(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def walkers(card: str, score: float) -> edge.Application[Any]:
-    @edge.app(deadline="5s", name="walkers")
+    @edge.app(deadline="60s", name="walkers")
     def walkers(camera: edge.Camera) -> dict[str, object]:
         tracks = camera.sample(fps=5).gate().detect(card, score=score).track()
         return {"tracks": tracks, "all": tracks.count()}

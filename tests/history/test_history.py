@@ -92,7 +92,7 @@ def test_frames_covered_live_are_answered_without_inference_and_equal(
 def test_a_run_on_keyframes_is_recorded_whole_and_its_values_are_reused(
     keep: Keep, cards: Cards, tmp_path: Path, other_fps: float | None
 ) -> None:
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def seldom(camera: edge.Camera) -> dict[str, object]:
         found = {"keys": camera.sample(fps=0.8, keyframes=True).detect(cards.cells)}
         if other_fps:
@@ -428,7 +428,7 @@ def test_after_a_kill_only_the_frames_in_flight_are_computed_again(
 
 
 def sampled(card: str, fps: float) -> edge.Application[Any]:
-    @edge.app(deadline="5s", name="sampled")
+    @edge.app(deadline="60s", name="sampled")
     def app(camera: edge.Camera) -> object:
         return camera.sample(fps=fps).detect(card)
 

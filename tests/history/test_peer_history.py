@@ -151,9 +151,9 @@ def test_pages_merge_the_nodes_and_name_one_that_is_off(nodes: WebNodes) -> None
     cameras = [one["camera"] for one in first["events"] + rest["events"]]
     assert (cameras, rest["next"]) == (["yard", "safe", "removed", "hall", "door"], None)
 
-    nodes.running["far"].close()
-    assert list(client.get("/past/events").json()["absent"]) == ["far"]
-    text = client.get("/past/events.csv?camera=door").content.decode("utf-8-sig")
+    with nodes.without("far"):
+        assert list(client.get("/past/events").json()["absent"]) == ["far"]
+        text = client.get("/past/events.csv?camera=door").content.decode("utf-8-sig")
     row, warning = csv.DictReader(io.StringIO(text))
     assert (row["title"], row["class"], row["duration_s"]) == (f"'{TITLE}", "person", "1.8")
     assert warning["start"].startswith("Incomplete: node far is missing")

@@ -230,7 +230,7 @@ def test_a_recorder_leaves_nothing_behind(tmp_path):
 
 @pytest.mark.slow
 def test_reprocessing_a_ring_equals_the_live_run_across_a_restart(cards, ring, tmp_path):
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def slower(camera):
         return {"all": camera.sample(fps=1.5).gate().detect(cards.cells).track().count()}
 

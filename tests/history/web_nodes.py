@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -78,8 +78,12 @@ class WebNodes(ExitStack):
         self.nodes: dict[str, RunningNode] = {}
 
     def start(self) -> None:
+        """Starts the nodes that are not running, and returns once each lists all histories."""
         for name, more in (("north", _NORTH), ("south", ""), ("far", _FAR)):
-            self.authority.add(name)
+            if name in self.running:
+                continue
+            if name not in self.nodes:
+                self.authority.add(name)
             text = f"""node = {{ name = "{name}", state = "{name}-state" }}
                 web.listen = "{self.urls[name].removeprefix("http://")}"
                 {more}
@@ -94,6 +98,15 @@ class WebNodes(ExitStack):
             self.nodes[name] = self.running[name].enter_context(node)
         for name in self.running:
             wait_for(lambda name=name: self._nodes(name) == ["far", "north"], every=0.1)
+
+    @contextmanager
+    def without(self, name: str) -> Iterator[None]:
+        """Stops a node for the block, and starts it again for the tests that share it."""
+        self.running.pop(name).close()
+        try:
+            yield
+        finally:
+            self.start()
 
     def client(self, name: str) -> httpx.Client:
         return self.enter_context(httpx.Client(base_url=self.urls[name], timeout=PATIENCE))

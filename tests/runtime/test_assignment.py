@@ -19,7 +19,7 @@ SECRET = "s3cret-word"
 APPLICATION = """
 import edgesdk as edge
 
-@edge.app(deadline="3s")
+@edge.app(deadline="60s")
 def finder(camera: edge.Camera):
     return camera.detect({cells!r}, score=0.3)
 """

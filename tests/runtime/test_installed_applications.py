@@ -21,7 +21,7 @@ import edgesdk as edge
 def {name}(pixels) -> edge.Measurement:
     return edge.Measurement("{name}", {{"of": list(pixels.shape)}})
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def app(camera: edge.Camera):
     return {{"found": camera{detect}.apply({name})}}
 """

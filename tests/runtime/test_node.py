@@ -28,7 +28,7 @@ def run(apps: list[Any], cameras: dict[str, str], **options: Any) -> Any:
 
 
 def tracking(cards: Any, name: str = "tracking", score: float = 0.4) -> Any:
-    @edge.app(deadline="2s", name=name)
+    @edge.app(deadline="60s", name=name)
     def application(camera: edge.Camera) -> dict[str, object]:
         tracks = camera.detect(cards.cells, score=score).track(high=score, start=score)
         return {"tracks": tracks, "bright": tracks.count()}
@@ -72,7 +72,7 @@ def test_every_frame_of_a_file_becomes_one_record_with_its_provenance(
 
 @pytest.mark.slow
 def test_selectors_are_counted_and_add_up(cards: Any) -> None:
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def sampled(camera: edge.Camera) -> dict[str, object]:
         return {"found": camera.sample(fps=10).gate(hold=0).detect(cards.cells)}
 
@@ -90,7 +90,7 @@ def test_selectors_are_counted_and_add_up(cards: Any) -> None:
 def test_a_recording_gives_the_same_samples_in_each_run(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def sampling(camera: edge.Camera) -> object:
         return camera.sample(fps=10).detect(cards.cells)
 
@@ -120,7 +120,7 @@ def test_two_applications_share_one_detector_with_unchanged_results(
 def test_classifier_runs_on_the_crop_of_each_detection(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def cascade(camera: edge.Camera) -> dict[str, object]:
         found = camera.detect(cards.cells, score=0.25)
         return {"found": found.classify(cards.colours, name="colour")}
@@ -148,7 +148,7 @@ def test_operator_that_raises_fails_its_frame_and_its_application_only(
             raise RuntimeError("no thirds")
         return edge.Measurement("n", {"n": len(found)})
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def brittle(camera: edge.Camera) -> dict[str, object]:
         return {"n": camera.detect(cards.cells).apply(third_is_bad)}
 
@@ -178,7 +178,7 @@ def test_an_output_that_json_cannot_encode_fails_its_frame_with_the_reason(
                 thing = [thing]
         return thing if info.sequence == 2 else edge.Measurement("odd", {"thing": thing})
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def careless(camera: edge.Camera) -> dict[str, object]:
         return {"odd": camera.detect(cards.cells).apply(odd)}
 
@@ -204,7 +204,7 @@ def test_operator_that_exits_fails_its_frame_and_no_thread(
             raise exception("enough")
         return edge.Measurement("n", {"n": len(found)})
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def leaving(camera: edge.Camera) -> dict[str, object]:
         return {"n": camera.detect(cards.cells).apply(leaves)}
 
@@ -223,7 +223,7 @@ def test_stateful_operator_of_the_users_own_sees_frames_in_order(
         state.append(info.sequence)
         return edge.Measurement("seen", {"ordered": state == sorted(state), "n": len(state)})
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def ordered(camera: edge.Camera) -> dict[str, object]:
         return {"seen": camera.detect(cards.cells).apply(seen)}
 
@@ -275,7 +275,7 @@ def test_a_stream_has_a_sink_of_its_own_and_two_into_one_are_two_records(
 ) -> None:
     file = str(tmp_path / "both.jsonl")
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def sinking(camera: edge.Camera) -> dict[str, object]:
         tracks = camera.detect(cards.cells, score=0.4).to_jsonl(file, name="found").track()
         return {"n": tracks.count().to_jsonl(file, name="counted")}
@@ -305,7 +305,7 @@ def test_files_at_full_speed_lose_no_frame_while_a_later_stage_holds_all_that_th
 
 @pytest.mark.slow
 def test_overload_drops_with_reasons_and_loses_no_count(cards: Any) -> None:
-    @edge.app(deadline="2s")  # a shorter one is refused where the machine is busy
+    @edge.app(deadline="60s")
     def heavy(camera: edge.Camera) -> dict[str, object]:
         return {"found": camera.detect(cards.slow_cells)}
 

@@ -29,15 +29,15 @@ def seen(state: list[int], found: edge.Detections, info: edge.FrameInfo) -> edge
     state.append(info.sequence)
     return edge.Measurement("seen", {{"first": state[0], "frames": len(state)}})
 
-@edge.app(deadline="3s")
+@edge.app(deadline="60s")
 def first(camera: edge.Camera):
     return {{"seen": camera.detect({cells!r}, score=0.4).apply(seen)}}
 
-@edge.app(deadline="3s")
+@edge.app(deadline="60s")
 def second(camera: edge.Camera):
     return {{"seen": camera.detect({cells!r}, score=0.4).apply(seen)}}
 
-@edge.app(deadline="3s")
+@edge.app(deadline="60s")
 def cascade(camera: edge.Camera):
     return {{"found": camera.detect({cells!r}, score=0.25).classify({colours!r}, name="colour")}}
 
@@ -380,7 +380,7 @@ def test_work_of_removed_streams_is_accounted_for_even_if_it_hangs(
         "@edge.operator(version=1)\n"
         "def hang(found: edge.Detections) -> edge.Measurement:\n"
         "    threading.Event().wait(600)\n"
-        '@edge.app(deadline="3s")\n'
+        '@edge.app(deadline="60s")\n'
         f"def stuck(camera: edge.Camera):\n    return camera.detect({cards.cells!r}).apply(hang)\n"
     )
     good = bench.config(CAMERAS, {"first": ["a"]})

@@ -53,13 +53,13 @@ def shape(pixels: Any) -> edge.Measurement:
     return edge.Measurement("shape", {"of": list(pixels.shape)})
 
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def mine(camera: edge.Camera) -> dict[str, object]:
     shapes = camera.apply(shape)
     return {"where": shapes.apply(where), "seen": shapes.apply(seen)}
 
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def odd(camera: edge.Camera) -> dict[str, object]:
     return {"awkward": camera.apply(shape).apply(awkward)}
 
@@ -190,7 +190,7 @@ def test_operators_that_no_application_brings_any_more_are_gone(bench: Bench) ->
 
 
 def test_more_operators_than_an_executor_knows_run_at_home_only(bench: Bench) -> None:
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def many(camera: edge.Camera) -> dict[str, object]:
         return {f"o{i}": camera.apply(numbered, number=i) for i in range(70)}
 

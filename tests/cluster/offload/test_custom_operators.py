@@ -15,7 +15,8 @@ from edgesdk.runtime import Node
 from tests.cluster.agents import Agent, Cluster, ledger_closes
 from tests.waiting import PATIENCE, wait_for
 
-pytestmark = pytest.mark.slow
+# A node always has its own operators, so only overload makes it offload them.
+pytestmark = [pytest.mark.slow, pytest.mark.realtime]
 
 Record = dict[str, Any]
 
@@ -99,10 +100,11 @@ def cluster(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
         yield made
 
 
-def alone(folder: Path) -> dict[int, Record]:
+def alone(folder: Path, frames: int) -> dict[int, Record]:
     """What one node makes of the same frames, by their number."""
     found: dict[int, Record] = {}
-    uri = f"synthetic:?width=320&height=240&fps={FPS}&frames=150&pace=fast"
+    uri = f"synthetic:?width=320&height=240&fps={FPS}&frames={frames}&pace=fast"
+    (folder / "bright.py").write_text(SOURCE.format(version=1, more=", exact=True", pause=0.0))
     app: Any = load_application(f"{folder}/bright.py:bright")
     results: Callable[[Record], None] = lambda r: found.__setitem__(r["sequence"], r)  # noqa: E731
     with Node([app], {"cam": uri}, on_result=results) as node:
@@ -110,7 +112,9 @@ def alone(folder: Path) -> dict[int, Record]:
     return found
 
 
-def test_an_operator_runs_on_peers_that_have_the_same_and_on_no_others(cluster: Cluster) -> None:
+def test_an_operator_runs_on_peers_that_have_the_same_and_on_no_others(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     cam = cluster.agents["cam"]
     wait_for(lambda: len(away(cam)) >= 5, "frames were done by a peer")
     same = cluster.agents["same"]
@@ -119,10 +123,8 @@ def test_an_operator_runs_on_peers_that_have_the_same_and_on_no_others(cluster: 
     assert status["newer"]["groups"]["received"] == 0
     assert status["same"]["operators"] == status["newer"]["operators"] == ["marks", "told"]
 
-    own(cam, pause=0.0)
-    mine = alone(cam.folder)
-    records = [record for record in away(cam) if record["sequence"] in mine]
-    assert records
+    records = away(cam)
+    mine = alone(tmp_path, frames=max(record["sequence"] for record in records) + 1)
     for record in records:
         assert record["outputs"]["found"] == mine[record["sequence"]]["outputs"]["found"]
         assert record["outputs"]["found"]["tuple"]
@@ -155,21 +157,29 @@ def test_frames_travel_compressed_and_those_of_a_camera_that_is_private_do_not(
 
 def test_an_operator_error_on_a_peer_names_the_peer(cluster: Cluster) -> None:
     cam = cluster.agents["cam"]
-    (cluster.agents["same"].folder / "broken").touch()
-    (cam.folder / "slow").touch()  # it has no time for a second try, however few frames come
+    wait_for(lambda: len(away(cam)) >= 5, "frames were done by a peer")
+    # Being slow, it has no time for a second try, however few frames come.
+    faults = cluster.agents["same"].folder / "broken", cam.folder / "slow"
+    for fault in faults:
+        fault.touch()
 
     def failed() -> list[Record]:
         return [r for r in cam.records() if r["state"] == "failed"]
 
-    wait_for(failed, "a frame that only the peer had time for")
-    for record in failed():
+    try:
+        failures = wait_for(failed, "a frame that only the peer had time for")
+    finally:
+        for fault in faults:
+            fault.unlink()
+        summary = cam.restart()
+
+    for record in failures:
         assert re.match(
             r"same: marks \(bright\.py:\d+\): .*bright\.py:\d+: marks: "
             r"RuntimeError: a library is missing$",
             record["reason"],
         )
         assert record["outputs"] is None
-    summary = cam.stop()
     assert list(ledger_closes(summary)) == []
     assert summary["inferences"] == {}
     assert summary["placed"]["offloaded"] >= 5

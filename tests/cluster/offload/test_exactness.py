@@ -20,10 +20,13 @@ Record = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def cluster(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two cameras that see more than their accelerators can do, and one node that has time."""
+    """Two cameras whose accelerators are far too slow, and one node that has time."""
     with Cluster(tmp_path_factory.mktemp("exact"), cards.large_cells) as made:
-        made.add("exact", fps=20, service_ms=100, exact=True)
-        made.add("plain", fps=20, service_ms=100, cluster_keys="min_jpeg_quality = 95")
+        # A result is compared with that of the camera's own model, so it cannot be withheld.
+        made.add("exact", fps=10, service_ms=1000, deadline="10s", exact=True)
+        made.add(
+            "plain", fps=10, service_ms=1000, deadline="10s", cluster_keys="min_jpeg_quality = 95"
+        )
         made.add("idle", fps=1, service_ms=15)
         made.start()
         yield made
@@ -40,13 +43,13 @@ def offloaded(cluster: Cluster, name: str) -> list[Record]:
     return list(wait_for(found, f"results of {name} from others"))
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def alone(cluster: Cluster) -> dict[int, Record]:
     """What one node makes of the same frames, by their number."""
     frames = max(record["sequence"] for record in offloaded(cluster, "exact")) + 1
     found: dict[int, Record] = {}
     folder = cluster.agents["exact"].folder
-    uri = f"synthetic:?width=320&height=240&fps=20&frames={frames}&pace=fast"
+    uri = f"synthetic:?width=320&height=240&fps=10&frames={frames}&pace=fast"
     app: Any = load_application(f"{folder}/bright.py:bright")
     with Node(
         [app], {"exact": uri}, on_result=lambda r: found.__setitem__(r["sequence"], r)
@@ -99,6 +102,7 @@ def test_executed_and_received_counts_agree(cluster: Cluster) -> None:
 
     # What is on its way back is counted where it was executed, and nowhere else yet.
     assert 0 < groups("offloaded") <= groups("returned") <= groups("received")
-    placed = [agent.stop()["placed"] for agent in cluster.agents.values()]
+    placed = [agent.restart()["placed"] for agent in cluster.agents.values()]
+    cluster.meet()
     assert sum(counts["received"] for counts in placed) > 0
     assert all(counts["executed"] >= counts["received"] for counts in placed)

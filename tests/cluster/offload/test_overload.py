@@ -10,7 +10,7 @@ from edgesdk.support.listen import free_port
 from tests.cluster.agents import Cluster, ledger_closes
 from tests.waiting import PATIENCE, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.realtime]
 
 CAMERA = '[cameras.door{number}]\nuri = "synthetic:?width=320&height=240&fps=10"\n'
 
@@ -84,4 +84,5 @@ def test_excess_frames_are_shed_from_all_cameras_and_counted(cluster):
 
     wait_for(lambda: cameras_by_ending()["queue"] == 4, "every camera sheds frames")
     wait_for(lambda: cameras_by_ending()["ok"] == 4, "every camera has results")
-    assert not list(ledger_closes(nvr.stop()))
+    assert not list(ledger_closes(nvr.restart()))
+    cluster.meet()

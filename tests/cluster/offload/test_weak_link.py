@@ -8,7 +8,7 @@ from tests.cluster.agents import Cluster
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, needs_namespaces]
+pytestmark = [pytest.mark.slow, pytest.mark.realtime, needs_namespaces]
 
 
 def write_noise(path):

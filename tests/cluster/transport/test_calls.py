@@ -49,7 +49,7 @@ def origin(cluster):
 @pytest.fixture(scope="module")
 def peer(cluster, origin):
     """A node in another process, which no test here harms."""
-    made = NodeProcess(cluster.bundle(2), starts_cold=True)  # its memory and its exit are tested
+    made = NodeProcess(cluster.bundle(2), starts_cold=True)  # its memory is tested
     yield made
     made.end()
 
@@ -89,7 +89,7 @@ def test_a_group_reaches_the_peer_and_its_answer_comes_back(cluster, origin, pee
     assert answer.body == b"e" * 200_000
     assert answer.provenance == b"made here"
     assert answer.wire_ns > 0
-    _, number, sender, left_ms = peer.wait("group")
+    _, number, sender, left_ms = peer.wait("group", 7)
     assert (number, sender) == (7, cluster.credentials(1).number)
     assert 0 < left_ms <= 50_000
     assert peer.counters()["held"] == [0, 0]
@@ -110,6 +110,7 @@ def test_calls_to_a_killed_peer_end_at_once_and_its_restart_is_found(origin, sta
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_a_frozen_peer_costs_its_own_calls_their_time_and_others_nothing(
     origin, peer, start_process
 ):
@@ -381,7 +382,9 @@ def test_closing_ends_every_call_once(cluster, start_node, peer):
 
 
 @pytest.mark.slow
-def test_the_interpreter_ends_with_connections_open(cluster, peer):
+def test_the_interpreter_ends_with_connections_open(cluster, request):
+    peer = NodeProcess(cluster.bundle(2), starts_cold=True)
+    request.addfinalizer(peer.end)
     code = """
 import sys
 sys.path.append("..")  # behind the installed edgesdk, which has the native module
@@ -403,5 +406,5 @@ print("answered", flush=True)
         timeout=PATIENCE,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "answered\n", "")
-    peer.say("open")  # last of all: this one ends too
+    peer.say("open")  # this one ends too
     assert peer.process.wait(PATIENCE) == 0

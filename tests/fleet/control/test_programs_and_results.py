@@ -36,7 +36,7 @@ from shades import shade
 def look(image) -> edge.Measurement:
     return edge.Measurement("look", {"shade": shade(image), "input": edge.Picture.encode(image)})
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def looks(camera: edge.Camera):
     return camera.apply(look)
 """

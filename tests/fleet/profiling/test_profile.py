@@ -77,6 +77,7 @@ def profile(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_ten_milliseconds_a_frame_are_measured_as_such(profile):
     fit = profile["resolutions"][0]["fit"]
     # A busy machine loses frames, and shifts some of it from what a frame takes to what is fixed.
@@ -84,11 +85,13 @@ def test_ten_milliseconds_a_frame_are_measured_as_such(profile):
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_operators_shared_by_two_applications_are_counted_once(profile):
     assert sorted(name.split()[0] for name in profile["shared"]) == ["sample", "work"]
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_a_rate_between_the_measured_ones_is_predicted(profile):
     (guess,) = profile["predictions"]
     fit = profile["resolutions"][0]["fit"]
@@ -97,11 +100,13 @@ def test_a_rate_between_the_measured_ones_is_predicted(profile):
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_the_document_obeys_its_schema_and_can_be_read_again(profile, folder):
     assert load_profile(folder / "p.json").applications == ("work.py:busy", "work.py:also")
 
 
 @pytest.mark.slow
+@pytest.mark.realtime
 def test_the_same_operators_are_not_measured_again(profile, folder):
     again = edgesdk("work.py:busy", "work.py:also", *CAMERAS, folder=folder)
     (one,) = json.loads(again.stdout)["resolutions"]

@@ -34,7 +34,7 @@ class Write:
         self.log.write("close ")
         self.log.close()
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def walkers(camera):
     return camera.sample(fps=5).detect({card!r}, score=0.3).apply(Write)
 """

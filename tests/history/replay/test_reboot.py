@@ -21,7 +21,7 @@ START = 20_000 * DAY
 APP = """
 import edgesdk as edge
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def objects(camera):
     return camera.detect({card!r})
 """

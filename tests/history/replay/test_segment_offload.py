@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 APP = """
 import edgesdk as edge
 
-@edge.app(deadline="5s")
+@edge.app(deadline="60s")
 def walkers(camera: edge.Camera):
     tracks = camera.sample(fps=5).gate().detect({card!r}, score=0.3).track()
     return {{"tracks": tracks, "all": tracks.count()}}

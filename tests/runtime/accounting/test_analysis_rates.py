@@ -84,6 +84,7 @@ def numbers(camera):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["video.ts", "mjpeg", "live.m3u8"])
+@pytest.mark.realtime
 def test_after_a_pause_results_have_true_times_and_the_loss_is_reported(path, monkeypatch):
     monkeypatch.setattr(analysis_rates, "_WINDOW_NS", 2 * SECOND)
     monkeypatch.setattr(analysis_rates, "_SLOW_SHARE", 1.0)

@@ -118,7 +118,7 @@ def test_only_the_application_with_too_few_frames_is_reported():
 
 @pytest.mark.slow
 def test_overload_shows_in_the_status_and_the_metric():
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def people(camera):
         return camera.apply(slowly_nothing).track().count()
 

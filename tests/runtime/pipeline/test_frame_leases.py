@@ -150,7 +150,7 @@ def start_node(stack, consumers, cluster, card):
             raise ValueError("every third frame")
         return edge.Measurement("brightness", {"mean": float(frame.mean())})
 
-    @edge.app(deadline="2s")
+    @edge.app(deadline="60s")
     def app(camera):
         tracks = camera.detect(card, score=0.1).track(start=0.1, high=0.1)
         if "custom operator" in consumers:
@@ -164,7 +164,7 @@ def start_node(stack, consumers, cluster, card):
         text += (
             f'[cluster]\nbundle = "{bundle}"\nlisten = "127.0.0.1:{free_port()}"\n'
             f'seeds = ["127.0.0.1:{cluster.agents["peer"].port}"]\ndiscovery = false\n'
-            '[emulated]\nname = "too-slow"\n[emulated.models.cells]\nbase = "3s"\n'
+            '[node]\nbackends = ["coral"]\n'  # which cannot run the model
         )
         member = Member(parse_config(text).cluster, Credentials.load(bundle))
     node = Node([app], config=parse_config(text), member=member)

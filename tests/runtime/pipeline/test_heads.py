@@ -82,7 +82,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def has(folder: Path, name: str) -> edge.Application[Any]:
     card = str(folder / f"{name}.toml")
 
-    @edge.app(name=name, deadline="5s")
+    @edge.app(name=name, deadline="60s")
     def has(camera: edge.Camera) -> object:
         return camera.classify(card, top=2)
 
@@ -104,7 +104,7 @@ def test_a_shared_backbone_runs_once_and_each_application_keeps_its_results(
     """The pictures are equal, so numpy can do a head's part."""
     backbone = str(folder / "backbone.toml")
 
-    @edge.app(name="raw", deadline="5s")
+    @edge.app(name="raw", deadline="60s")
     def raw(camera: edge.Camera) -> object:
         return camera.infer(backbone)
 
@@ -128,7 +128,7 @@ def test_a_shared_backbone_runs_once_and_each_application_keeps_its_results(
 def test_heads_look_at_crops_too_and_share_them(folder: Path, cards: Cards) -> None:
     helmet, vest = (str(folder / f"{name}.toml") for name in ("helmet", "vest"))
 
-    @edge.app(deadline="5s")
+    @edge.app(deadline="60s")
     def cascade(camera: edge.Camera) -> object:
         found = camera.detect(cards.cells, score=0.3)
         return found.classify(helmet, name="helmet").classify(vest, name="vest")
@@ -146,7 +146,7 @@ def test_recordings_are_answered_from_the_stored_outputs_of_heads(
 ) -> None:
     film = tmp_path / "film.mp4"
     with av.open(str(film), "w") as output:
-        stream = output.add_stream("libx264", rate=10, options={"g": "10"})
+        stream = output.add_stream("libx264", rate=10, options={"g": "10", "preset": "veryfast"})
         stream.codec_context.width = 128
         stream.codec_context.height = 96
         stream.codec_context.pix_fmt = "yuv420p"
@@ -218,7 +218,7 @@ def test_a_detector_on_a_backbone_gives_the_boxes_of_the_whole_one(
     (tmp_path / "boxes.toml").write_text(head.replace("cells.onnx", "boxes.onnx"))
 
     def found(model: str) -> list[Any]:
-        @edge.app(name="found", deadline="5s")
+        @edge.app(name="found", deadline="60s")
         def found(camera: edge.Camera) -> object:
             return camera.crop(box=(0.1, 0.2, 0.9, 1.0)).detect(model, score=0.2)
 

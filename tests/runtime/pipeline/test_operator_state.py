@@ -43,7 +43,7 @@ class Shy:
         self.frames += 1
         return edge.Measurement("shy", {"frames": self.frames})
 
-@edge.app(deadline="2s")
+@edge.app(deadline="60s")
 def watch(camera: edge.Camera):
     return {
         "seen": camera.apply(seen),

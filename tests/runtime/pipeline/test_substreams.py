@@ -132,6 +132,7 @@ def sizes_of(records):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("height", "delays"), [(LARGE, (0, 1)), (SMALL, (1, 0))])
+@pytest.mark.realtime
 def test_boxes_are_on_the_figure_in_the_recording_when_one_stream_is_late(
     card, tmp_path, height, delays
 ):
