@@ -16,9 +16,9 @@ if not CI.exists():
 
 STEP_DEFINITIONS = (CI / "steps").read_text()
 STEPS = set(re.findall(r"(?m)^step_(\S+)\(\)", STEP_DEFINITIONS))
-# The steps `lint` and `newest` fail, and the one in $ENDLESS does not end by itself.
+# The steps `lint` and `newest` fail, and so does the one in $FAILING.
 MOCK_STEPS = """echo "output of $1"
-case $1 in lint | newest) exit 1 ;; "$ENDLESS") sleep 600 ;; esac
+case $1 in lint | newest | "$FAILING") exit 1 ;; esac
 """
 # The real step `native`, which installs nothing. Debian's tools list one package.
 MOCK_DEBIAN = """packages() { :; }
@@ -117,15 +117,16 @@ def test_a_failure_of_the_c_checks_is_never_skipped(native, tmp_path):
 def test_a_plain_run_has_every_step_with_python_tests_of_its_own(checkout):
     steps = set(checkout.run("--dry-run").stdout.splitlines()[-1].split())
     assert steps >= {"tests", "slow-tests", "browser", "upgrade", "kubernetes", "client"}
+    assert "realtime" in steps
 
 
 @pytest.mark.slow
-def test_a_failure_stops_the_other_steps(checkout):
-    result = checkout.run(ENDLESS="slow-tests")
+def test_one_run_shows_every_failure(checkout):
+    result = checkout.run(FAILING="tests")
     assert result.returncode == 1
-    assert result.stdout.endswith("== lint failed:\noutput of lint\nFAILED: lint\n")
-    assert "slow-tests was stopped" in result.stdout
-    assert "docs starts" not in result.stdout
+    assert "== lint failed:\noutput of lint\n" in result.stdout
+    assert result.stdout.endswith("== tests failed:\noutput of tests\nFAILED: lint tests\n")
+    assert re.search(r"(?m)^browser .* passed$", result.stdout)
 
 
 @pytest.mark.slow
@@ -155,16 +156,21 @@ def check_budget(folder, unit_samples, **cpu_s):
     [
         (1, {"cli": 140, "sim": 100, "node": 100}, ""),
         (3, {"cli": 300, "sim": 300, "node": 300}, ""),  # a slow machine
-        (1, {"cli": 170, "sim": 100, "node": 100}, "tests/cli"),
+        (1, {"cli": 220, "sim": 100, "node": 100}, "tests/cli, total"),
         (1, {"cli": 140, "sim": 140, "node": 140}, "total"),
-        (1, {"cli": 100, "new": 20}, "tests/new"),
     ],
 )
 def test_only_a_clear_excess_fails_the_budget(tmp_path, unit_s, cpu_s, excess):
     result = check_budget(tmp_path, [unit_s], **cpu_s)
     assert "tests.cli.test_x::test_y" in result.stdout
     assert result.returncode == bool(excess)
-    assert re.findall(r"over the limit: (\S+)\.", result.stderr) == ([excess] if excess else [])
+    assert re.findall(r"over the limit: (.+?)\.", result.stderr) == ([excess] if excess else [])
+
+
+def test_one_folders_excess_is_only_a_warning(tmp_path):
+    result = check_budget(tmp_path, [1], cli=190, sim=100, node=100, new=20)
+    assert result.returncode == 0
+    assert "warning: tests/cli, tests/new took" in result.stderr
 
 
 @pytest.mark.parametrize("unit_samples", [[1, 1, 1, 2, 2], [1, 1, 2, 2, 2]])
@@ -176,7 +182,7 @@ def test_a_core_with_two_speeds_uses_the_same_units(tmp_path, unit_samples):
 
 
 def test_a_pause_of_the_machine_hides_no_excess(tmp_path):
-    assert check_budget(tmp_path, [1, 1, 1, 11], cli=170).returncode == 1
+    assert check_budget(tmp_path, [1, 1, 1, 11], cli=420).returncode == 1
 
 
 def test_every_test_that_is_left_to_all_exists():
