@@ -58,8 +58,7 @@ def write_video(
     drawn = scene(1, width, height)
     image = np.empty((height, width, 3), np.uint8)
     with av.open(str(path), "w", format=form) as container:
-        preset = {"preset": "veryfast"} if codec in ("libx264", "libx265") else {}
-        stream = container.add_stream(codec, rate=rate, options=preset | (options or {}))
+        stream = container.add_stream(codec, rate=rate, options=options or {})
         stream.codec_context.width = width
         stream.codec_context.height = height
         stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
