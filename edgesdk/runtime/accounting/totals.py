@@ -171,16 +171,16 @@ class TotalsStore:
         increments: Mapping[str, int],
         now: int,
         at_s: float | None = None,
-        started_ns: float = math.inf,
+        created_ns: float = math.inf,
     ) -> Mapping[str, int]:
         """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts.
 
-        With the Unix time *at_s*, they also count for that day. *started_ns* is the monotonic time
-        at which the analysis of their frame began.
+        With the Unix time *at_s*, they also count for that day. *created_ns* is the monotonic time
+        at which their frame entered the pipeline.
         """
         with self._lock:
             total = self._totals.get(name)
-            if total is not None and started_ns < self._merged_ns.get(name, 0):
+            if total is not None and created_ns < self._merged_ns.get(name, 0):
                 now = total.now  # a node that thaws finishes frames older than its successor's
             if total is not None and total.now == now and not any(increments.values()):
                 return total.counts

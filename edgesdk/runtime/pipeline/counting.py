@@ -84,7 +84,7 @@ class Counting:
             objects = total.now if total is not None and is_recent else 0
             self._present_before[tracker.index] = PresentBefore(objects)
         if name.kind == tracker.planned.kind:  # or else a counter notes them
-            self._totals.add(name, {}, len(tracks), started_ns=task.started_ns)
+            self._totals.add(name, {}, len(tracks), created_ns=task.created_ns)
 
         resting_ids = self._present_before[tracker.index].resting_tracks(tracks, task.info, context)
         return context._replace(resting_ids=resting_ids) if resting_ids else context
@@ -111,9 +111,9 @@ class Counting:
 
         objects_present = measurement.fields.get("now", 0)
         capture_s = task.info.capture_utc_ns / SECOND
-        self._totals.add(first_name, increments, objects_present, capture_s, task.started_ns)
+        self._totals.add(first_name, increments, objects_present, capture_s, task.created_ns)
         for name in other_names:
-            counts = self._totals.add(name, increments, objects_present, capture_s, task.started_ns)
+            counts = self._totals.add(name, increments, objects_present, capture_s, task.created_ns)
             if counts != counter.totals:
                 value = Measurement(name.kind, {**measurement.fields, **counts})
                 task.output_totals[name.app, name.output, stage.index] = value

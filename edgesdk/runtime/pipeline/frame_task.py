@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -56,6 +57,7 @@ class FrameTask:
         key: Increases from frame to frame.
         view: Its pixels, until no stage needs them.
         started_ns: The time from which its deadlines count.
+        created_ns: The time at which it entered the pipeline.
         stages: The stages to run, in topological order.
         values: Each stage's value, Mark or Missing. Stages that have not started are absent.
         deadline_ns: The last of its applications' deadlines.
@@ -88,6 +90,7 @@ class FrameTask:
     pending_results: list[PendingResult]
     deadline_ns: int
     lease: FrameLease | None = None
+    created_ns: int = field(default_factory=time.monotonic_ns, kw_only=True)
     results: list[FrameResult] = field(default_factory=list)
     times: list[Times] = field(default_factory=list)
     computed: list[int] = field(default_factory=list)

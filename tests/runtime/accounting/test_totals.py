@@ -275,8 +275,11 @@ def test_a_frame_from_before_a_freeze_keeps_the_objects_that_the_successor_has_c
         return add(*arguments, **options)
 
     monkeypatch.setattr(store, "add", add_after_thawing)
-    yard.show()
+    earlier = time.monotonic_ns(), time.time_ns()
+    before_merge = time.monotonic_ns(), time.time_ns()
+    yard.show(captured=earlier)
     assert store.get(name) == successors  # or a takeover would count the second car again
 
-    yard.show()
+    # After a handover, the first frames were captured before the merge too. They do count.
+    yard.show(captured=before_merge)
     assert store.get(name).now == 1
