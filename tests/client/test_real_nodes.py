@@ -284,6 +284,10 @@ def test_no_request_is_lost_with_the_only_seed(camera, build, fault):
         requests = remaining_requests(process)
     finally:
         seed.signal(signal.SIGCONT)
+        if fault == signal.SIGKILL:  # the other tests share this node
+            seed.process.wait()
+            seed.start()
+        camera.cluster.meet()
     assert {row[1] for row in requests} <= {"ok", "full"}
     assert {row[5] for row in requests} & {"two", "three"}
 
