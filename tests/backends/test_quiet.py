@@ -13,8 +13,11 @@ from edgesdk.inference import discover
 from edgesdk.testing import models
 
 WATCHED = """
-import sys
+import os, sys
 def audit(event, args):
+    # This hook would not see the native sockets of its telemetry.
+    if event == "import" and args[0].startswith("onnxruntime"):
+        assert os.environ.get("ORT_DISABLE_TELEMETRY") == "1"
     if event.startswith("socket."):
         print("SOCKET", event, args)
         raise OSError("this test stays on its machine")
