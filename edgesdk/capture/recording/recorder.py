@@ -8,6 +8,7 @@ killed process loses only one frame. Timestamps follow the camera's clock unless
 from __future__ import annotations
 
 import struct
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -102,7 +103,7 @@ def _microseconds(timestamp: int | None, time_base: Fraction | None) -> int | No
 
 
 class Recorder:
-    """Records one camera's packets and indexes its frames. Not thread-safe.
+    """Records one camera's packets and indexes its frames. One thread records, and any may close.
 
     *folder* is the camera's directory. *incarnations_before* is added to the ring's epochs, as in
     results. Only :meth:`close` waits for the disk. If the disk fails, or hangs until the queue is
@@ -131,6 +132,7 @@ class Recorder:
         self._max_pixels = max_pixels
         self._wait = wait
         self._writer = RecordingWriter()
+        self._muxer_lock = threading.Lock()
         self._lost_frames = 0
         self._error: str | None = None
 
@@ -182,7 +184,10 @@ class Recorder:
         """
         while self._wait is not None and self._writer.is_full:
             self._wait(_FULL_QUEUE_RETRY_S)
-        arrival_ns = time.time_ns() - age_ns
+        with self._muxer_lock:
+            self._place(packet, stream, time.time_ns() - age_ns)
+
+    def _place(self, packet: Packet[Any], stream: _Format, arrival_ns: int) -> None:
         self._follow_input(packet, stream)
 
         if self._writer.is_full:
@@ -202,6 +207,10 @@ class Recorder:
 
         The packet's timestamps are overwritten.
         """
+        with self._muxer_lock:
+            self._mux(packet)
+
+    def _mux(self, packet: Packet[Any]) -> None:
         import av
 
         place = cast("FramePlace", packet.opaque)
@@ -287,14 +296,15 @@ class Recorder:
 
     def pause(self) -> None:
         """Ends the current file, whose last frame would otherwise wait for the next one."""
-        self._end_file()
+        with self._muxer_lock:
+            self._end_file()
 
     def close(self, timeout: float = 5.0) -> None:
         """Ends the current file, and waits up to *timeout* seconds for the disk.
 
         Idempotent; never raises.
         """
-        self._end_file()
+        self.pause()
         self._writer.close(timeout)
 
     def _follow_input(self, packet: Packet[Any], stream: _Format) -> None:
