@@ -237,6 +237,22 @@ base = "{service_ms:g}ms"
         finally:
             self.start(*names)
 
+    @contextlib.contextmanager
+    def running_only(self, *names: str) -> Iterator[None]:
+        """Freezes all other agents during the block, so that a certain helper is needed.
+
+        A helper that has once answered slowly can stay unused as long as the others suffice.
+        """
+        others = [agent for agent in self.agents.values() if agent.name not in names]
+        for agent in others:
+            agent.signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for agent in others:
+                agent.signal(signal.SIGCONT)
+        self.meet()
+
     def meet(self) -> None:
         """Returns once all running agents know each other and see their cameras."""
         running = [agent for agent in self.agents.values() if agent.process is not None]

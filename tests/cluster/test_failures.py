@@ -99,7 +99,8 @@ def test_a_killed_peer_is_replaced_at_once_and_rejoins_under_its_name(
         began = len(busy.records())
         victim.start()
         cluster.meet()
-    wait_for(lambda: where(busy.records()[began:])[name], f"{name} works for busy again")
+    with cluster.running_only("busy", name):
+        wait_for(lambda: where(busy.records()[began:])[name], f"{name} works for busy again")
     check_ledgers(cluster)
 
 
@@ -114,7 +115,8 @@ def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
         began = len(busy.records())
         victim.signal(signal.SIGCONT)
     assert not failed(busy)
-    wait_for(lambda: where(busy.records()[began + 15 :])["two"], "two works for busy again")
+    with cluster.running_only("busy", "two"):
+        wait_for(lambda: where(busy.records()[began + 15 :])["two"], "two works for busy again")
     check_ledgers(cluster)
 
 

@@ -81,7 +81,8 @@ def test_nodes_that_know_no_address_find_each_other_and_share(
 
 def test_a_clock_that_is_off_by_an_hour_does_not_matter(cluster: Cluster, busy: Agent) -> None:
     late = cluster.agents["late"]
-    wait_for(lambda: where(busy.records())["late"] > 5, "the late node works for busy")
+    with cluster.running_only("busy", "late"):
+        wait_for(lambda: where(busy.records())["late"] > 5, "the late node works for busy")
     told = [record["captured"]["utc_ns"] for record in late.records()]
     assert told[-1] / 1e9 < time.time() - HOUR + 60
     wait_for(lambda: goodput(late.records()[-10:]) > 0.9, "the late node gets results")
@@ -111,7 +112,8 @@ def test_a_peer_that_is_cut_off_is_left_alone_and_found_again(
         wait_until_served(busy)
     finally:
         lan.mend(2)
-    wait_for(lambda: where(busy.records()[-60:])["one"] > 2, "one works for busy again")
+    with cluster.running_only("busy", "one"):
+        wait_for(lambda: where(busy.records()[-60:])["one"] > 2, "one works for busy again")
     check_ledgers(cluster)
 
 
