@@ -243,7 +243,8 @@ base = "{service_ms:g}ms"
 
         A helper that has once answered slowly can stay unused as long as the others suffice.
         """
-        others = [agent for agent in self.agents.values() if agent.name not in names]
+        running = [agent for agent in self.agents.values() if agent.process is not None]
+        others = [agent for agent in running if agent.name not in names]
         for agent in others:
             agent.signal(signal.SIGSTOP)
         try:
