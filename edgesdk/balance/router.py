@@ -30,7 +30,8 @@ from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
-from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
+from edgesdk.balance.router_queue import GroupState, PendingGroup, SendQueue, SentOffer
+from edgesdk.balance.router_rules import rules_of
 from edgesdk.balance.standing_queue import has_spare_time
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -49,8 +50,6 @@ _ONE_WAY_TRIPS_TO_ARRIVAL = 3
 _LATE_REPLY_NS = SECOND
 """How long an offer is remembered after its timeout, so that a late reply is recognized."""
 
-_OPTIONAL_REPLY_SHARE = 0.15
-"""An optional group gets no second chance, so it awaits a reply for this share of its time."""
 _OPTIONAL_DEFERRALS = 2  # the cameras of one node sample together, and fill its link for a moment
 _WEAK_LINK_MEMORY_NS = 30 * SECOND
 
@@ -63,14 +62,7 @@ class OffloadRouter:
     drop. After a drop, the model's frames first wait for capacity in the :class:`OverloadQueue`.
     While the local queue stands, a group first goes to a peer that would finish it earlier.
 
-    An interactive group runs where it is expected to finish first. The origin tracks the work that
-    it sent to each peer and offers the group to the one that should be free first, because random
-    selection left three accelerators idle a third of the time while groups were queued. Interactive
-    groups are rare enough to be exempt from the control traffic budget.
-
-    An optional group also goes where it should finish first. It never queues for a link, and is
-    dropped after its refusals or a failure, so that its frame can fall back at once. That counts
-    neither as overload nor as demand for its model.
+    Interactive and optional groups differ from that as :mod:`~edgesdk.balance.router_rules` lists.
     """
 
     def __init__(
@@ -106,8 +98,9 @@ class OffloadRouter:
     def route(self, group: FrameGroup, now_ns: int) -> None:
         """Starts to route a new group; see :meth:`Balancer.route`."""
         self._context.group_rate.add(1, now_ns)
-        if group.is_optional:
-            self._pending[group.id] = PendingGroup(group)
+        rules = rules_of(group)
+        if not rules.counts_as_demand:
+            self._pending[group.id] = PendingGroup(group, rules)
             self._retry(self._pending[group.id], now_ns)
         elif not self.overload.take(group, now_ns):
             self._route(group, [], now_ns)
@@ -128,9 +121,9 @@ class OffloadRouter:
     # The first choice: here or elsewhere.
 
     def _route(self, group: FrameGroup, skipped_peers: list[int], now_ns: int) -> None:
-        pending = PendingGroup(group, tried_peers=skipped_peers)
-        if group.interactive:
-            self._route_interactive(pending, now_ns)
+        pending = PendingGroup(group, rules_of(group), tried_peers=skipped_peers)
+        if pending.rules.seeks_earliest:
+            self._route_to_earliest(pending, now_ns)
         elif not self._try_drain(pending, now_ns):
             self._run_or_offer(pending, now_ns)
 
@@ -163,6 +156,7 @@ class OffloadRouter:
             return False
 
         self._pending[group.id] = pending
+        pending.state = GroupState.DRAINING
         pending.local_end_ns = local_end_ns
         self._send_queue.charge(pending)
         self._send_offers(pending, [peer], now_ns)
@@ -176,7 +170,8 @@ class OffloadRouter:
         for peer in self._selector.candidates(group, now_ns):
             # Assume no new work since the peer's last report. Its reply will correct that.
             backlog_ns = peer.backlog_ns - (now_ns - peer.last_message_ns)
-            result_ns = self._result_time_ns(group, peer, backlog_ns, now_ns) + 2 * peer.latency_ns
+            result_ns = self._result_by_backlog_ns(group, peer, backlog_ns, now_ns)
+            result_ns += 2 * peer.latency_ns  # the offer and its reply
             if has_spare_time(peer, now_ns) and result_ns < local_end_ns:
                 idle_peers.append(peer)
 
@@ -185,22 +180,26 @@ class OffloadRouter:
 
         return max(idle_peers, key=weight, default=None)
 
-    def _result_time_ns(
+    def _result_by_backlog_ns(
         self, group: FrameGroup, peer: PeerRecord, backlog_ns: int, now_ns: int
     ) -> int:
-        """Estimates when the results of *group* would be back, if it were sent to *peer* now."""
+        """Estimates when the results of *group* would be back, if it were sent to *peer* now.
+
+        It counts the peer's reported *backlog_ns*, which has every node's work, and the queues in
+        the network. That caution suits a group that would also be in time here.
+        """
         congestion = self._congestion
         transfer_ns = congestion.departure_delay_ns(group.payload_bytes, now_ns)
         transfer_ns += congestion.link_classes[peer.link].excess_ns + peer.latency_ns
         cost_ns = self._context.costs.estimate_ns(peer, (group.model, group.items))
         return now_ns + max(transfer_ns, backlog_ns) + cost_ns + peer.latency_ns
 
-    def _route_interactive(self, pending: PendingGroup, now_ns: int) -> None:
+    def _route_to_earliest(self, pending: PendingGroup, now_ns: int) -> None:
         group = pending.group
-        delay_ns = self._fairness_delay_ns(group, now_ns)
+        delay_ns = self._fairness_delay_ns(group, now_ns) if pending.rules.shares_by_client else 0
         if delay_ns:
             self._pending[group.id] = pending
-            pending.call_at(self._context, now_ns + delay_ns, self._retry)
+            self._defer(pending, now_ns + delay_ns)
             return
 
         if self._ends_first_locally(group, now_ns) and self._try_run_locally(group, now_ns):
@@ -223,7 +222,7 @@ class OffloadRouter:
         if slack_ns < cost_ns // 4:
             return 0
 
-        result_time_ns = self._result_time_estimator(group, now_ns)
+        result_time_ns = self._estimator_by_own_work(group, now_ns)
         if self._earliest_peer(group, result_time_ns, now_ns) is not None:
             return slack_ns // 2
         return slack_ns * 3 // 4
@@ -236,7 +235,7 @@ class OffloadRouter:
 
         # An idle local device saves the transfer, so a peer must beat it by the cautious estimate.
         is_device_busy = local_end_ns > now_ns + cost_ns
-        result_time_ns = self._result_time_estimator(group, now_ns, corrected=is_device_busy)
+        result_time_ns = self._estimator_by_own_work(group, now_ns, corrected=is_device_busy)
         peer = self._earliest_peer(group, result_time_ns, now_ns)
         if peer is None:
             return True
@@ -254,13 +253,14 @@ class OffloadRouter:
         peers, _ = self._selector.choose(group, now_ns, count=1, rank=result_time_ns)
         return peers[0] if peers else None
 
-    def _result_time_estimator(
+    def _estimator_by_own_work(
         self, group: FrameGroup, now_ns: int, *, corrected: bool = True
     ) -> Callable[[PeerRecord], int]:
         """Returns a function that estimates when a peer's results for *group* would arrive.
 
-        The estimate considers only the work that this node has sent or offered to the peer. It
-        is *corrected* by how early the peer's recent results were.
+        It ranks peers before an offer, when their reported backlogs are stale. So unlike
+        :meth:`_result_by_backlog_ns`, it counts only the work that this node has sent or offered.
+        It is *corrected* by how early the peer's recent results were.
         """
         free_ns_by_peer = self._peer_free_times_ns(now_ns)
         departure_delay_ns = self._congestion.departure_delay_ns(group.payload_bytes, now_ns)
@@ -297,7 +297,7 @@ class OffloadRouter:
         *had_turn* is true if the group comes from the send queue.
         """
         pending.generation += 1
-        budget_used = self._budget_used_for(pending.group, now_ns)
+        budget_used = self._budget_used_for(pending, now_ns)
         if not self._may_start_round(pending, budget_used):
             self._fall_back(pending, now_ns)
             return
@@ -305,7 +305,7 @@ class OffloadRouter:
         peers, is_blocked_by_links = self._choose_peers(pending, budget_used, now_ns)
         if not peers and not is_blocked_by_links:
             self._fall_back(pending, now_ns)
-        elif pending.group.is_optional and not self._has_spare_link(pending, peers, now_ns):
+        elif pending.rules.uses_spare_only and not self._has_spare_link(pending, peers, now_ns):
             self._congestion.record_blocked(now_ns, is_urgent=False)
             self._fall_back(pending, now_ns, is_link_full=True)
         elif not peers or self._must_queue(pending, had_turn, now_ns):
@@ -313,18 +313,19 @@ class OffloadRouter:
             self._recheck_queued_later(pending, now_ns)
         else:
             self._send_queue.charge(pending)
+            pending.state = GroupState.OFFERED
             pending.rounds += 1
             self._send_offers(pending, peers, now_ns)
 
-    def _budget_used_for(self, group: FrameGroup, now_ns: int) -> float:
-        """Returns the used share of the control traffic budget, as it counts for *group*.
+    def _budget_used_for(self, pending: PendingGroup, now_ns: int) -> float:
+        """Returns the used share of the control traffic budget, as it counts for *pending*.
 
         Near the deadline it is harder to predict which peer has capacity. Offers are then worth
         more, so the share is discounted.
         """
-        if group.interactive:
+        if not pending.rules.obeys_control_budget:
             return 0.0
-        relative_time_left = (group.deadline_ns - now_ns) / self._context.settings.ample_ns
+        relative_time_left = (pending.group.deadline_ns - now_ns) / self._context.settings.ample_ns
         discount = max(_URGENT_BUDGET_FACTOR, min(1.0, relative_time_left))
         return self._context.budget_used(now_ns) * discount
 
@@ -343,9 +344,9 @@ class OffloadRouter:
         settings = self._context.settings
         group = pending.group
         rank = None
-        if group.interactive or group.is_optional:
+        if pending.rules.seeks_earliest:
             count = 1
-            rank = self._result_time_estimator(group, now_ns)
+            rank = self._estimator_by_own_work(group, now_ns)
         elif pending.rounds and budget_used < _BUDGET_FOR_ONE_PEER:
             count = settings.quotes
         else:
@@ -407,8 +408,8 @@ class OffloadRouter:
         network_queue_ns = max(congestion.link_classes[peer.link].excess_ns for peer in peers)
         remaining_ns = group.deadline_ns - now_ns
         timeout_ns += min(2 * network_queue_ns, remaining_ns // 4)
-        if group.is_optional:
-            timeout_ns = max(timeout_ns, int(_OPTIONAL_REPLY_SHARE * remaining_ns))
+        if pending.rules.min_reply_share:
+            timeout_ns = max(timeout_ns, int(pending.rules.min_reply_share * remaining_ns))
         # After one slow reply the timeout can be seconds, for which later results would wait.
         timeout_ns = min(timeout_ns, max(settings.silence_ns, remaining_ns))
         pending.call_at(self._context, now_ns + timeout_ns, self._on_reply_timeout)
@@ -457,7 +458,7 @@ class OffloadRouter:
             payload_bytes=offer.payload_bytes,
             served=context.demand.served_share(group.model, now_ns),
         )
-        if group.is_optional:
+        if pending.rules.uses_spare_only:
             message = message._replace(stream=group.stream, weight=group.weight)
         context.send_message(peer.number, message.pack(), now_ns)
 
@@ -582,8 +583,10 @@ class OffloadRouter:
         pending.offered_transmit_ns = 0
         self._send_queue.release_window(pending)
 
-        if pending.local_end_ns is not None:
-            self._finish_draining_round(pending, pending.local_end_ns, now_ns)
+        was_draining = pending.state is GroupState.DRAINING
+        pending.state = GroupState.ROUTING
+        if was_draining:
+            self._finish_draining_round(pending, now_ns)
             return
 
         best_offer = pending.best_offer
@@ -597,17 +600,18 @@ class OffloadRouter:
         else:
             self._use_reservation(pending, best_offer, now_ns)
 
-    def _finish_draining_round(self, pending: PendingGroup, local_end_ns: int, now_ns: int) -> None:
+    def _finish_draining_round(self, pending: PendingGroup, now_ns: int) -> None:
         """Sends the group if the reply confirms an earlier result, or else routes it as usual."""
         group = pending.group
         offer = pending.best_offer
-        pending.local_end_ns = None
         pending.best_offer = None
         pending.close_offers()
 
         if offer is not None:
-            result_ns = self._result_time_ns(group, offer.peer, offer.backlog_ahead_ns, now_ns)
-            if result_ns < local_end_ns and has_spare_time(offer.peer, now_ns):
+            result_ns = self._result_by_backlog_ns(
+                group, offer.peer, offer.backlog_ahead_ns, now_ns
+            )
+            if result_ns < pending.local_end_ns and has_spare_time(offer.peer, now_ns):
                 self._use_reservation(pending, offer, now_ns)
                 return
             self._cancel_reservation(offer.peer, offer.number, now_ns)
@@ -624,8 +628,7 @@ class OffloadRouter:
         acceptable_backlog_ns = self._context.settings.good_start * (group.deadline_ns - now_ns)
         if (
             pending.has_sought_second_peer
-            or group.interactive
-            or group.is_optional
+            or pending.rules.seeks_earliest
             or self._context.budget_used(now_ns) > _BUDGET_FOR_ONE_PEER
             or best_offer.backlog_ahead_ns <= acceptable_backlog_ns
         ):
@@ -643,6 +646,7 @@ class OffloadRouter:
             return False
 
         pending.generation += 1
+        pending.state = GroupState.OFFERED
         pending.close_offers(keep=best_offer)
         self._send_offers(pending, peers, now_ns)
         return True
@@ -666,7 +670,7 @@ class OffloadRouter:
             return
 
         del self._pending[group.id]
-        if group.interactive:
+        if pending.rules.shares_by_client:
             self._client_shares.record(group, served=True, now_ns=now_ns)
         self.in_flight.send(pending, offer, departure_delay_ns, now_ns)
 
@@ -679,7 +683,7 @@ class OffloadRouter:
             pending.is_charged = False  # it will use the link again
         pending.rounds = 0
 
-        if pending.group.is_optional:
+        if not pending.rules.is_rerouted:
             self._drop(pending, now_ns, "silent")
         elif pending.group.deadline_ns <= now_ns:
             self._drop(pending, now_ns)
@@ -694,17 +698,17 @@ class OffloadRouter:
 
     def _recheck_queued(self, pending: PendingGroup, now_ns: int) -> None:
         """Drops a group in the send queue that has expired, or runs it here if it fits by now."""
-        if not pending.is_queued:
+        if pending.state is not GroupState.QUEUED:
             return
         group = pending.group
         is_urgent = group.deadline_ns - now_ns < now_ns - group.captured_ns
         self._congestion.record_blocked(now_ns, is_urgent=is_urgent)
 
         if group.deadline_ns <= now_ns:
-            pending.is_queued = False
+            pending.state = GroupState.ROUTING
             self._drop(pending, now_ns)
         elif self._try_run_pending_locally(pending, now_ns):
-            pending.is_queued = False
+            pending.state = GroupState.ROUTING
         else:
             self._recheck_queued_later(pending, now_ns)
 
@@ -717,27 +721,32 @@ class OffloadRouter:
             return
 
         delay_ns = min(settings.defer_ns, (group.deadline_ns - now_ns) // 6)
-        has_budget = group.interactive or self._context.budget_used(now_ns) < _BUDGET_EXHAUSTED
+        is_exempt = not pending.rules.obeys_control_budget
+        has_budget = is_exempt or self._context.budget_used(now_ns) < _BUDGET_EXHAUSTED
         max_deferrals = settings.deferrals if has_budget else 1
         reason = "deadline"
-        if group.is_optional:
+        if pending.rules.uses_spare_only:
             max_deferrals = _OPTIONAL_DEFERRALS if is_link_full else 0
             is_out_of_reach = now_ns < self._link_weak_until_ns and not pending.tried_peers
             reason = "link" if is_link_full or is_out_of_reach else "busy"
 
         if pending.deferrals < max_deferrals and delay_ns > MILLISECOND:
             pending.deferrals += 1
-            pending.call_at(self._context, now_ns + delay_ns, self._retry)
+            self._defer(pending, now_ns + delay_ns)
         else:
             self._drop(pending, now_ns, reason)
 
+    def _defer(self, pending: PendingGroup, until_ns: int) -> None:
+        pending.state = GroupState.DEFERRED
+        pending.call_at(self._context, until_ns, self._retry)
+
     def _retry(self, pending: PendingGroup, now_ns: int) -> None:
         """Routes a deferred group afresh, except that it needs no headroom to run locally."""
+        pending.state = GroupState.ROUTING
         pending.rounds = 0
         pending.tried_peers = []
         group = pending.group
-        seeks_earliest = group.interactive or group.is_optional
-        prefers_local = not seeks_earliest or self._ends_first_locally(group, now_ns)
+        prefers_local = not pending.rules.seeks_earliest or self._ends_first_locally(group, now_ns)
         if prefers_local and self._try_run_pending_locally(pending, now_ns):
             return
         self._start_round(pending, now_ns)
@@ -745,7 +754,7 @@ class OffloadRouter:
     def _try_run_locally(self, group: FrameGroup, now_ns: int) -> bool:
         """Runs *group* locally if it fits without headroom, and returns whether it did."""
         fits = self._local_execution.try_run(group, now_ns)
-        if fits and group.interactive:
+        if fits and rules_of(group).shares_by_client:
             self._client_shares.record(group, served=True, now_ns=now_ns)
         return fits
 
@@ -762,7 +771,7 @@ class OffloadRouter:
         self._send_queue.refund(pending)
         pending.generation += 1
         del self._pending[group.id]
-        if group.interactive:
+        if pending.rules.shares_by_client:
             self._client_shares.record(group, served=False, now_ns=now_ns)
         self._report_drop(group, reason, now_ns)
 
@@ -772,7 +781,7 @@ class OffloadRouter:
         self._report_drop(group, reason, now_ns)
 
     def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
-        if not group.is_optional:
+        if rules_of(group).counts_as_demand:
             self.overload.record_drop(group, now_ns)
             self._congestion.record_blocked(now_ns, is_urgent=True)
             self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)

@@ -20,7 +20,7 @@ from edgesdk.balance.interface import CancelGroup, FrameGroup, SendGroup
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import CancelOffer
 from edgesdk.balance.quality import FULL_QUALITY
-from edgesdk.balance.router_queue import PendingGroup, SentOffer
+from edgesdk.balance.router_queue import GroupState, PendingGroup, SentOffer
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 STALL_FORGIVEN = -1
@@ -169,7 +169,7 @@ class InFlightGroups:
         peer.record_cost_ratio(now_ns - pending.accepted_ns, pending.peer_work_ns)
         if group.interactive:
             peer.record_early(pending.expected_end_ns + peer.latency_ns - now_ns)
-        if not group.is_optional:
+        if pending.rules.counts_as_demand:
             is_in_time = now_ns <= group.deadline_ns
             self._context.demand.record(group.model, group.items, is_in_time, now_ns)
 
@@ -375,6 +375,7 @@ class InFlightGroups:
     def _add(self, pending: PendingGroup, offer: SentOffer, now_ns: int) -> None:
         self._pending[pending.group.id] = pending
         pending.generation += 1
+        pending.state = GroupState.IN_FLIGHT
         pending.peer = offer.peer
         pending.accepted_offer = offer
         pending.accepted_ns = now_ns
@@ -409,6 +410,7 @@ class InFlightGroups:
         del self._pending[group.id]
         self._in_transit.pop(pending, None)
         pending.generation += 1
+        pending.state = GroupState.ROUTING
         pending.peer = None
         pending.accepted_offer = None
         peer.in_flight -= 1

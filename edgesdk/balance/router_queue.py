@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
 from edgesdk.balance.congestion import CROSS_SITE, SAME_SITE, LinkClass
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
+from edgesdk.balance.router_rules import RoutingRules
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _MAX_FINISH_TAGS = 1024
@@ -51,11 +53,30 @@ class SentOffer:
         return self.pending.group.bytes_at(self.quality)
 
 
+class GroupState(Enum):
+    """Says what a :class:`PendingGroup` waits for."""
+
+    ROUTING = auto()
+    """Nothing: the router is deciding, or has finished with it. Each wait starts and ends here."""
+    QUEUED = auto()
+    """Its turn in the :class:`SendQueue`, which skips entries in another state."""
+    OFFERED = auto()
+    """The replies to a round of offers."""
+    DRAINING = auto()
+    """The reply to an offer that only relieves a standing queue, in which it could still run."""
+    DEFERRED = auto()
+    """The time at which it is routed afresh."""
+    IN_FLIGHT = auto()
+    """The results from its peer."""
+
+
 @dataclass(eq=False, slots=True)
 class PendingGroup:
     """Holds the routing state of one of this node's frame groups, until its outcome is known."""
 
     group: FrameGroup
+    rules: RoutingRules
+    state: GroupState = GroupState.ROUTING
     generation: int = 0
     """Increases with each decision about the group, which invalidates its earlier timers."""
 
@@ -69,8 +90,8 @@ class PendingGroup:
     """The offers of the current round."""
     best_offer: SentOffer | None = None
     """The best of those that were accepted."""
-    local_end_ns: int | None = None
-    """When it would end here, if it is offered only to drain the queue. A peer must be earlier."""
+    local_end_ns: int = 0
+    """When a ``DRAINING`` group would end here. A peer must be earlier."""
     has_sought_second_peer: bool = False
     """Whether a better peer was sought after an acceptance, which happens at most once."""
     offered_transmit_ns: int = 0
@@ -79,8 +100,6 @@ class PendingGroup:
     """The link class in whose window it is counted as offered."""
     is_charged: bool = False
     """Whether its bytes count against its application's share of the links."""
-    is_queued: bool = False
-    """Whether it waits in the :class:`SendQueue`, which skips entries that no longer do."""
 
     # While it is in flight.
     peer: PeerRecord | None = None
@@ -261,7 +280,7 @@ class SendQueue:
         *had_turn* is true if the group was just dispatched but could not be offered. It then keeps
         its position, unless weights differ.
         """
-        pending.is_queued = True
+        pending.state = GroupState.QUEUED
         self._record_competitor(pending.group, now_ns)
         self._queue.push(pending.group.app, pending, first=had_turn and not self.is_weighted)
         self._drain_later(now_ns)
@@ -270,11 +289,11 @@ class SendQueue:
         """Dispatches queued groups while the links have capacity."""
         while len(self._queue) and self._has_link_capacity(now_ns):
             pending = self._queue.pop(newest=self.is_weighted)
-            if not pending.is_queued:
+            if pending.state is not GroupState.QUEUED:
                 continue  # it ran locally or was dropped while it waited
-            pending.is_queued = False
+            pending.state = GroupState.ROUTING
             self._dispatch(pending, now_ns)
-            if pending.is_queued:
+            if pending.state is GroupState.QUEUED:
                 break  # it could not be offered, and was pushed again
 
         if len(self._queue):
