@@ -10,6 +10,7 @@ import numpy as np
 
 from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.ladders import add_model_lists
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.execution.request import Outcome, Request
@@ -21,6 +22,11 @@ CARD = SimpleNamespace(
     name="mock", task="detect", digest="a1" * 32, labels={0: "Person"}, backbone=None,
     input_size=(416, 416),
 )  # fmt: skip
+
+
+def _better_card(detector, name):
+    changes = {"name": name, "digest": name.encode().hex(), "stretches_images": False}
+    return SimpleNamespace(**vars(CARD) | changes)
 
 
 def mock_detect(region):
@@ -41,29 +47,44 @@ class MockNode:
     name = "mock"
 
     def __init__(
-        self, apps, *, size=(1920, 1080), lossless=True, heads=None, history=None, budget=None
+        self,
+        apps,
+        *,
+        size=(1920, 1080),
+        lossless=True,
+        heads=None,
+        history=None,
+        budget=None,
+        clock=time.monotonic_ns,
     ):
         self.size, self.heads, self.history = size, heads, history
         self.pending, self.inferences, self.frames = [], 0, 0
+        self.clock = clock
+        self.unloaded = set()
         self.results = {app.name: [] for app in apps}
         self.plan = compile_applications([(app, "c") for app in apps], lambda _: CARD)
+        self.plan = add_model_lists(self.plan, ["c"], _better_card)
         graph, ledger = StageGraph(self.plan, "c"), Ledger()
         streams = {
             name: ResultStream(ledger.channel(name, "c"), self._deliver) for name in self.results
         }
         ports = {
-            stage.index: Port(0, 8, CARD, exact=stage.planned.exact, search_budget=budget)
-            for stage in graph.inferences
+            stage.index: Port(
+                0, 8, stage.planned.model, exact=stage.planned.exact, search_budget=budget
+            )
+            for stage in (*graph.inferences, *graph.optional_inferences)
         }
         clocks = {index: StageClock("", "") for index in graph.stages}
-        self.pipeline = CameraPipeline(graph, streams, ports, clocks, self, lossless=lossless)
+        self.pipeline = CameraPipeline(
+            graph, streams, ports, clocks, self, lossless=lossless, clock=clock
+        )
 
     def frame(self, people):
         self.frames += 1
         image = np.full(self.size[::-1], 90, np.uint8)
         for x1, y1, x2, y2 in people:
             image[y1:y2, x1:x2] = 200
-        now = time.monotonic_ns()
+        now = self.clock()
         captured = self.frames * 10**8 if self.pipeline.lossless else now
         info = FrameInfo(self.frames, 1, captured, self.frames * 10**8, *self.size)
         self.pipeline.frame(info, FrameView(image, "GRAY"), now)
@@ -83,6 +104,9 @@ class MockNode:
 
     def infer(self, port, pictures, deadline_ns, done, captured_ns=0, holds_frame=False):
         self.pending.append(Request(0, port.model, pictures, deadline_ns, done))
+
+    def is_loaded(self, port, *, here=False):
+        return port.model.name not in self.unloaded
 
     def provenance(self, stage, camera):
         return None

@@ -283,7 +283,7 @@ class ResultStream:
             self.latency.add(elapsed_ns)
 
         times = _total_times(task.times, elapsed_ns)
-        rungs = task.rungs_of(app) if task.rungs else ()
+        rungs = task.rungs_of(app)
         result_record = record(app, camera, task.info, end, outputs, provenance, times, rungs)
         if outputs is not None and any(rung.model for rung in rungs):
             self.model_use.add(rungs)

@@ -11,52 +11,35 @@ All methods of a :class:`CameraPipeline` run on the dispatcher thread and must n
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from edgesdk.core.sampling import periods_between
-from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.ladders import in_classes_of
 from edgesdk.graph.plan import PlannedOperator
-from edgesdk.graph.regions import FramePlan
-from edgesdk.graph.regions.mosaic_images import draw_mosaic
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
 from edgesdk.runtime.accounting.stage_latencies import StageLatencies
 from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.delivery.results import ResultStream, Sequencer
-from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, SparseImage
+from edgesdk.runtime.execution.request import MAX_GROUP, Outcome
 from edgesdk.runtime.isolation.proxies import continued
-from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog, WaitingCall
 from edgesdk.runtime.pipeline.counting import Counting
-from edgesdk.runtime.pipeline.frame_task import (
-    FrameTask,
-    InferenceGroups,
-    Mark,
-    Missing,
-    PendingResult,
-)
+from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark, Missing, PendingResult
 from edgesdk.runtime.pipeline.frame_views import FrameLease
-from edgesdk.runtime.pipeline.ladders import RungChoice, as_from_last_model, give_up_ns
-from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
+from edgesdk.runtime.pipeline.inference import InferenceRunner
+from edgesdk.runtime.pipeline.ladders import RungChoice
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
 from edgesdk.runtime.pipeline.services import Port as Port
+from edgesdk.runtime.pipeline.stage_failures import MAX_REASON_LENGTH, StageFailures
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
-from edgesdk.runtime.pipeline.stored_values import StoredValues
-from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.records import Provenance
 from edgesdk.support.time_units import HOUR
-from edgesdk.values import Detections
-
-_throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
 # A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.
 # This limits the concurrent inferences when all sources are lossless. More would gain little,
@@ -71,7 +54,6 @@ LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
 # A lossless source waits for the pipeline, so its frames cannot be late.
 NO_DEADLINE_NS = HOUR
 
-_MAX_REASON_LENGTH = 500
 _BACKLOG_DROP = Missing(End("dropped", "backlog"))
 _REJECTED_STAGE = -1
 """The stage index under which the task of an unreadable frame holds its failure."""
@@ -93,6 +75,7 @@ class CameraPipeline:
         queue: The camera's queue length.
         totals: The stored totals from which its counters continue.
         may_pause: Whether the camera sends nothing while nothing moves.
+        clock: Returns the monotonic time in nanoseconds, by which deadlines pass.
 
     Attributes:
         keep_pixels: Whether a preview or an observer needs each frame's pixels with its results.
@@ -112,6 +95,7 @@ class CameraPipeline:
         queue: int = 1,
         totals: TotalsStore | None = None,
         may_pause: bool = False,
+        clock: Callable[[], int] = time.monotonic_ns,
     ) -> None:
         self.graph = graph
         self.result_streams = result_streams
@@ -123,8 +107,9 @@ class CameraPipeline:
         self.backlog = OperatorBacklog(graph, queue)
         self._longest_deadline_ns = max(graph.deadlines_ns.values())
         self._may_pause = may_pause
-        self._clocks = clocks
+        self._stage_clocks = clocks
         self._services = services
+        self._clock = clock
 
         self._latencies = StageLatencies()
         self._sequencers: dict[int, Sequencer[Any]] = {
@@ -132,11 +117,9 @@ class CameraPipeline:
         }
         """Put the inputs of each stateful stage into capture order, by stage index."""
         self._tasks: dict[int, FrameTask] = {}  # the frames in flight by key, oldest first
-        self._stored = StoredValues(graph, services)
         self._counting = Counting(graph, services, totals)
-        self._has_warned_of_downscaling = False
-        self._checked_widths: dict[int, int] = {}
-        """The frame width at which each detector was last checked for excessive downscaling."""
+        self._failures = StageFailures(services.name, graph.camera, clock)
+        self._runner = InferenceRunner(self, self._tasks, services, clocks, self._latencies, clock)
 
     def take_over(self, previous: CameraPipeline) -> None:
         """Inherits the state of each operator that the *previous* pipeline also has."""
@@ -153,7 +136,7 @@ class CameraPipeline:
 
         self._counting.take_over(previous._counting)
         self.keep_pixels = previous.keep_pixels
-        self._has_warned_of_downscaling = previous._has_warned_of_downscaling
+        self._runner.has_warned_of_downscaling = previous._runner.has_warned_of_downscaling
 
     def fresh_copy(self) -> CameraPipeline:
         """Returns a lossless pipeline for a frame that is unrelated to all others.
@@ -164,12 +147,13 @@ class CameraPipeline:
             self.graph.fresh_copy(),
             self.result_streams,
             self.ports,
-            self._clocks,
+            self._stage_clocks,
             self._services,
             lossless=True,
+            clock=self._clock,
         )
-        pipeline._has_warned_of_downscaling = self._has_warned_of_downscaling
-        self._has_warned_of_downscaling = True  # or each copy would warn
+        pipeline._runner.has_warned_of_downscaling = self._runner.has_warned_of_downscaling
+        self._runner.has_warned_of_downscaling = True  # or each copy would warn
         return pipeline
 
     def frame(
@@ -260,8 +244,8 @@ class CameraPipeline:
 
     def reject(self, info: FrameInfo, reason: str) -> None:
         """Fails a frame whose pixels cannot be read, for every application."""
-        now_ns = time.monotonic_ns()
-        missing = Missing(End("failed", f"{self._services.name}: {reason}"[:_MAX_REASON_LENGTH]))
+        now_ns = self._clock()
+        missing = Missing(End("failed", f"{self._services.name}: {reason}"[:MAX_REASON_LENGTH]))
 
         # The task has no stages, only one missing value on which every output and sink depends.
         pending_results = []
@@ -274,7 +258,7 @@ class CameraPipeline:
 
     def tick(self, now_ns: int) -> None:
         """Stops waiting for results that have missed their deadline and block newer ones."""
-        self._latencies.update(self.graph, self._clocks, now_ns)
+        self._latencies.update(self.graph, self._stage_clocks, now_ns)
         if self._tasks:
             self._settle_dropped_calls()
             self.give_up_optional_work(now_ns)
@@ -285,12 +269,8 @@ class CameraPipeline:
 
     def give_up_optional_work(self, until_ns: float = math.inf) -> None:
         """Gives the last model to the frames that can await a better one only up to *until_ns*."""
-        if not self.graph.optional_inferences or self.lossless:
-            return
-        for task in list(self._tasks.values()):
-            for index, groups in list(task.inference_groups.items()):
-                if groups.fallback_inputs is not None and groups.give_up_ns <= until_ns:
-                    self._fall_back(task, self.graph.stages[index], lambda index: False)
+        if self.graph.optional_inferences and not self.lossless:
+            self._runner.give_up_optional_work(until_ns)
 
     # Starting tasks and stages.
 
@@ -366,8 +346,9 @@ class CameraPipeline:
                 if not (stage.takes_frames and self._awaits_detail(task, stage, inputs)):
                     self._start_stage(task, stage, inputs)
 
-        for index, twin in task.value_sources.items():
-            if task.is_settled(twin.index) and not task.is_settled(index):
+        for index, inference in task.inferences.items():
+            twin = inference.twin
+            if twin is not None and task.is_settled(twin.index) and not task.is_settled(index):
                 task.values[index] = task.values[twin.index]
                 self._advance(task)  # further stages may be ready now
                 return
@@ -392,8 +373,8 @@ class CameraPipeline:
 
         if stage.regions is None:
             scale = stage.finest_scale(inputs)
-        elif stage.index in task.region_frames or stage.regions.has_room:
-            scale = self._region_frame(task, stage, inputs[0]).plan.finest_scale
+        elif stage.index in task.inferences or stage.regions.has_room:  # it has or gets regions
+            scale = self._runner.region_frame(task, stage, inputs[0]).plan.finest_scale
         else:
             return False  # the frame is dropped
         if not reduced.lacks_detail(scale):
@@ -408,16 +389,6 @@ class CameraPipeline:
         task.awaits_detail = False
         if task.key in self._tasks:
             self._advance(task)
-
-    def _region_frame(self, task: FrameTask, stage: Stage, view: FrameView) -> RegionFrame:
-        """Returns the regions of *stage* for this frame, which are chosen only once."""
-        assert stage.regions is not None
-        if stage.index not in task.region_frames:
-            port = self.ports[stage.index]
-            task.region_frames[stage.index] = stage.regions.begin(
-                view, task.info, port, exact=port.exact or self.lossless
-            )
-        return task.region_frames[stage.index]
 
     def _start_stage(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         """Runs *stage*, or passes it to an executor, a thread or the queue of a stateful stage."""
@@ -434,11 +405,11 @@ class CameraPipeline:
                 sequencer.withdraw(task.key)
             else:
                 sequencer.settle(task.key, inputs if missing is None else missing)
-            self._run_in_order(stage, time.monotonic_ns())
+            self._run_in_order(stage, self._clock())
         elif missing is not None:
             task.values[stage.index] = missing
         elif uses_executor:
-            self._start_inference(task, stage, inputs)
+            self._runner.start(task, stage, inputs)
         elif stage.own:
             task.computed.append(stage.index)
             task.values[stage.index] = Mark.RUNNING
@@ -446,7 +417,7 @@ class CameraPipeline:
         else:
             task.values[stage.index] = self._run_built_in(task, stage, inputs)
 
-    def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
+    def settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
         """Stores a value that arrives after the start of its stage, and advances the task."""
         if task.key not in self._tasks:
             return  # the frame was abandoned
@@ -461,16 +432,16 @@ class CameraPipeline:
 
     def _run_built_in(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
-        started_ns = time.monotonic_ns()
+        started_ns = self._clock()
         try:
             output = self._counting.run(task, stage, inputs)
             if stage.score_check is not None:
                 stage.score_check.observe(inputs[0], output)
             return output
         except Exception as error:
-            return self._failure(stage, error)
+            return self._failures.of_error(stage, error)
         finally:
-            self._clocks[stage.index].latency.add(time.monotonic_ns() - started_ns)
+            self._stage_clocks[stage.index].latency.add(self._clock() - started_ns)
 
     def _is_routed(self, stage: Stage) -> bool:
         """Returns whether calls of the custom *stage*, which has a port, go to the balancer."""
@@ -482,7 +453,7 @@ class CameraPipeline:
     def _admit_custom(self, task: FrameTask, stage: Stage, is_routed: bool) -> bool:
         """Returns whether the custom *stage* has room for *task*. If so, it may keep the pixels."""
         is_admitted = self.lossless or self.backlog.admit(
-            task, stage, time.monotonic_ns(), routed=is_routed, keeps_pixels=self.keep_pixels
+            task, stage, self._clock(), routed=is_routed, keeps_pixels=self.keep_pixels
         )
         if is_admitted and stage.takes_frames and task.lease is not None:
             task.lease.lend()
@@ -503,23 +474,23 @@ class CameraPipeline:
             # This comes first, so that the frame's next operator runs before newer frames.
             self._settle_call(task, stage, outcome)
         finally:
-            call = self.backlog.next_call(stage, outcome.times.infer, time.monotonic_ns())
+            call = self.backlog.next_call(stage, outcome.times.infer, self._clock())
             if call is not None:
                 self._start_call(*call)
         self._settle_dropped_calls()
 
     def _settle_dropped_calls(self) -> None:
         for task, stage in self.backlog.take_dropped():
-            self._settle(task, stage, _BACKLOG_DROP)
+            self.settle(task, stage, _BACKLOG_DROP)
 
     def _settle_call(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
         if task.key not in self._tasks:
             return  # the frame was abandoned
-        self._clocks[stage.index].latency.add(outcome.times.infer)
+        self._stage_clocks[stage.index].latency.add(outcome.times.infer)
         if outcome.dropped is None:
-            self.backlog.record_return(stage, outcome.error, time.monotonic_ns())
-        value = outcome.values[0] if outcome.values else self._missing_value(stage, outcome)
-        self._settle(task, stage, value)
+            self.backlog.record_return(stage, outcome.error, self._clock())
+        value = outcome.values[0] if outcome.values else self._failures.of_outcome(stage, outcome)
+        self.settle(task, stage, value)
 
     def _run_in_order(self, stage: Stage, now_ns: int) -> None:
         """Runs the stateful *stage* on the frames whose turn has come, in capture order."""
@@ -528,347 +499,13 @@ class CameraPipeline:
             if task is None:
                 continue  # the frame was abandoned
             if inputs is None:  # they did not arrive in time, and a newer frame is waiting
-                self._settle(task, stage, Missing(End("dropped", "deadline")))
+                self.settle(task, stage, Missing(End("dropped", "deadline")))
             elif isinstance(inputs, Missing):
                 continue  # _start_stage has settled it
             elif stage.own:
                 self._call_custom(task, stage, inputs)
             else:
-                self._settle(task, stage, self._run_built_in(task, stage, inputs))
-
-    # Inferences, and routed custom operators. An *executing stage* with a cheaper or a better model
-    # may do the work of a stage; see RungChoice.
-
-    def _start_inference(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
-        executing_stage = self.ladders.begin(task, stage)
-        task.computed.append(stage.index)
-        task.values[stage.index] = Mark.RUNNING
-
-        twin = stage.exact_twin
-        if twin is not None and executing_stage is stage and self._equals_twin(task, stage, twin):
-            task.value_sources[stage.index] = twin
-        elif stage.regions is not None and self.lossless and stage.regions.in_flight:
-            stage.regions.waiting.append(partial(self._submit_deferred, task, stage, inputs))
-        else:
-            task.values[stage.index] = self._submit(task, stage, inputs)
-
-    def _equals_twin(self, task: FrameTask, stage: Stage, twin: Stage) -> bool:
-        """Returns whether an exact *twin* computes the value of *stage* for this frame anyway."""
-        return twin.planned.exact and twin in task.stages and not self._stored.is_adapted(stage)
-
-    def _submit_deferred(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
-        if task.key in self._tasks:
-            self._settle(task, stage, self._submit(task, stage, inputs))
-
-    def _value_or_failure(self, stage: Stage, compute: Callable[[], Any]) -> Any:
-        """Returns the result of *compute*, or Missing if it raises.
-
-        An exception that escaped would leave the frame in flight for ever.
-        """
-        try:
-            return compute()
-        except Exception as error:
-            return self._failure(stage, error)
-
-    def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
-        """Submits an inference. Returns ``Mark.RUNNING``, or its value if that is known at once."""
-        return self._value_or_failure(stage, partial(self._reuse_or_submit, task, stage, inputs))
-
-    def _reuse_or_submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
-        executing_stage = self.ladders.executing_stage(task, stage)
-        # Regions come later, and may not need the whole frame, which a sub-stream must enlarge.
-        images = stage.request_items(inputs, task.info) if stage.regions is None else ()
-        if not images and stage.regions is None:
-            return []
-
-        value_count = stage.stored_count(len(images))
-        stored = self._stored.find(task.info, stage, executing_stage, value_count)
-        if stored is not None:
-            task.stored_provenance[stage.index] = stored.provenance
-            return self._stage_value(task, stage, stored.values)
-
-        if stage.regions is not None and not stage.regions.has_room:
-            return Missing(End("dropped", "queue"))
-        if stage.planned.better_models:
-            self.ladders.step_down(task, stage, self._is_loaded)
-        return self._submit_images(task, stage, inputs, images)
-
-    def _submit_images(
-        self, task: FrameTask, stage: Stage, inputs: list[Any], images: Sequence[Any] = ()
-    ) -> Any:
-        """Submits *images*, or a detector's own, to the task's rung. Returns as :meth:`_submit`."""
-        executing_stage = self.ladders.executing_stage(task, stage)
-        port = self.ports[executing_stage.index]
-        is_optional = executing_stage.planned.is_optional
-        region_frame = None
-        if executing_stage.planned.kind == "detect" and not stage.on_backbone:
-            images, region_frame = self._detector_images(task, stage, executing_stage, inputs[0])
-
-        # Each mosaic is a group of its own, since it may run at a smaller input size. A better
-        # model gets all images together, because a part of them would be of no use.
-        mosaic_count = 0 if region_frame is None or is_optional else len(region_frame.plan.mosaics)
-        group_starts = [*range(mosaic_count), *range(mosaic_count, len(images), port.group)]
-        groups = InferenceGroups([None] * len(images), len(group_starts), region_frame=region_frame)
-        task.inference_groups[stage.index] = groups
-        if not images:  # no region was chosen
-            is_next = self._running_tasks(task, stage)[0] is task
-            return self._complete_inference(task, stage) if is_next else Mark.RUNNING
-
-        now_ns = time.monotonic_ns()
-        deadline_ns = self._next_deadline_ns(task, stage, now_ns)
-        if is_optional:
-            deadline_ns = give_up_ns(task, stage, self.ports[stage.index].cost_ns, deadline_ns)
-            groups.fallback_inputs = inputs
-            groups.give_up_ns = self._latencies.stage_deadline_ns(stage.index, deadline_ns, now_ns)
-        for start, stop in itertools.pairwise([*group_starts, len(images)]):
-            self._submit_group(task, stage, start, images[start:stop], deadline_ns)
-        return task.values[stage.index]
-
-    def _is_loaded(self, index: int) -> bool:
-        return self._services.is_loaded(self.ports[index])
-
-    def _fall_back(self, task: FrameTask, stage: Stage, is_usable: Callable[[int], bool]) -> None:
-        """Submits a frame that a better model has not served to the next usable one."""
-        groups = task.inference_groups.pop(stage.index)
-        inputs, groups.fallback_inputs = groups.fallback_inputs, None
-        assert inputs is not None
-        task.rescored.pop(stage.index, None)
-
-        self.ladders.step_down(task, stage, is_usable)
-        submit = partial(self._submit_images, task, stage, inputs)
-        self._settle(task, stage, self._value_or_failure(stage, submit))
-        self._complete_due(task, stage)
-
-    def _detector_images(
-        self, task: FrameTask, stage: Stage, executing_stage: Stage, view: FrameView
-    ) -> tuple[list[ImageRegion], RegionFrame | None]:
-        """Returns a detector's images, which are *view* or its regions, and those regions."""
-        region_frame = None
-        if stage.regions is not None:
-            region_frame = self._region_frame(task, stage, view)
-            if executing_stage.planned.is_optional:
-                region_frame = stage.regions.for_model(region_frame, executing_stage.planned)
-        else:
-            self._check_downscaling(stage, view, task.info.width)
-
-        view = self._attach_score_head(task, stage, executing_stage, view)
-        if region_frame is None:
-            return [ImageRegion(view.source, view.colour, view.box)], None
-        return _region_images(region_frame.plan, view), region_frame
-
-    def _check_downscaling(self, stage: Stage, view: FrameView, frame_width: int) -> None:
-        if self._has_warned_of_downscaling or self._checked_widths.get(stage.index) == frame_width:
-            return
-        self._checked_widths[stage.index] = frame_width
-        self._has_warned_of_downscaling = warn_if_downscaled(stage.planned, view)
-
-    def _attach_score_head(
-        self, task: FrameTask, stage: Stage, executing_stage: Stage, view: FrameView
-    ) -> FrameView:
-        """Attaches the camera's score head to *task*, if any. Returns the detector's input."""
-        heads = self._services.heads
-        port = self.ports[executing_stage.index]
-        if heads is None or port.exact:
-            return view
-        rescoring = heads.rescoring(self.graph.camera, executing_stage.planned, task.info, view)
-        if rescoring is None:
-            return view
-        is_local = isinstance(port.model, LoadedModel)
-        if executing_stage.planned.is_optional:
-            is_local = self._services.is_loaded(port, here=True)
-        if rescoring.corrects_classes and not is_local:
-            rescoring = rescoring.without_classes(self.graph.camera)
-        task.rescored[stage.index] = rescoring
-        return rescoring.adjust_light(view)
-
-    def _submit_group(
-        self, task: FrameTask, stage: Stage, start: int, images: Sequence[Any], deadline_ns: int
-    ) -> None:
-        """Submits one request, for the *images* of *stage* from the index *start* on."""
-        port = self.ports[self.ladders.executing_stage(task, stage).index]
-        holds_frame = False
-        can_be_offloaded = port.terms is not None
-        if can_be_offloaded:
-            now_ns = time.monotonic_ns()
-            deadline_ns = self._latencies.stage_deadline_ns(stage.index, deadline_ns, now_ns)
-            holds_frame = self.keep_pixels or task.needs_pixels_later()
-        if (rescoring := task.rescored.get(stage.index)) is not None:
-            port = replace(port, options=rescoring.options(port.options))
-            if rescoring.corrects_classes and port.terms is not None:
-                port = replace(port, terms=replace(port.terms, reach="node"))
-
-        groups = task.inference_groups[stage.index]
-        on_done = partial(self._on_group_done, task, stage, groups, start)
-        # The window is the last model's. A lossless source counts all, to run one frame at a time.
-        if stage.regions is not None and (groups.fallback_inputs is None or self.lossless):
-            stage.regions.in_flight += len(images)
-            on_done = partial(stage.regions.on_group_done, len(images), on_done)
-        self._services.infer(port, images, deadline_ns, on_done, task.started_ns, holds_frame)
-
-    def _next_deadline_ns(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
-        """Returns the earliest deadline after *after_ns* among the applications that need *stage*.
-
-        Returns the frame's last deadline if there is none.
-        """
-        apps = stage.planned.applications
-        if stage.exact_twin is not None and stage.planned.exact:
-            apps |= stage.exact_twin.planned.applications
-        deadlines_ns = [
-            pending.deadline_ns
-            for pending in task.pending_results
-            if pending.requested.app in apps and pending.deadline_ns > after_ns
-        ]
-        return min(deadlines_ns, default=task.deadline_ns)
-
-    def _on_group_done(
-        self, task: FrameTask, stage: Stage, groups: InferenceGroups, start: int, outcome: Outcome
-    ) -> None:
-        """Handles the outcome of :meth:`_submit_group`. The first without values ends the stage."""
-        if task.key not in self._tasks or task.inference_groups.get(stage.index) is not groups:
-            return  # the frame was abandoned, or has gone on to another model
-        if outcome.values is None and groups.fallback_inputs is not None:
-            self._fall_back(task, stage, self._is_loaded)
-            return
-        if outcome.dropped == "deadline" and self._try_later_deadline(task, stage, start, outcome):
-            return
-        self._record_group(task, stage, outcome)
-
-        if outcome.values is not None:
-            groups.values[start : start + len(outcome.values)] = outcome.values
-        elif task.values[stage.index] is Mark.RUNNING:
-            if stage.regions and groups.region_frame and outcome.dropped in ("deadline", "queue"):
-                stage.regions.record_miss(groups.region_frame)
-            self._settle(task, stage, self._missing_value(stage, outcome))
-
-        if groups.groups_pending == 0:
-            groups.fallback_inputs = None
-        self._complete_due(task, stage)
-
-    def _running_tasks(self, task: FrameTask, stage: Stage) -> list[FrameTask]:
-        """Returns the frames in *stage* that must complete in order, among them a running *task*.
-
-        A frame that falls back overtakes those before it. Its regions would then be merged with
-        the objects of another moment, which would seem to stand still.
-        """
-        is_ordered = stage.regions is not None and stage.planned.better_models
-        tasks = self._tasks.values() if is_ordered else (task,)
-        return [task for task in tasks if task.values.get(stage.index) is Mark.RUNNING]
-
-    def _complete_due(self, changed_task: FrameTask, stage: Stage) -> None:
-        """Completes the inferences of *stage* that can end after an event of *changed_task*."""
-        for task in self._running_tasks(changed_task, stage):
-            groups = task.inference_groups.get(stage.index)
-            if groups is None or groups.groups_pending:
-                return
-            complete = partial(self._complete_inference, task, stage)
-            self._settle(task, stage, self._value_or_failure(stage, complete))
-
-    def _record_group(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
-        """Records that a group has ended, how long it took, and where it ran."""
-        if stage.own and outcome.dropped is None:
-            self.backlog.record_return(stage, outcome.error, time.monotonic_ns())
-
-        times = outcome.times
-        task.times.append(times)
-        clock = self._clocks[self.ladders.executing_stage(task, stage).index]
-        clock.latency.add(times.prepare + times.infer + times.decode)
-
-        groups = task.inference_groups[stage.index]
-        groups.groups_pending -= 1
-        if outcome.execution is not None:
-            groups.offloaded.append(outcome)
-        elif outcome.values is not None:
-            groups.local_groups += 1
-
-    def _try_later_deadline(
-        self, task: FrameTask, stage: Stage, start: int, outcome: Outcome
-    ) -> bool:
-        """Resubmits a dropped group if another application has a later deadline.
-
-        Returns whether it did.
-        """
-        request = outcome.request
-        assert request is not None
-        missed_deadline_ns = request.deadline_ns
-        if request.terms is not None:
-            # Undo the earlier deadline that _submit_group gives a request that can be offloaded.
-            missed_deadline_ns += self._latencies.downstream_ns(stage.index)
-
-        deadline_ns = self._next_deadline_ns(task, stage, missed_deadline_ns)
-        if deadline_ns <= missed_deadline_ns or task.values.get(stage.index) is not Mark.RUNNING:
-            return False
-        images = request.images if request.shortcut is None else [request.shortcut.image]
-        self._submit_group(task, stage, start, images, deadline_ns)
-        return True
-
-    def _complete_inference(self, task: FrameTask, stage: Stage) -> Any:
-        """Returns the value of an inference whose groups have all completed, and stores it."""
-        groups = task.inference_groups[stage.index]
-        values = groups.values
-        rescoring = task.rescored.get(stage.index)
-        executing_stage = self.ladders.executing_stage(task, stage)
-        correct: Callable[[Detections], Detections] | None = None
-        if executing_stage.planned.is_optional:
-            correct = partial(as_from_last_model, executing_stage, stage, rescoring)
-        elif rescoring is not None:
-            correct = rescoring.correct_classes
-
-        if stage.regions is not None and groups.region_frame is not None:
-            is_in_time = time.monotonic_ns() <= task.deadline_ns
-            values = stage.regions.finish(
-                groups.region_frame, values, in_time=is_in_time, correct=correct
-            )
-        elif correct is not None:
-            values = [correct(values[0])]
-        if rescoring is not None:
-            values = [rescoring.rescore(values[0]), *values[1:]]
-
-        get_provenance = partial(self._stage_provenance, task, stage)
-        if stage.planned.better_models:
-            self.ladders.note_source(task, stage, get_provenance())
-        self._stored.keep(task.info, stage, executing_stage, values, get_provenance)
-        return self._stage_value(task, stage, values)
-
-    def _stage_value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
-        """Converts an inference's *values* from their stored form to the stage's value.
-
-        That form is one value per image or, with regions, the merged detections and the regions.
-        """
-        model = stage.planned.model
-        if model is not None and self.ladders.executing_stage(task, stage) is not stage:
-            # The cheaper model may number its classes differently.
-            values = [in_classes_of(values[0], model.labels), *values[1:]]
-        if stage.regions is not None:
-            task.regions[stage.index] = values[1]
-        return stage.gathered(values)
-
-    # Failures.
-
-    def _missing_value(self, stage: Stage, outcome: Outcome) -> Missing:
-        if outcome.dropped is not None:
-            return Missing(End("dropped", outcome.dropped))
-        assert outcome.error is not None
-        return self._failure(stage, outcome.error)
-
-    def _failure(self, stage: Stage, error: Exception) -> Missing:
-        """Returns the value of a stage that raised *error*. Logs an unexpected error."""
-        node = error.node if isinstance(error, PeerFailed) else self._services.name
-        # A script's error already includes the location in the user's file.
-        location = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
-        if isinstance(error, BackendError) and error.backend:
-            location += f": {error.backend}:{error.device}"
-
-        if isinstance(error, EdgeError):
-            reason = str(error)
-        else:
-            reason = f"{type(error).__name__}: {error}"
-            message = f"{stage.where} failed on {self.graph.camera}"
-            _throttled_log.warn(message, error, time.monotonic_ns())
-
-        # The traceback holds the frame's pixels, and often the error itself.
-        error.__traceback__ = None
-        one_line_reason = " ".join(reason.split())
-        return Missing(End("failed", f"{location}: {one_line_reason}"[:_MAX_REASON_LENGTH]))
+                self.settle(task, stage, self._run_built_in(task, stage, inputs))
 
     # Closing results and tasks.
 
@@ -890,7 +527,7 @@ class CameraPipeline:
         for pending in list(task.pending_results):
             if all(map(task.is_settled, pending.requested.operators)):
                 task.pending_results.remove(pending)
-                now_ns = time.monotonic_ns()
+                now_ns = self._clock()
                 provenance = self._app_provenance(task, pending.requested.app)
                 task.results.append(pending.stream.close(task, pending, provenance, now_ns))
                 pending.stream.release(now_ns)
@@ -913,32 +550,8 @@ class CameraPipeline:
         provenance = []
         for stage in task.stages:
             if stage.index in task.computed and app in stage.planned.applications:
-                provenance += self._stage_provenance(task, stage)
+                provenance += self._runner.provenance(task, stage)
         return provenance
-
-    def _stage_provenance(self, task: FrameTask, stage: Stage) -> list[Provenance]:
-        """Returns one entry for each node and runtime that computed part of a stage's value."""
-        stage = task.value_sources.get(stage.index, stage)
-        if stage.index in task.stored_provenance:
-            return task.stored_provenance[stage.index]
-
-        executing_stage = self.ladders.executing_stage(task, stage)
-        camera = self.graph.camera
-        groups = task.inference_groups.get(stage.index)
-        provenance: list[Provenance] = []
-        if groups is None or groups.local_groups or not groups.offloaded:
-            local_entry = self._services.provenance(executing_stage, camera)
-            if local_entry is not None:
-                provenance.append(local_entry)
-        if groups is not None:
-            outcome_by_execution = {outcome.execution: outcome for outcome in groups.offloaded}
-            for outcome in outcome_by_execution.values():
-                provenance.append(self._services.provenance_of(executing_stage, camera, outcome))
-
-        rescoring = task.rescored.get(stage.index)
-        if rescoring is None:
-            return provenance
-        return [rescoring.mark_provenance(entry) for entry in provenance]
 
 
 def _first_missing(values: Sequence[Any]) -> Missing | None:
@@ -946,13 +559,3 @@ def _first_missing(values: Sequence[Any]) -> Missing | None:
         if isinstance(value, Missing):
             return value
     return None
-
-
-def _region_images(plan: FramePlan, view: FrameView) -> list[ImageRegion]:
-    """Returns the mosaics of *plan*, which are drawn now, and then its crops."""
-    images: list[ImageRegion] = []
-    for mosaic in plan.mosaics:
-        image = SparseImage(draw_mosaic(mosaic, view, plan.layout.model_size), "BGR")
-        image.used_rows = mosaic.height
-        images.append(image)
-    return images + [ImageRegion(view.source, view.colour, crop.box) for crop in plan.crops]

@@ -12,14 +12,12 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import PlannedRung
 from edgesdk.runtime.accounting.ledger import End
-from edgesdk.runtime.execution.request import Outcome, Times
-from edgesdk.support.records import Provenance
+from edgesdk.runtime.execution.request import Times
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult, ResultStream
-    from edgesdk.runtime.models.rescoring import Rescoring
     from edgesdk.runtime.pipeline.frame_views import FrameLease
-    from edgesdk.runtime.pipeline.regions import RegionFrame
+    from edgesdk.runtime.pipeline.inference import Inference
     from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage
     from edgesdk.values import Detections, Measurement
 
@@ -66,13 +64,7 @@ class FrameTask:
         results: The results that are no longer pending.
         times: The times of each of its requests to an executor.
         computed: The indices of the stages to list in the provenance.
-        inference_groups: The progress of each stage that was submitted to an executor.
-        stored_provenance: The provenance of values that were read from the history.
-        rungs: The degradation level used for each stage that has a ladder.
-        rescored: The score head applied to each stage.
-        regions: The regions that each detector processed.
-        value_sources: For a stage that is not run, the exact twin whose value it takes.
-        region_frames: The regions that were chosen for each detector.
+        inferences: The state of each stage that goes to an executor.
         awaits_detail: Whether stages wait for the main stream's pixels, because *view* is from the
             camera's sub-stream.
         contexts: What each tracker passes on to its counters.
@@ -94,13 +86,7 @@ class FrameTask:
     results: list[FrameResult] = field(default_factory=list)
     times: list[Times] = field(default_factory=list)
     computed: list[int] = field(default_factory=list)
-    inference_groups: dict[int, InferenceGroups] = field(default_factory=dict)
-    stored_provenance: dict[int, list[Provenance]] = field(default_factory=dict)
-    rungs: dict[int, PlannedRung] = field(default_factory=dict)
-    rescored: dict[int, Rescoring] = field(default_factory=dict)
-    regions: dict[int, Detections] = field(default_factory=dict)
-    value_sources: dict[int, Stage] = field(default_factory=dict)
-    region_frames: dict[int, RegionFrame] = field(default_factory=dict)
+    inferences: dict[int, Inference] = field(default_factory=dict)
     awaits_detail: bool = False
     contexts: dict[int, TrackContext] = field(default_factory=dict)
     output_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
@@ -109,7 +95,19 @@ class FrameTask:
     @property
     def has_tiles_left(self) -> bool:
         """Returns whether a detector's search goes on after this frame."""
-        return any(frame.is_searching for frame in self.region_frames.values())
+        for inference in self.inferences.values():
+            if inference.region_frame is not None and inference.region_frame.is_searching:
+                return True
+        return False
+
+    @property
+    def regions(self) -> dict[int, Detections]:
+        """Returns the regions that each detector has processed."""
+        regions = {}
+        for index, inference in self.inferences.items():
+            if inference.regions is not None:
+                regions[index] = inference.regions
+        return regions
 
     def view_moves(self, app: str) -> bool:
         """Returns whether the counting of *app* is suspended, because the whole view moves."""
@@ -123,22 +121,41 @@ class FrameTask:
 
     def rungs_of(self, app: str) -> list[PlannedRung]:
         """Returns the rungs used for those inferences of *app* that have a ladder."""
-        return [
-            self.rungs[stage.index]
-            for stage in self.stages
-            if stage.index in self.rungs and app in stage.planned.applications
-        ]
+        rungs = []
+        for stage in self.stages:
+            if stage.index in self.inferences and app in stage.planned.applications:
+                rung = self.inferences[stage.index].rung
+                if rung is not None:
+                    rungs.append(rung)
+        return rungs
 
     def regions_of(self, app: str) -> list[Detections]:
         """Returns the regions of each detector of *app* that has regions."""
-        if not self.regions:
-            return []
         regions = []
         for stage in self.stages:
-            source = self.value_sources.get(stage.index, stage)
-            if app in stage.planned.applications and source.index in self.regions:
-                regions.append(self.regions[source.index])
+            if stage.regions is None or app not in stage.planned.applications:
+                continue
+            inference = self.inferences.get(stage.index)
+            if inference is not None and inference.twin is not None:
+                inference = self.inferences.get(inference.twin.index)
+            if inference is not None and inference.regions is not None:
+                regions.append(inference.regions)
         return regions
+
+    def next_deadline_ns(self, stage: Stage, after_ns: int) -> int:
+        """Returns the earliest deadline after *after_ns* among the applications that need *stage*.
+
+        Returns the frame's last deadline if there is none.
+        """
+        apps = stage.planned.applications
+        if stage.exact_twin is not None and stage.planned.exact:
+            apps |= stage.exact_twin.planned.applications
+        deadlines_ns = [
+            pending.deadline_ns
+            for pending in self.pending_results
+            if pending.requested.app in apps and pending.deadline_ns > after_ns
+        ]
+        return min(deadlines_ns, default=self.deadline_ns)
 
     def is_settled(self, index: int) -> bool:
         """Returns whether stage *index* has finished, with or without a value."""
@@ -154,30 +171,6 @@ class FrameTask:
     def is_running(self) -> bool:
         """Returns whether any stage of this frame is still running or queued."""
         return self.awaits_detail or any(value is Mark.RUNNING for value in self.values.values())
-
-
-@dataclass(eq=False, slots=True)
-class InferenceGroups:
-    """Collects the outcomes of one stage's requests for one frame, until all have completed.
-
-    Each request is a "group" of the stage's images: the frame, its crops or its regions.
-
-    Attributes:
-        values: One per image; None until it has arrived.
-        local_groups: The number of groups that have run on the model's own device.
-        offloaded: The outcomes of those that ran elsewhere.
-        region_frame: Set if the images are a detector's regions.
-        fallback_inputs: The stage's inputs, for as long as a better model is being tried.
-        give_up_ns: When the frame stops waiting for that model.
-    """
-
-    values: list[Any]
-    groups_pending: int
-    local_groups: int = 0
-    offloaded: list[Outcome] = field(default_factory=list)
-    region_frame: RegionFrame | None = None
-    fallback_inputs: list[Any] | None = None
-    give_up_ns: int = 0
 
 
 def combined_end(missing_values: Sequence[Missing]) -> End:

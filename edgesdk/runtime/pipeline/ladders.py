@@ -30,7 +30,6 @@ from edgesdk.runtime.pipeline.frame_task import FrameTask
 from edgesdk.runtime.pipeline.score_heads import check_heads, read_heads
 from edgesdk.runtime.pipeline.stages import ActiveStages, Stage, StageGraph
 from edgesdk.support.files import write_atomically
-from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_folder, mark_folder
 from edgesdk.values import Detections
 
@@ -172,7 +171,7 @@ def _warn_if_unmeasured(
 def give_up_ns(task: FrameTask, stage: Stage, last_cost_ns: int, deadline_ns: int) -> int:
     """Returns until when *task* can wait for a better model, and still meet *deadline_ns* with the
     last model of *stage*, which takes *last_cost_ns* per image."""
-    region_frame = task.region_frames.get(stage.index)
+    region_frame = task.inferences[stage.index].region_frame
     image_count = 1 if region_frame is None else region_frame.plan.image_count
     allowed_ns = deadline_ns - task.started_ns
     # The device may have just begun another inference.
@@ -210,7 +209,6 @@ class RungChoice:
         self.chosen: dict[int, PlannedRung] = {}
         self.skipped_frames: dict[int, int] = {}
         self._graph = graph
-        self._last_sources: dict[int, tuple[PlannedRung, list[Provenance]]] = {}  # of lists
         self._credits: dict[int, float] = {}
         self._last_inferred_ns: dict[int, int] = {}
 
@@ -235,41 +233,11 @@ class RungChoice:
         )
         return ActiveStages(tuple(all_requested), needed_stages)
 
-    def begin(self, task: FrameTask, stage: Stage) -> Stage:
-        """Fixes the rung of the inference *stage* for *task*, and returns its executing stage."""
-        rung = self.chosen.get(stage.index)
-        if rung is not None:
-            task.rungs[stage.index] = rung
-        return self.executing_stage(task, stage)
-
-    def step_down(self, task: FrameTask, stage: Stage, is_usable: Callable[[int], bool]) -> None:
-        """Gives *task* the best rung of the list of *stage* that it has not tried.
-
-        *is_usable* takes the index of a better model's stage. The last model always is.
-        """
+    def rungs_after(self, stage: Stage, tried: PlannedRung | None) -> Sequence[PlannedRung]:
+        """Returns the rungs of *stage* that follow *tried*, the best first."""
         ladder = self._graph.ladders.get(stage.index)
-        tried = task.rungs.get(stage.index)
-        for rung in () if ladder is None else ladder.rungs:
-            is_new = tried is None or rung.number > tried.number
-            if is_new and (not rung.is_optional or is_usable(rung.operator)):
-                task.rungs[stage.index] = rung
-                return
-
-    def note_source(self, task: FrameTask, stage: Stage, provenance: list[Provenance]) -> None:
-        """Records which model of the list of *stage* has given the detections of *task*.
-
-        A frame without regions repeats earlier detections, so it gets their rung and provenance.
-        """
-        index = stage.index
-        if task.inference_groups[index].values and index in task.rungs:
-            self._last_sources[index] = task.rungs[index], provenance
-        elif index in self._last_sources:
-            task.rungs[index], task.stored_provenance[index] = self._last_sources[index]
-
-    def executing_stage(self, task: FrameTask, stage: Stage) -> Stage:
-        """Returns the stage that does the work of *stage* for *task*: itself, or another rung."""
-        rung = task.rungs.get(stage.index)
-        return stage if rung is None else self._graph.stages[rung.operator]
+        rungs = () if ladder is None else ladder.rungs
+        return rungs if tried is None else [rung for rung in rungs if rung.number > tried.number]
 
     def _skips_frame(self, index: int, captured_ns: int) -> bool:
         """Decides whether the rung of stage *index* skips a frame. Call it once per frame.

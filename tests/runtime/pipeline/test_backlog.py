@@ -1,14 +1,12 @@
 """Custom operators skip frames only under lasting overload. Their clock and thread are mocks."""
 
 import itertools
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import edgesdk as edge
 from edgesdk.runtime.execution.request import Outcome, Times
-from edgesdk.runtime.pipeline import camera_pipeline
 from edgesdk.runtime.pipeline.backlog import MAX_BACKLOG
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from tests.runtime import mock_node
@@ -37,11 +35,9 @@ SHAPES = {
 
 
 @pytest.fixture(params=SHAPES)
-def states_of(request, monkeypatch):
+def states_of(request):
     """Plays a camera of *fps*. Calls take the given milliseconds, and then 20 each."""
     now_ns = SECOND
-    for module in (camera_pipeline, mock_node):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic_ns=lambda: now_ns))
 
     @edge.app(deadline="2s")
     def app(camera):
@@ -57,7 +53,7 @@ def states_of(request, monkeypatch):
             start_ns = calls[-1][0] if calls else now_ns
             calls.append((start_ns + times.infer, done, Outcome(values=[function()], times=times)))
 
-        node = mock_node.MockNode([app], size=(8, 8), lossless=lossless)
+        node = mock_node.MockNode([app], size=(8, 8), lossless=lossless, clock=lambda: now_ns)
         node.call = call
         while calls or node.frames < frames:
             frame_ns = SECOND + node.frames * SECOND // fps if node.frames < frames else np.inf

@@ -81,7 +81,7 @@ def ring():
 
 
 def fail_to_complete(node):
-    node.pipeline._stored.keep = lambda *_: 1 / 0
+    node.pipeline._runner._stored.keep = lambda *_: 1 / 0
     node.answer()
 
 

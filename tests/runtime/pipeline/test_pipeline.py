@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -25,7 +24,8 @@ from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, Port
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
 from edgesdk.support.records import Provenance
 
-FAR_NS = 30 * 10**9  # less than this machine has run for, since that is what its clock counts
+NOW_NS = 100 * 10**9
+FAR_NS = 30 * 10**9
 CARD = SimpleNamespace(name="fake", task="detect", digest="d1", labels={1: "thing"}, backbone=None)
 OTHER = SimpleNamespace(name="kind", task="classify", digest="d2", labels={0: "a"}, backbone=None)
 
@@ -117,7 +117,9 @@ class Bench:
         }
         ports = {s.index: Port(0, 2, s.planned.model) for s in self.graph.inferences}
         clocks = {i: StageClock("k", "i") for i in self.graph.stages}
-        self.pipeline = CameraPipeline(self.graph, result_streams, ports, clocks, self.hands)
+        self.pipeline = CameraPipeline(
+            self.graph, result_streams, ports, clocks, self.hands, clock=lambda: NOW_NS
+        )
         self.sequence = 0
 
     def _deliver(self, delivery: FrameResult, forget: Callable[[], None]) -> None:
@@ -126,10 +128,9 @@ class Bench:
 
     def frame(self, *, overdue: bool = False) -> None:
         self.sequence += 1
-        now = time.monotonic_ns()
-        captured = now - FAR_NS if overdue else now + FAR_NS
+        captured = NOW_NS - FAR_NS if overdue else NOW_NS + FAR_NS
         info = FrameInfo(self.sequence, 1, captured, captured, 16, 16)
-        self.pipeline.frame(info, FrameView(np.zeros((16, 16, 3), np.uint8)), now)
+        self.pipeline.frame(info, FrameView(np.zeros((16, 16, 3), np.uint8)), NOW_NS)
 
     def records(self, app: str) -> list[Any]:
         return [d.record for d in self.delivered if d.record.app == app]
@@ -166,7 +167,7 @@ def test_overdue_frame_that_blocks_newer_ones_is_given_up_and_ends_once() -> Non
     bench.frame(overdue=True)
     bench.frame()
     bench.hands.answer(1, "ok")
-    bench.pipeline.tick(time.monotonic_ns())
+    bench.pipeline.tick(NOW_NS)
     bench.hands.run_calls()
     bench.hands.answer(0, "ok")
     bench.hands.run_calls()
@@ -252,7 +253,7 @@ def test_whatever_happens_every_frame_ends_once_and_the_counters_add_up(
         elif what == "calls":
             bench.hands.run_calls()
         elif what == "tick":
-            bench.pipeline.tick(time.monotonic_ns())
+            bench.pipeline.tick(NOW_NS)
         elif what == "reject":
             bench.sequence += 1
             bench.pipeline.reject(FrameInfo(bench.sequence, 1, 1, 1, 16, 16), "no picture")
