@@ -30,8 +30,7 @@ from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
 from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
-from edgesdk.balance.router_queue import GroupState, PendingGroup, SendQueue, SentOffer
-from edgesdk.balance.router_rules import rules_of
+from edgesdk.balance.router_queue import GroupState, PendingGroup, SendQueue, SentOffer, rules_of
 from edgesdk.balance.standing_queue import has_spare_time
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -62,7 +61,7 @@ class OffloadRouter:
     drop. After a drop, the model's frames first wait for capacity in the :class:`OverloadQueue`.
     While the local queue stands, a group first goes to a peer that would finish it earlier.
 
-    Interactive and optional groups differ from that as :mod:`~edgesdk.balance.router_rules` lists.
+    Interactive and optional groups differ from that as their ``RoutingRules`` say.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""State of the frame groups being routed, and their queue when the links are saturated."""
+"""Rules and state of the groups being routed, and their queue when the links are saturated."""
 
 from __future__ import annotations
 
@@ -12,13 +12,55 @@ from edgesdk.balance.congestion import CROSS_SITE, SAME_SITE, LinkClass
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
-from edgesdk.balance.router_rules import RoutingRules
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _MAX_FINISH_TAGS = 1024
 """With more applications than this, a :class:`FairQueue` forgets those that have no effect."""
 _WEIGHT_MEMORY_NS = 10 * SECOND
 """How long an application counts as competing for the links after one of its groups was queued."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoutingRules:
+    """Holds the rules of one kind of work. The defaults are those of a camera's frames."""
+
+    seeks_earliest: bool = False
+    """It runs where it should finish first, and is offered to one peer at a time."""
+    obeys_control_budget: bool = True
+    """It gets fewer offers and deferrals as the control traffic budget runs out."""
+    shares_by_client: bool = False
+    """It lets underserved clients go first, and its outcome counts in its client's share."""
+    counts_as_demand: bool = True
+    """Its drop means overload and demand for its model. Under overload, it waits for capacity."""
+    uses_spare_only: bool = False
+    """It needs an idle link and a peer's spare time. It is deferred only for a full link."""
+    is_rerouted: bool = True
+    """It is routed again if its peer does not finish it."""
+    min_reply_share: float = 0.0
+    """It awaits a reply for at least this share of its remaining time."""
+
+
+REQUIRED = RoutingRules()
+
+# Random selection left three accelerators idle a third of the time while groups were queued. These
+# groups are rare enough to be exempt from the budget.
+INTERACTIVE = RoutingRules(seeks_earliest=True, obeys_control_budget=False, shares_by_client=True)
+
+# An early drop lets the frame fall back at once. Without a second chance, replies get more time.
+OPTIONAL = RoutingRules(
+    seeks_earliest=True,
+    counts_as_demand=False,
+    uses_spare_only=True,
+    is_rerouted=False,
+    min_reply_share=0.15,
+)
+
+
+def rules_of(group: FrameGroup) -> RoutingRules:
+    """Returns the rules for *group*. Only cameras have optional work, so it is not interactive."""
+    if group.is_optional:
+        return OPTIONAL
+    return INTERACTIVE if group.interactive else REQUIRED
 
 
 @dataclass(eq=False, slots=True)

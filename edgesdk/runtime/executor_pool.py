@@ -28,8 +28,8 @@ from edgesdk.runtime.execution.spare_time import WAITING_FRAMES, SpareTime
 from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
-from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline.regions import SearchBudget
+from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.privacy import CameraPrivacy
 

@@ -50,7 +50,7 @@ SPLIT_OFF = {
     "capture.readers.http": ("capture.network.http_client",),
     "runtime.agent": ("runtime.management.assignment",),
     "runtime.pipeline.stages": ("runtime.accounting.stage_latencies",),
-    "runtime.pipeline.frame_task": ("runtime.pipeline.inference",),
+    "runtime.pipeline.frame_task": ("runtime.pipeline.inference.runner",),
     "history.events.result_columns": ("history.events.packed_results",),
     "planner.heuristics": ("planner.mix_packing",),
     "support.records": ("node.demo.summary",),
@@ -555,7 +555,7 @@ RENAMED = {
     "models.file_facts": {"TensorFacts": "TensorSpec", "read_facts": "read_file_facts"},
     "models.score_head": {"LabelledPicture": "LabelledFrame"},
     "runtime.execution.device_recovery": {"Failover": "DeviceRecovery"},
-    "runtime.pipeline.inference": {"InferenceGroups": "Attempt"},
+    "runtime.pipeline.inference.runner": {"InferenceGroups": "Attempt"},
     "sim.hardware": {"KINDS": "INITIAL_MODELS"},
 }
 """The current name of each former one, by the current path of its module."""

@@ -33,14 +33,15 @@ from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingRea
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.reduced_frames import ReducedFrame
-from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
+from edgesdk.runtime.pipeline.services import LOSSLESS_HELD, LOSSLESS_OPEN
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.capture.readers.recordings import RecordedFrames
+    from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
     from edgesdk.runtime.pipeline.services import FrameHistory
 
 log = logging.getLogger(__name__)

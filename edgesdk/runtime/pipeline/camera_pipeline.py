@@ -25,34 +25,24 @@ from edgesdk.runtime.accounting.ledger import DECODING, End
 from edgesdk.runtime.accounting.stage_latencies import StageLatencies
 from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.delivery.results import ResultStream, Sequencer
-from edgesdk.runtime.execution.request import MAX_GROUP, Outcome
+from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog, WaitingCall
 from edgesdk.runtime.pipeline.counting import Counting
 from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark, Missing, PendingResult
 from edgesdk.runtime.pipeline.frame_views import FrameLease
-from edgesdk.runtime.pipeline.inference import InferenceRunner
+from edgesdk.runtime.pipeline.inference.failures import MAX_REASON_LENGTH, StageFailures
+from edgesdk.runtime.pipeline.inference.runner import InferenceRunner
 from edgesdk.runtime.pipeline.ladders import RungChoice
+from edgesdk.runtime.pipeline.services import LOSSLESS_HELD as LOSSLESS_HELD
+from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN as LOSSLESS_OPEN
+from edgesdk.runtime.pipeline.services import MAX_PARALLEL as MAX_PARALLEL
+from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS as NO_DEADLINE_NS
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
 from edgesdk.runtime.pipeline.services import Port as Port
-from edgesdk.runtime.pipeline.stage_failures import MAX_REASON_LENGTH, StageFailures
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
-from edgesdk.support.time_units import HOUR
-
-# A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.
-# This limits the concurrent inferences when all sources are lossless. More would gain little,
-# because each inference uses several threads.
-MAX_PARALLEL = 4
-# The ring slots that a lossless source may hold: one per running inference, plus the next frame,
-# one being prepared and one waiting.
-LOSSLESS_HELD = MAX_PARALLEL + 3
-# The frames in flight per lossless source: a full batch per running inference, and one more. Most
-# are already resized and hold no slot.
-LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
-# A lossless source waits for the pipeline, so its frames cannot be late.
-NO_DEADLINE_NS = HOUR
 
 _BACKLOG_DROP = Missing(End("dropped", "backlog"))
 _REJECTED_STAGE = -1

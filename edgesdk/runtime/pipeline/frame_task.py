@@ -17,7 +17,7 @@ from edgesdk.runtime.execution.request import Times
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult, ResultStream
     from edgesdk.runtime.pipeline.frame_views import FrameLease
-    from edgesdk.runtime.pipeline.inference import Inference
+    from edgesdk.runtime.pipeline.inference.runner import Inference
     from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage
     from edgesdk.values import Detections, Measurement
 

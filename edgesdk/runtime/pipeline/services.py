@@ -8,9 +8,10 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Protocol
 
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.runtime.execution.request import MAX_GROUP
 from edgesdk.sinks import Sink
 from edgesdk.support.records import Provenance
-from edgesdk.support.time_units import MILLISECOND
+from edgesdk.support.time_units import HOUR, MILLISECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult
@@ -18,6 +19,19 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.regions import SearchBudget
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
     from edgesdk.runtime.pipeline.stages import Stage
+
+# A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.
+# This limits the concurrent inferences when all sources are lossless. More would gain little,
+# because each inference uses several threads.
+MAX_PARALLEL = 4
+# The ring slots that a lossless source may hold: one per running inference, plus the next frame,
+# one being prepared and one waiting.
+LOSSLESS_HELD = MAX_PARALLEL + 3
+# The frames in flight per lossless source: a full batch per running inference, and one more. Most
+# are already resized and hold no slot.
+LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
+# A lossless source waits for the pipeline, so its frames cannot be late.
+NO_DEADLINE_NS = HOUR
 
 _UNKNOWN_COST_NS = 50 * MILLISECOND  # of a model that is not loaded on this node
 

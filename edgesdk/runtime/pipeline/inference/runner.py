@@ -25,10 +25,10 @@ from edgesdk.runtime.models.loaded_model import LoadedModel
 from edgesdk.runtime.models.rescoring import Rescoring
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
 from edgesdk.runtime.pipeline.frame_task import FrameTask, Mark, Missing
+from edgesdk.runtime.pipeline.inference.failures import StageFailures
 from edgesdk.runtime.pipeline.ladders import RungChoice, as_from_last_model, give_up_ns
 from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
 from edgesdk.runtime.pipeline.services import PipelineServices, Port
-from edgesdk.runtime.pipeline.stage_failures import StageFailures
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
 from edgesdk.runtime.pipeline.stored_values import StoredValues
 from edgesdk.support.records import Provenance

@@ -1,0 +1,1 @@
+"""Runs the stages that go to an executor, and describes failures."""
