@@ -150,13 +150,14 @@ def init(
         raise UsageError("no camera was added; give its address, such as Door=192.168.1.20")
 
     gpu = working_gpu()
-    _write(config, compose(cameras.cameras, _gpu_models() if gpu else ()))
+    models = _gpu_models() if gpu else ()
+    _write(config, compose(cameras.cameras, models))
     _warn_of_idle_accelerators()
     if as_json:
         web_url = f"http://{listen}"
         print_line(FirstConfigDocument(file=str(config), web=web_url, cameras=cameras.tests))
         return
-    if gpu:
+    if models:
         print(
             f"This machine has a GPU ({gpu}), so the cameras use {GPU_MODELS[0]} when it has time."
         )
@@ -184,10 +185,17 @@ def _add_arguments(cameras: CameraCollector, arguments: Sequence[str], config: P
 
 
 def _gpu_models() -> Sequence[str]:
-    """Returns the list for a machine with a GPU. A Coral beside it keeps its own model."""
+    """Returns the list for a machine with a GPU. It ends with the model used without one."""
+    from edgesdk.models import ModelRegistry
+
     best_model, _ = GPU_MODELS
-    has_coral = any("coral" in accelerator.runs for accelerator in attached_accelerators())
-    return (best_model, DEFAULT_REQUIREMENT) if has_coral else GPU_MODELS
+    with suppress(EdgeError):  # the node reports a damaged cache when it starts
+        card = ModelRegistry(announces=False).resolve(DEFAULT_REQUIREMENT)
+        if card.keypoints:
+            return ()  # no plain detector can replace a pose model
+        if card.name == best_model:
+            return GPU_MODELS  # the requirement would leave no cheaper model
+    return best_model, DEFAULT_REQUIREMENT
 
 
 def _warn_of_idle_accelerators() -> None:

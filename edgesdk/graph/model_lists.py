@@ -52,7 +52,7 @@ def check_substitute(plan: ExecutionPlan, detector: PlannedOperator, card: Card)
     assert last is not None
     own_classes = {name.casefold() for name in card.labels.values()}
     last_classes = {name.casefold() for name in last.labels.values()}
-    missing_classes = sorted(_filtered_classes(plan, detector) - own_classes)
+    missing_classes = sorted(filtered_classes(plan, detector) - own_classes)
 
     if card.task != "detect":
         problem = f"it has the task {card.task}"
@@ -72,7 +72,7 @@ def check_substitute(plan: ExecutionPlan, detector: PlannedOperator, card: Card)
     raise graph_error("detect", text, detector.places[0])
 
 
-def _filtered_classes(plan: ExecutionPlan, detector: PlannedOperator) -> set[str]:
+def filtered_classes(plan: ExecutionPlan, detector: PlannedOperator) -> set[str]:
     """Returns the classes that the filters after *detector* name, in lower case."""
     classes: set[str] = set()
     sources = {detector.index}

@@ -139,11 +139,11 @@ def test_a_silent_network_falls_back_and_names_the_missing_classes(
     assert registry.choices() == {PERSON: "person-ssdlite"}
 
 
-def warnings_of(cache, **app_keys):
+def warnings_of(cache, model=PERSON, **app_keys):
     """Compiles a person detector; returns its model's name and the node's warnings."""
     (cache / "app.py").write_text(
         "import edgesdk as edge\n"
-        f"@edge.app\ndef people(camera: edge.Camera): return camera.detect({PERSON!r})\n"
+        f"@edge.app\ndef people(camera: edge.Camera): return camera.detect({model!r})\n"
     )
     config = Config(
         node=NodeConfig(cache=str(cache), state=str(cache / "state")),
@@ -154,6 +154,19 @@ def warnings_of(cache, **app_keys):
     spec = Node(config=config).spec
     plan = compile_with_choices(spec, {}, ModelRegistry(cache), warn=warnings.append)
     return next(one.model.name for one in plan.operators if one.model), warnings
+
+
+def test_the_list_of_an_earlier_init_runs_until_its_download_succeeds(tmp_path, monkeypatch):
+    monkeypatch.setenv(MIRROR_VARIABLE, "/dev/null")
+    models = ["yolox-s", "yolox-nano"]
+    install(tmp_path, "person-ssdlite")
+    name, (warning,) = warnings_of(tmp_path, models)
+    assert name == "person-ssdlite"
+    assert "yolox-nano could not be downloaded" in warning
+    assert warnings_of(tmp_path, "yolox-nano") == ("yolox-nano", [])
+
+    install(tmp_path, "yolox-nano")
+    assert warnings_of(tmp_path, models) == ("yolox-nano", [])
 
 
 @pytest.mark.slow

@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from edgesdk.errors import ConfigError, ModelError, NetworkUnavailable
+from edgesdk.graph.model_lists import filtered_classes
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.choices import ClusterChoice, ModelChoices, read_choices, write_choices
-from edgesdk.models.remote import in_daemon_thread
+from edgesdk.models.remote import FALLBACK_TIMEOUT_S, in_daemon_thread
+from edgesdk.models.remote import Progress as DownloadProgress
+from edgesdk.models.requirements import DEFAULT_DETECTOR
 from edgesdk.runtime.models.manager import Progress, download_progress, no_progress
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
 
@@ -70,6 +73,18 @@ def compile_with_choices(
             spec.idle(resolve)
         plan = spec.compile(resolve, since)
 
+        is_named = DEFAULT_DETECTOR in used_models
+        if is_named and (substitute := _list_substitute(plan, registry, on_download, cluster)):
+            warning = (
+                f"{DEFAULT_DETECTOR} could not be downloaded, so {substitute.name} takes its place "
+                "in the lists of models; reload or restart to try again"
+            )
+            log.warning("%s", warning)
+            warn(warning)
+            plan = spec.compile(
+                lambda name: substitute if name == DEFAULT_DETECTOR else resolve(name), since
+            )
+
     for reference, name in used_models.items():
         warning = fallback_warning(registry, reference, name, is_pinned=reference in pinned)
         if pinned.get(reference, name) != name:
@@ -89,6 +104,32 @@ def compile_with_choices(
         except ModelError as error:
             log.warning("the model choices could not be copied to the history: %s", error)
     return plan
+
+
+def _list_substitute(
+    plan: ExecutionPlan,
+    registry: ModelRegistry,
+    progress: DownloadProgress,
+    cluster: ClusterChoice | None,
+) -> ModelCard | None:
+    """Returns another detector if the default one only ends lists, and cannot be downloaded.
+
+    ``init`` of release 0.8 wrote such lists, whose owners never asked for that model.
+    """
+    card = registry.resolve(DEFAULT_DETECTOR)
+    detectors = [operator for operator in plan.operators if operator.card_digest == card.digest]
+    must_download = not card.has_files if cluster is None else cluster.must_download(card)
+    if not (must_download and detectors and all(one.better_models for one in detectors)):
+        return None
+
+    try:
+        registry.pull([card], progress, timeout_s=FALLBACK_TIMEOUT_S)
+    except (ModelError, NetworkUnavailable):
+        classes = {name for detector in detectors for name in filtered_classes(plan, detector)}
+        requirement = ", ".join(["detect", *(f"has class {name}" for name in sorted(classes))])
+        substitute = registry.obtain(requirement, progress).card
+        return None if substitute.digest == card.digest else substitute
+    return None
 
 
 def fallback_warning(
