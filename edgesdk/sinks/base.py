@@ -22,6 +22,7 @@ from typing import Any
 
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
+from edgesdk.sinks.silence import Silence
 from edgesdk.support import deprecated
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import backoff_delay
@@ -50,6 +51,12 @@ class WriterUnavailable(Exception):
 
 class OutcomeUnknown(WriterUnavailable):
     """The receiver has not answered a request, so it may or may not have taken the records."""
+
+    def __init__(
+        self, message: str, retry_after: float = 0.0, *, silence: Silence | None = None
+    ) -> None:
+        super().__init__(message, retry_after)
+        self.silence = silence
 
 
 @dataclass

@@ -20,6 +20,7 @@ from edgesdk.sinks.base import (
     WriterUnavailable,
 )
 from edgesdk.sinks.outbox import DiskOutbox, OutboxEntry, OutboxLimits
+from edgesdk.sinks.silence import Silence, origin_of
 from edgesdk.support.redaction import credentials, redact_url, split_url
 
 if TYPE_CHECKING:
@@ -157,7 +158,9 @@ class WebhookWriter(RecordWriter):
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError, SOCKSError) as error:
             raise WriterUnavailable(str(error) or type(error).__name__) from None
         except (httpx.HTTPError, asyncio.TimeoutError) as error:
-            raise OutcomeUnknown(str(error) or type(error).__name__) from None
+            is_timeout = isinstance(error, httpx.TimeoutException | asyncio.TimeoutError)
+            silence = Silence(origin_of(self._url), "timeout" if is_timeout else "closed")
+            raise OutcomeUnknown(str(error) or type(error).__name__, silence=silence) from None
 
         if 200 <= status < 300:
             return None
@@ -167,8 +170,10 @@ class WebhookWriter(RecordWriter):
         if 300 <= status < 400:
             location = redact_url(headers.get("Location", "nowhere"))
             text += f", to {location}; use that address for the sink"
-        failure = OutcomeUnknown if status == httpx.codes.GATEWAY_TIMEOUT else WriterUnavailable
-        raise failure(text, _retry_after(headers.get("Retry-After", "")))
+        pause_s = _retry_after(headers.get("Retry-After", ""))
+        if status == httpx.codes.GATEWAY_TIMEOUT:
+            raise OutcomeUnknown(text, pause_s, silence=Silence(origin_of(self._url), "gateway"))
+        raise WriterUnavailable(text, pause_s)
 
     async def _request(self, body: bytes) -> tuple[int, httpx.Headers]:
         import httpx

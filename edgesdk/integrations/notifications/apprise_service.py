@@ -16,6 +16,7 @@ from urllib.parse import unquote
 from edgesdk.errors import UsageError
 from edgesdk.integrations.notifications.message import Notification
 from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
+from edgesdk.sinks.silence import Silence, SilenceKind, origin_of
 from edgesdk.support.files import memory_file
 
 if TYPE_CHECKING:
@@ -41,8 +42,8 @@ class PartlyUnanswered(OutcomeUnknown):
     *silent* are the receipts with which a later attempt skips the former.
     """
 
-    def __init__(self, message: str, silent: frozenset[str]) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, silent: frozenset[str], silence: Silence | None) -> None:
+        super().__init__(message, silence=silence)
         self.silent = silent
 
 
@@ -88,10 +89,13 @@ class AppriseService:
         from apprise import NotifyFormat
 
         silent: set[str] = set()
+        silence: Silence | None = None
 
-        def note_silence(entry: NotifyLogEntry, plugin: object) -> None:
+        def note_silence(entry: NotifyLogEntry, plugin: Any) -> None:
+            nonlocal silence
             if _UNANSWERED.search(entry.message) and not _is_handling_setup_error():
                 silent.update(one.service_receipt for one in checklists if one.plugin is plugin)
+                silence = silence or _logged_silence(entry.message, plugin.verify_certificate)
 
         checklists = [
             _Checklist(plugin, place, receipts) for place, plugin in enumerate(self._plugins)
@@ -111,10 +115,14 @@ class AppriseService:
 
         with result:
             if not result:
-                raise self._failure(result, checklists, frozenset(silent))
+                raise self._failure(result, checklists, frozenset(silent), silence)
 
     def _failure(
-        self, result: AppriseResult, checklists: list[_Checklist], silent: frozenset[str]
+        self,
+        result: AppriseResult,
+        checklists: list[_Checklist],
+        silent: frozenset[str],
+        silence: Silence | None,
     ) -> WriterUnavailable:
         entries = list(result.logs())
         warnings = [entry.message for entry in entries if entry.level in ("WARNING", "ERROR")]
@@ -123,9 +131,9 @@ class AppriseService:
             reason = f"{names}: {reason}"
 
         if 0 < len(silent) < result.failed_count and not result.timeout_count:
-            return PartlyUnanswered(reason, silent)
+            return PartlyUnanswered(reason, silent, silence)
         if silent or result.timeout_count:
-            return OutcomeUnknown(reason)
+            return OutcomeUnknown(reason, silence=silence)
         return WriterUnavailable(reason)
 
     def _failing_recipients(self, checklists: list[_Checklist]) -> str:
@@ -191,6 +199,25 @@ def _is_handling_setup_error() -> bool:
                 return True
         error = error.__context__
     return False
+
+
+def _logged_silence(message: str, verifies: bool) -> Silence | None:
+    """Describes the HTTP request whose failure a plugin is logging, if there is one.
+
+    Only the plugin's response or exception has the server: an Apprise URL's host may be a token.
+    """
+    from requests import RequestException, Response
+
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if not frame.f_globals.get("__name__", "").startswith("apprise.plugins."):
+            continue
+        for value in (sys.exc_info()[1], *frame.f_locals.values()):
+            if isinstance(value, Response):
+                return Silence(origin_of(value.url), "gateway", verifies)
+            if isinstance(value, RequestException) and value.request is not None:
+                kind: SilenceKind = "timeout" if "timed out" in message else "closed"
+                return Silence(origin_of(str(value.request.url)), kind, verifies)
+    return None
 
 
 def _offset_in(url: str, key: object) -> int | None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -19,8 +20,10 @@ from edgesdk.integrations.notifications.apprise_service import (
     Receipts,
 )
 from edgesdk.integrations.notifications.message import Notification, summary_of
+from edgesdk.integrations.notifications.probe import ServiceProbe
 from edgesdk.sinks.base import DeliveryReport, OutcomeUnknown, RecordWriter, WriterUnavailable
 from edgesdk.sinks.outbox import OutboxEntry, OutboxLimits
+from edgesdk.sinks.silence import Silence
 from edgesdk.sinks.webhook import WebhookWriter
 from edgesdk.support.background import loop_time
 from edgesdk.support.redaction import HIDDEN, credentials, redact
@@ -33,8 +36,10 @@ _MAX_BURST = 5  # more waiting notifications than this are sent as one
 _MIN_SECRET_LENGTH = 4
 # Each attempt without an answer may have delivered a copy. The pauses before the second and the
 # third attempt count from the service's latest silence. The last one outlasts an outage
-# behind a proxy, and ends early when the service accepts another message.
+# that no probe can see, and ends early when the service accepts another message.
 _UNANSWERED_PAUSES_S = (10.0, 900.0)
+# These apply while a probe finds the service down. They are finite because it may be wrong.
+_OUTAGE_PAUSES_S = (60.0, 86_400.0)
 _MAX_UNANSWERED = len(_UNANSWERED_PAUSES_S) + 1
 _GIVEN_UP = f"{_MAX_UNANSWERED} attempts had no answer, but may have arrived"
 _RELAY_AFTER_S = 20.0  # a brief failure must not move a camera
@@ -69,8 +74,9 @@ class NotificationWriter(RecordWriter):
     The notifications that the same recipients lack join one summary, which is repeated only to
     those. A notification is given up after three attempts without an answer.
 
-    *restored* are the entries that an earlier writer has left. *relay* is ``Relay.send``. *save* is
-    called before each attempt to store :meth:`unsent`, so that an interrupted attempt counts too.
+    *restored* are the entries that an earlier writer has left, and *outages* has its
+    :meth:`outages`. *relay* is ``Relay.send``. *save* is called before each attempt to store
+    :meth:`unsent`, so that an interrupted attempt counts too.
 
     Any part of a URL may be its secret, so only the scheme is ever shown. Raises ConfigError.
 
@@ -82,7 +88,6 @@ class NotificationWriter(RecordWriter):
     kind = "notification"
     batch_records = BACKLOG.records
     batch_bytes = BACKLOG.bytes
-    longest_pause_s = 60.0
 
     def __init__(
         self,
@@ -90,6 +95,7 @@ class NotificationWriter(RecordWriter):
         url: str,
         *,
         restored: Sequence[Unsent] = (),
+        outages: Mapping[str, Silence] | None = None,
         relay: Callable[[Notification, set[str]], bool] | None = None,
         save: Callable[[], None] = lambda: None,
     ) -> None:
@@ -112,6 +118,16 @@ class NotificationWriter(RecordWriter):
         self._last_silence_s = -math.inf  # also once the service has answered again
         self._down_since_s = 0.0
         self._down_until_s = 0.0
+
+        self._url = url
+        self._outage_key = hashlib.blake2b(f"{name} {url}".encode(), digest_size=8).hexdigest()
+        self._probe: ServiceProbe | None = None
+        self._is_in_outage = False
+        if restored and (silence := (outages or {}).get(self._outage_key)):
+            self._start_probing(silence)
+            self._is_in_outage = self._probe is not None
+            self._last_silence_s = loop_time()
+
         try:
             is_web_server = scheme.lower() in ("http", "https")
             self._service = WebhookWriter(url, 1, {}) if is_web_server else AppriseService(url)
@@ -123,6 +139,11 @@ class NotificationWriter(RecordWriter):
     def is_down(self) -> bool:
         """Returns whether the latest attempt has certainly reached nobody."""
         return loop_time() < self._down_until_s
+
+    def outages(self) -> dict[str, Silence]:
+        """Returns the silence that is being probed, by a key that changes with the URL."""
+        probe = self._probe
+        return {} if probe is None else {self._outage_key: probe.silence}
 
     def unsent(self, entries: Sequence[OutboxEntry]) -> list[Unsent]:
         """Describes the waiting *entries*, if one has failed. For one thread at a time."""
@@ -148,6 +169,9 @@ class NotificationWriter(RecordWriter):
         for discarded in self._progress.keys() - {entry.id for entry in entries}:
             del self._progress[discarded]
 
+        if self._probe is not None and len(self._progress) == len(entries):  # a new one never waits
+            self._check_service(self._probe)
+
         report = DeliveryReport()
         due = self._due(entries)
         for group in self._held_groups(entries, due):
@@ -157,12 +181,43 @@ class NotificationWriter(RecordWriter):
             if self._progress.get(group[-1].id) == _Progress():
                 break  # it has certainly reached nobody, so the later ones join it
         self._give_up_exhausted(entries, report)
+        if not self._progress:
+            self._stop_probing()
 
         if self._progress and report.away is None:
             pause_s = min(map(self._due_s, self._progress.values())) - loop_time()
             pause_s = min(pause_s, _UNANSWERED_PAUSES_S[0])  # other services may return sooner
+            if self._probe is not None and not self._is_in_outage:
+                pause_s = 0.0  # only a probe that has seen the outage can see its end
             report.away = WriterUnavailable(self._failure, max(0.0, pause_s))
         return report
+
+    def _check_service(self, probe: ServiceProbe) -> None:
+        """Holds the repetitions back during an outage, and makes them due when it ends."""
+        finding = probe.check()
+        if finding == "pending":
+            # A device that acts on any request has acted on this one, so it is the second attempt.
+            for key, progress in list(self._progress.items()):
+                if progress.unanswered and progress.has_spare_attempt:
+                    self._progress[key] = progress._replace(unanswered=progress.unanswered + 1)
+
+        if finding in ("down", "pending"):
+            self._is_in_outage = True
+            return
+        if finding == "up" and self._is_in_outage:
+            self._last_silence_s = -math.inf
+        self._stop_probing()
+
+    def _start_probing(self, silence: Silence | None) -> None:
+        if silence is None or self._is_in_outage:
+            return
+        has_spare_attempt = any(one.has_spare_attempt for one in self._progress.values())
+        if silence.kind != "timeout" or has_spare_attempt:
+            self._probe = ServiceProbe(self._url, silence)
+
+    def _stop_probing(self) -> None:
+        self._probe = None
+        self._is_in_outage = False
 
     def _progress_of(self, entry: OutboxEntry) -> _Progress:
         return self._progress.get(entry.id, _Progress())
@@ -172,7 +227,8 @@ class NotificationWriter(RecordWriter):
             return -math.inf
         if progress.unanswered >= _MAX_UNANSWERED:
             return math.inf
-        return self._last_silence_s + _UNANSWERED_PAUSES_S[progress.unanswered - 1]
+        pauses_s = _OUTAGE_PAUSES_S if self._is_in_outage else _UNANSWERED_PAUSES_S
+        return self._last_silence_s + pauses_s[progress.unanswered - 1]
 
     def _due(self, entries: Sequence[OutboxEntry]) -> list[OutboxEntry]:
         """Returns the entries to send now. A new one takes along all that can spare an attempt."""
@@ -238,6 +294,7 @@ class NotificationWriter(RecordWriter):
         except OutcomeUnknown as error:
             self._note_failure(group, receipts, error)
             self._last_silence_s = loop_time()
+            self._start_probing(error.silence)
             if is_for_all:
                 self._note_down(is_down=False)
         except WriterUnavailable as error:
@@ -248,6 +305,7 @@ class NotificationWriter(RecordWriter):
                 report.away = without_traceback(error)
         else:
             self._last_silence_s = -math.inf
+            self._stop_probing()
             self._note_down(is_down=False)
             self._end(group, refusal, report)
 

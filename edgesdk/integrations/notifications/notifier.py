@@ -96,7 +96,7 @@ class Notifier:
         with self._backlog_lock:
             self._save_backlog()
             self._update_destinations()
-            self._backlog.save(self._unsent())
+            self._write_backlog()
         self._loop.wake()
         self._loop.start()
 
@@ -125,23 +125,30 @@ class Notifier:
         restored = [one for one in self._backlog.unsent if one.notification.rule == name]
         relay = None if self._ask_peer is None else Relay(self._node, self._ask_peer).send
         writer = NotificationWriter(
-            name, url, restored=restored, relay=relay, save=self._save_backlog
+            name,
+            url,
+            restored=restored,
+            outages=self._backlog.outages,
+            relay=relay,
+            save=self._save_backlog,
         )
         outbox = Outbox(BACKLOG)
         for notification, *_ in restored:
             outbox.put(notification.id, "", msgspec.json.encode(notification))
         return _Destination(url, writer, Sink(f"notifications.{name}", writer, outbox))
 
-    def _unsent(self) -> list[Unsent]:
-        unsent = []
+    def _write_backlog(self) -> None:
+        unsent: list[Unsent] = []
+        outages = {}
         for _, writer, sink in self._destinations.values():
             unsent += writer.unsent(sink.outbox.peek(BACKLOG.records, BACKLOG.bytes))
-        return unsent
+            outages.update(writer.outages())
+        self._backlog.save(unsent, outages)
 
     def _save_backlog(self) -> None:
         with self._backlog_lock:
             if self._destinations:  # before that, the file's entries are in no outbox
-                self._backlog.save(self._unsent())
+                self._write_backlog()
 
     @property
     def _has_backlog(self) -> bool:

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from edgesdk.integrations.notifications import apprise_service, relay
+from edgesdk.integrations.notifications import apprise_service, probe, relay
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification, local_time
@@ -107,7 +107,8 @@ class Rule:
 
 
 @pytest.fixture
-def service():
+def service(monkeypatch):
+    monkeypatch.setattr(probe, "_HOLD_S", 0.01)
     with closing(MockService()) as made:
         yield made
 
