@@ -49,6 +49,8 @@ ADDRESS_MAX = 64  # bytes
 _OFFER, _REPLY, _CANCEL, _DIGEST, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
 CLAIMS_KIND = 8
 """The kind of the messages about shared cameras, which the balancer does not read."""
+LIVE_TRAFFIC_KIND = 9
+"""The kind of the messages for bulk transfers, which it does not read either."""
 _KIND_MAX = 0x7F
 
 # The verdicts of an offer reply.

@@ -34,6 +34,7 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
+from edgesdk.balance.messages import LIVE_TRAFFIC_KIND
 from edgesdk.cluster.addresses import (
     format_address,
     pack_address,
@@ -46,6 +47,7 @@ from edgesdk.cluster.discovery import Discovery
 from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate
+from edgesdk.cluster.live_traffic import LiveTraffic
 from edgesdk.cluster.models.loaded import LOADED, LoadedModels
 from edgesdk.cluster.models.optional import WANTED, OptionalModelExchange
 from edgesdk.cluster.models.placer import ModelPlacer
@@ -69,7 +71,7 @@ from edgesdk.cluster.status import (
 from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.cluster.transport.limits import PeerBanList
-from edgesdk.cluster.transport.requests import BulkClient
+from edgesdk.cluster.transport.requests import LIVE_TRAFFIC_VERB, BulkClient
 from edgesdk.cluster.transport.tls import SELF_REVOKED
 from edgesdk.errors import MessageError, UsageError
 from edgesdk.inference.host import helpers
@@ -157,8 +159,18 @@ class Member:
 
         They may raise MessageError.
         """
+        traffic = LiveTraffic(
+            self._peers,
+            send=lambda number, data: self.transport.send(number, data),
+            serves_clients=lambda: any(client.per_second for client in self.clients()),
+        )
+        self._live_traffic = traffic
+        self.message_handlers[LIVE_TRAFFIC_KIND] = lambda peer, data: traffic.receive(
+            peer.number, data
+        )
+        self._connect_for_bulk = partial(BulkClient, credentials, must_yield=traffic.needs_link)
         self.peer_requests = PeerRequests(
-            self.peers, self._request, self._known_nodes, partial(BulkClient, credentials)
+            self.peers, self._request, self._known_nodes, self._connect_for_bulk
         )
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
@@ -235,7 +247,7 @@ class Member:
         self.model_sync = ModelSync(
             node.registry,
             self._request,
-            partial(BulkClient, self.credentials),
+            self._connect_for_bulk,
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
@@ -600,6 +612,7 @@ class Member:
             LOADED.verb: self._loaded_models.answer,
             WANTED.verb: self._optional_models.answer,
             NOT_READY.verb: lambda body: self.not_ready(),
+            LIVE_TRAFFIC_VERB: lambda body: self._live_traffic.needs_link(),
             **self.model_sync.server.calls(),
         }
         return {
@@ -665,6 +678,7 @@ class Member:
             return self.model_placer.apply(action)
         if isinstance(action, SendGroup):
             self.bans.credit(action.peer)
+            self._live_traffic.note_group()
         return self.offload_client.apply(action)
 
     def _refresh_models(self) -> None:
@@ -676,6 +690,7 @@ class Member:
             reservation = self.balancer.claim(origin, token, time.monotonic_ns())
         if reservation is not None:
             self.bans.credit(origin)
+            self._live_traffic.note_group()
         return reservation
 
     def _name(self, number: int) -> str:

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
 
 _CLIP_PART_S = 1.0
+# Each part needs a handshake and TCP's slow start, which take long behind another's queue.
+_CLIP_PART_HANDSHAKES = 10
+_MAX_CLIP_PART_S = 4.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
 _NO_MARKS = "its release cannot take marks from other nodes or learn from them; upgrade it"
@@ -146,8 +149,10 @@ class HistoryPage:
         from edgesdk.history.view_requests import READ, VERB
 
         data = bytearray()
-        deadline_s = time.monotonic() + _CLIP_PART_S
+        started_s = time.monotonic()
         with self._peers.connect_for_download(node, READ.timeout_s) as client:
+            part_s = max(_CLIP_PART_S, _CLIP_PART_HANDSHAKES * (time.monotonic() - started_s))
+            deadline_s = started_s + min(part_s, _MAX_CLIP_PART_S)
             while True:
                 length = min(client.chunk_bytes(), body.length - len(data))
                 part = replace(body, offset=body.offset + len(data), length=length)

@@ -2,6 +2,7 @@
 
 Like LEDBAT (RFC 6817), it takes a growing delay as the sign of a queue, long before TCP would lose
 a packet. One chunk is in flight at a time, so a live frame never waits behind more than that.
+A queue that no live frames share, such as that of a backup, is no reason to yield.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 import socket
 import struct
+from collections.abc import Callable
 
 MAX_CHUNK_BYTES = 512 << 10
 _MIN_CHUNK_BYTES = 2 << 10
@@ -27,6 +29,8 @@ _MAX_UNCONFIRMED_DELAY_S = 0.05
 # Some chunks wait behind live frames even on a link with spare time. A longer run of delays shows
 # that the link has none, or that the chunks are too large.
 _MAX_DELAYED_S = 0.25
+_COMPETING_CHUNK_S = 1.0  # live frames that begin meanwhile are noticed only between chunks
+_COMPETING_GROWTH = 4.0
 
 _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of linux/tcp.h, in microseconds
 
@@ -39,9 +43,27 @@ class BulkPacer:
         self.pause_s = 0.0
         self._fastest_s = math.inf
         self._delayed_s = 0.0
+        self._is_competing = False
 
-    def observe(self, request_s: float, queue_s: float) -> None:
-        """Adapts to a chunk that took *request_s* and met a :func:`queueing_delay` of *queue_s*."""
+    def observe(
+        self, request_s: float, queue_s: float, must_yield: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Adapts to a chunk that took *request_s* and met a :func:`queueing_delay` of *queue_s*.
+
+        *must_yield* returns whether live frames need the link.
+        """
+        if self._is_competing and must_yield():
+            self._is_competing = False
+            self.chunk_bytes = _MIN_CHUNK_BYTES
+        elif self._is_competing:
+            size = int(self.chunk_bytes * min(_COMPETING_GROWTH, _COMPETING_CHUNK_S / request_s))
+            self.chunk_bytes = max(_MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, size))
+        else:
+            self._follow_delay(request_s, queue_s, must_yield)
+
+    def _follow_delay(
+        self, request_s: float, queue_s: float, must_yield: Callable[[], bool]
+    ) -> None:
         self._fastest_s = min(self._fastest_s, request_s)
         delay_s = request_s - self._fastest_s
         max_delay_s = _MAX_UNCONFIRMED_DELAY_S
@@ -58,7 +80,12 @@ class BulkPacer:
         self._delayed_s += request_s
         if self._delayed_s < _MAX_DELAYED_S:
             return
-        if self.chunk_bytes > _MIN_CHUNK_BYTES:
+
+        # Small chunks fill an idle link too, and keep it ready for the first frames of a burst.
+        is_held_up = self.chunk_bytes == _MIN_CHUNK_BYTES or request_s > _MAX_UNCONFIRMED_DELAY_S
+        if is_held_up and not must_yield():
+            self._is_competing = True
+        elif self.chunk_bytes > _MIN_CHUNK_BYTES:
             self._delayed_s = 0.0
             self.chunk_bytes = max(_MIN_CHUNK_BYTES, self.chunk_bytes // 2)
         else:

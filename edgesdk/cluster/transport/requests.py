@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import msgspec
@@ -21,9 +22,11 @@ from edgesdk.cluster.transport.framing import NO_TOKEN, CallHeader, pack_frame, 
 from edgesdk.cluster.transport.pacing import BulkPacer, queueing_delay
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
-from edgesdk.support.node_requests import Send
+from edgesdk.support.node_requests import UNKNOWN_VERB, Send
 
 MAX_ANSWER_BYTES = 16 << 20
+LIVE_TRAFFIC_VERB = "live_traffic"
+_LIVE_TRAFFIC_INTERVAL_S = 1.0
 
 _Client = TypeVar("_Client", bound="NodeClient")
 
@@ -96,6 +99,7 @@ class BulkClient(NodeClient):
 
     pacer: continues with what an earlier transfer has learnt about the link.
     cancel: makes the next chunk raise Cancelled.
+    must_yield: returns whether live frames need the link. By default, the other end is asked.
     """
 
     def __init__(
@@ -107,10 +111,14 @@ class BulkClient(NodeClient):
         expected: str | None = None,
         pacer: BulkPacer | None = None,
         cancel: threading.Event | None = None,
+        must_yield: Callable[[], bool] | None = None,
     ) -> None:
         super().__init__(credentials, address, timeout=timeout, expected=expected)
         self._pacer = pacer or BulkPacer()
         self._cancel = cancel or threading.Event()
+        self._must_yield = must_yield
+        self._has_live_traffic = True
+        self._next_question_s = 0.0
 
     def chunk_bytes(self) -> int:
         """Returns how many bytes the next chunk should have."""
@@ -128,8 +136,19 @@ class BulkClient(NodeClient):
         # A file's last chunk is shorter, and nodes up to 0.7 ignore the size that was asked for.
         if chunk_bytes // 2 <= self._last_payload_bytes <= 2 * chunk_bytes:
             request_s = time.monotonic() - started_s
-            self._pacer.observe(request_s, queueing_delay(self._connection.sock))
+            queue_s = queueing_delay(self._connection.sock)
+            self._pacer.observe(request_s, queue_s, self._must_yield or self._ask_for_live_traffic)
         return answer
+
+    def _ask_for_live_traffic(self) -> bool:
+        if time.monotonic() >= self._next_question_s:
+            try:
+                self._has_live_traffic = bool(self.request(LIVE_TRAFFIC_VERB))
+            except PeerError as error:
+                if UNKNOWN_VERB not in str(error):
+                    raise
+            self._next_question_s = time.monotonic() + _LIVE_TRAFFIC_INTERVAL_S
+        return self._has_live_traffic
 
 
 def request(

@@ -8,7 +8,7 @@ import pytest
 from edgesdk.cluster.transport.pacing import MAX_CHUNK_BYTES, BulkPacer, queueing_delay
 
 
-def simulated_share(pacer, link_mbit, others_s=0.0, is_tunnel=False):
+def simulated_share(pacer, link_mbit, others_s=0.0, is_tunnel=False, must_yield=lambda: True):
     """Returns the pacer's share of a link whose other traffic keeps a queue of *others_s*, and the
     longest time for which one chunk occupies it."""
     sending_s, elapsed_s = [], []
@@ -16,7 +16,7 @@ def simulated_share(pacer, link_mbit, others_s=0.0, is_tunnel=False):
         sending_s.append(pacer.chunk_bytes * 8 / (link_mbit * 1e6))
         queue_s = others_s + sending_s[-1]
         elapsed_s.append(pacer.pause_s + queue_s + 0.001)
-        pacer.observe(queue_s + 0.001, 0 if is_tunnel else queue_s)
+        pacer.observe(queue_s + 0.001, 0 if is_tunnel else queue_s, must_yield)
     return sum(sending_s[100:]) / sum(elapsed_s[100:]), max(sending_s[100:])
 
 
@@ -61,3 +61,20 @@ def test_jitter_is_not_taken_for_congestion(shortest_s, longest_s):
 def test_a_socket_without_measurements_has_no_delay():
     with socket.socket() as unconnected, socket.socket(type=socket.SOCK_DGRAM) as udp:
         assert queueing_delay(unconnected) == queueing_delay(udp) == 0
+
+
+@pytest.mark.parametrize("others_s", [0.015, 0.1, 0.4])
+@pytest.mark.parametrize("was_idle", [False, True])
+def test_it_yields_to_a_queue_only_while_there_are_live_frames(others_s, was_idle):
+    pacer = BulkPacer()
+    if was_idle:
+        simulated_share(pacer, 10)
+    assert simulated_share(pacer, 10, others_s, must_yield=lambda: False)[0] > 0.5
+
+    pacer.observe(0.5, others_s, lambda: True)
+    assert pacer.chunk_bytes == BulkPacer().chunk_bytes
+
+
+def test_an_idle_link_stays_ready_for_live_frames_without_asking_for_them():
+    _, burst_s = simulated_share(BulkPacer(), 10, must_yield=pytest.fail)
+    assert burst_s < 0.015
