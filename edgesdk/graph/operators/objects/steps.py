@@ -16,6 +16,7 @@ from edgesdk.graph.operators.track_context import Box, ObjectEstimate
 from edgesdk.support.time_units import SECOND
 
 _RESTING_NS = SECOND
+_MAX_DEPTH_SHARE = 0.3  # of a box's sideways travel, by which its top and its width may change
 
 
 class TrueSteps:
@@ -33,7 +34,7 @@ class TrueSteps:
         self._first_box = box
         self._resting_box = box
         self._moved_ns = info.capture_mono_ns
-        self._known_top = box[1]  # when the distance from the camera was last known, or given up
+        self._known_box = box  # when the distance from the camera was last known, or given up
 
     def advance(self, estimate: ObjectEstimate, info: FrameInfo) -> tuple[float, float] | None:
         """Returns where the step to *estimate* began, in [0, 1] of the frame; None if that is
@@ -45,13 +46,14 @@ class TrueSteps:
             return anchor_of(before, "bottom", info)
 
         lacks_bottom = is_cut_off(before[3], info.height) or is_cut_off(box[3], info.height)
-        has_top_moved = abs(box[1] - self._known_top) > MAX_JITTER * (box[3] - box[1])
+        has_top_moved = abs(box[1] - self._known_box[1]) > MAX_JITTER * (box[3] - box[1])
+        needs_bottom = lacks_bottom and not self._is_flat
+        is_off_ground = needs_bottom and (has_top_moved or not self._has_moved_sideways(info))
         if has_top_moved or not lacks_bottom:
-            self._known_top = box[1]
+            self._known_box = box
 
         x_moves = free_edge_moves(before, box, 0, info)
         spans_frame = not x_moves and box[2] - box[0] > info.width / 2
-        is_off_ground = lacks_bottom and has_top_moved and not self._is_flat
         if spans_frame or is_off_ground or estimate.uncovered:
             return None
         is_rigid = estimate.label.lower() not in PEOPLE  # a stride also widens a box to one side
@@ -65,6 +67,14 @@ class TrueSteps:
         if lacks_bottom:
             y = end_y - (box[1] - before[1]) / max(info.height, 1)
         return x, y
+
+    def _has_moved_sideways(self, info: FrameInfo) -> bool:
+        """Returns whether the box has kept its distance, so that its bottom is not needed."""
+        x_moves = free_edge_moves(self._known_box, self.box, 0, info)
+        if not x_moves:
+            return False
+        change = abs(self.box[1] - self._known_box[1]) + max(x_moves) - min(x_moves)
+        return change <= _MAX_DEPTH_SHARE * min(map(abs, x_moves))
 
     def _is_resting(self, info: FrameInfo) -> bool:
         if displacement(self._resting_box, self.box) > MAX_RESTING_MOVE:
