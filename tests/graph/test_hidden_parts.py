@@ -28,8 +28,8 @@ def walker(seconds, top=200, bottom=560):
     return 100 + 160 * seconds, top, 220 + 160 * seconds, bottom
 
 
-def speeds(script, scale=0.01):
-    values = play(Speed(scale=scale, over_ns=SECOND, name="speed"), script)
+def speeds(script, scale=0.01, fps=5):
+    values = play(Speed(scale=scale, over_ns=SECOND, name="speed"), script, fps)
     return [speed for value in values for speed in value.attributes["speed"] if speed is not None]
 
 
@@ -157,3 +157,41 @@ def test_the_growth_of_an_approaching_car_does_not_change_its_speed():
     outline = np.array([-900, 2500, 900, 4000])
     script = [[("car", np.add(outline / metres, (640, 120) * 2))] for metres in range(30, 7, -2)]
     assert speeds(script, plane)[-4:] == pytest.approx([10] * 4, rel=0.01)
+
+
+@pytest.mark.parametrize("seconds", [0.2, 1, 2])
+@pytest.mark.parametrize("box", [(590, 280, 735, 470), (600, 410, 720, 495)], ids=["bed", "pool"])
+def test_a_person_whose_top_falls_while_their_bottom_rises_has_moved(box, seconds):
+    script = glide("person", (0, STANDING), (2, STANDING), (2 + seconds, box), (6, box))
+    assert play(zone_at(500, 400, 800, 520), script)[-1].fields["now"] == 1
+
+
+@pytest.mark.parametrize("first", range(1, 6))
+def test_a_standing_box_that_reaches_into_a_zone_for_single_frames_is_not_counted(first):
+    script = [[("person", (570, 180, 630, 400 if n % 6 == first else 330))] for n in range(20)]
+    assert counted(zone_at(500, 360, 800, 600), script) == []
+
+
+@pytest.mark.parametrize("direction", [1, -1], ids=["approaching", "receding"])
+@pytest.mark.parametrize(("speed", "height"), [(6, 2.5), (14, 1.5)], ids=["slow van", "car"])
+def test_a_speed_along_a_road_is_right_or_null_at_the_lower_edge(speed, height, direction):
+    def pixel(across, away, up=0):
+        return 640 + 1400 * across / away, 40 + 1400 * (6 - up) / away
+
+    corners = [(-3, 40), (3, 40), (3, 14), (-3, 14)]
+    image = [np.divide(pixel(*corner), (1280, 720)).tolist() for corner in corners]
+    script = []
+    for away in np.arange(32, 8, -speed / 10)[::direction]:
+        box = pixel(-0.9, away)[0], pixel(0, away + 4.5, height)[1], *pixel(0.9, away)
+        script.append([("car", box)])
+
+    measured = speeds(script, edge.ground_plane(image=image, metres=corners), fps=10)
+    assert len(measured) >= 8
+    assert measured == pytest.approx([speed] * len(measured), rel=0.1)
+
+
+def test_a_car_that_drives_along_the_lower_edge_has_a_speed():
+    corners = [(0, 0), (1, 0), (1, 1), (0, 1)]
+    plane = edge.ground_plane(image=corners, metres=np.multiply(corners, (12.8, 7.2)).tolist())
+    script = glide("car", (0, (50, 560, 400, 740)), (2, (850, 560, 1200, 740)))
+    assert speeds(script, plane) == pytest.approx([4] * 7, rel=0.1)

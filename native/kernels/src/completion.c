@@ -32,7 +32,6 @@
 #define WOBBLES 3.0         /* a cut exceeds this many times the usual change of its side */
 #define FREE_EDGE 0.3       /* the most that the opposite edge moves, as a share of a cut */
 #define RECEDING_WIDTH 0.35 /* the least loss of width, against that of the height */
-#define SITTING_LOSS 1.7    /* the least loss of height, against that at the bottom */
 #define TURNED 1.3          /* the growth of one side that explains why the other has shrunk */
 #define WIDE 1.2            /* the aspect of a vehicle */
 
@@ -143,17 +142,21 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
         return 0;
     }
 
+    /* An obstacle leaves the top in place, unlike sitting back on a bed or dropping into a pool. */
+    double fall = box[TOP] - (extent->ground - extent->size[VERTICAL]);
+    if (!is_wide(extent) && fall > FREE_EDGE * hidden) {
+        return 0;
+    }
+
+    bool recedes =
+        has_receded(share_of_size(extent, box, HORIZONTAL), share_of_size(extent, box, VERTICAL));
     if (edge_shrinks_suddenly(track, box)) {
-        return hidden;
+        return recedes && moves_in_depth(track) ? 0 : hidden;
     }
 
     /* A gradual loss is a cut only if the object's own motion cannot explain it. */
-    double height_share = share_of_size(extent, box, VERTICAL);
-    bool sits_down = (1 - height_share) * extent->size[VERTICAL] > SITTING_LOSS * hidden;
-    bool may_be_leaving = has_receded(share_of_size(extent, box, HORIZONTAL), height_share) ||
-                          (is_wide(extent) && moves_in_depth(track)) ||
-                          (may_be_in_doorway(track) && !sits_down) ||
-                          may_leave_at_top(track, frame, box);
+    bool may_be_leaving = recedes || (is_wide(extent) && moves_in_depth(track)) ||
+                          may_be_in_doorway(track) || may_leave_at_top(track, frame, box);
     return may_be_leaving ? 0 : hidden;
 }
 

@@ -16,6 +16,7 @@
 #define LARGEST_WOBBLE 0.15
 #define LARGEST_GROWTH 0.1 /* per time constant, unless it lasts */
 #define LARGEST_SMOOTHING 0.1
+#define SMALLEST_JUMP 0.15
 
 #define WOBBLE_GAIN 0.1
 
@@ -139,10 +140,23 @@ static double smoothed_bottom(const edge_extent *extent, const double whole[4])
     return clamp(smoothed, moved, whole[BOTTOM]);
 }
 
+/* Returns whether the last bottom was much too low, since that of `box` is where it was before. */
+static bool returns_from_jump(const edge_extent *extent, const double box[4])
+{
+    double jump = extent->bottom_steps[0];
+    double remainder = jump + box[BOTTOM] - extent->completed[BOTTOM];
+    return jump > SMALLEST_JUMP * box_side(box, VERTICAL) && fabs(remainder) < jump / 3;
+}
+
 void edge_extent_update(edge_track *track, const edge_tracker_frame *frame,
                         const double detected[4])
 {
     edge_extent *extent = &track->extent;
+    if (returns_from_jump(extent, detected)) { /* so that the outlier lasts only one frame */
+        extent->ground = detected[BOTTOM];
+        extent->ground_velocity = 0;
+    }
+
     double whole[4];
     edge_complete_box(track, frame, detected, whole);
     extent->uncovered = edge_uncovered_below(track, frame, whole);
