@@ -24,6 +24,11 @@ if TYPE_CHECKING:
 _VERB = "history.counts"
 _NODE_TIMEOUT_S = 30.0
 
+_ALL_FRAMES_NOTE = (
+    "The new counts hold if the model gets all frames. In a list of models, it gets only the "
+    "frames for which there is spare capacity, and may gain less."
+)
+
 
 def counts(
     first: Annotated[
@@ -56,7 +61,8 @@ def counts(
         Option(
             "--model",
             metavar="NAME",
-            help="With --recompute: also count with this detector, and print both counts.",
+            help="With --recompute: also count with this detector on all frames, and print both "
+            "counts.",
         ),
     ] = None,
 ) -> None:
@@ -106,7 +112,13 @@ def counts(
 
     model_name = redact(model or "")
     if as_json:
-        comparison = {} if other is None else {"model": model_name, "with_model": other.counters}
+        comparison = {}
+        if other is not None:
+            comparison = {
+                "model": model_name,
+                "with_model": other.counters,
+                "model_note": _ALL_FRAMES_NOTE,
+            }
         print_line({"command": "counts", **msgspec.to_builtins(report), **comparison})
     elif other is not None:
         _print_comparison(report, other, model_name)
@@ -197,6 +209,7 @@ def _print_comparison(report: CountReport, other: CountReport, model: str) -> No
         print(f"{counter.title}: {counter.kind} {counter.name}, as configured and with {model}")
         print_table([report.time_zone, "in", "out", "in (new)", "out (new)", "status"], rows)
         print()
+    print(_ALL_FRAMES_NOTE)
 
 
 def _labelled(report: CountReport, counter: CounterReport) -> list[tuple[str, CountFigures]]:

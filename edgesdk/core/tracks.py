@@ -86,6 +86,11 @@ class TrackTable:
                 extents[track.id] = ffi.unpack(track.whole_box, 4), track.extent.uncovered
         return extents
 
+    def unobserved_ids(self) -> frozenset[int]:
+        """Returns the tracks that only a better model than the last step's detects."""
+        tracks = self._tracks[0 : self._tracker.count]
+        return frozenset(track.id for track in tracks if track.id and track.unobserved)
+
     def step(
         self,
         detected: Detections,
@@ -95,13 +100,14 @@ class TrackTable:
         *,
         first: bool,
         size: tuple[int, int] = (0, 0),
+        model_rank: int = 0,
     ) -> tuple[NDArray[np.int64], int]:
         """Advances to a frame in one C call. Returns the track id of each detection (0 if it has
         no confirmed track), and how many have one.
 
         A missed track that moves is retained for *retention_ns*. With *first*, new tracks are
-        confirmed immediately. *size* is the frame's width and height, if known. Raises ValueError
-        if the arrays of *detected* differ in length.
+        confirmed immediately. *size* is the frame's width and height, if known. *model_rank* is
+        that of ``ByteTrack.step``. Raises ValueError if the arrays of *detected* differ in length.
         """
         count = len(detected)
         boxes = dense(detected.boxes, np.float64)
@@ -124,7 +130,7 @@ class TrackTable:
             ffi.from_buffer("double[]", scores),
             ffi.from_buffer("int32_t[]", labels),
         )
-        frame_fields = (now_ns, elapsed_ns, retention_ns, first, count, *columns, *size)
+        frame_fields = (now_ns, elapsed_ns, retention_ns, first, count, *columns, *size, model_rank)
         ids = np.empty(count, np.int64)
         code = lib.edge_tracker_step(
             self._tracker,

@@ -74,6 +74,7 @@ class ByteTrack:
     - A track expires after a span of capture time rather than a number of frames, but not before
       three consecutive misses, unless it has left the frame. Time without analysed frames does not
       count, unless the object's own motion has carried it away meanwhile.
+    - With a list of models, a cheaper one cannot miss an object that only a better one detects.
     - An object that is detected in two classes has one track.
     - A box that is cut short does not move its track; see native/kernels/src/completion.c.
       Counters get each object's whole box and class, and what it rides, in the context.
@@ -116,6 +117,7 @@ class ByteTrack:
         self._last_frame_ns = 0
         self._last_interval_ns = 0  # between the last two frames; 0 while it is not known
         self._last_size: tuple[int, int] | None = None
+        self._has_several_models = False
         self.moving_camera = moving_camera
         self.context = TrackContext()
 
@@ -151,7 +153,10 @@ class ByteTrack:
         self._last_incarnation = None
         self._last_frame_ns = imported.seen_ns + ahead_ns
 
-    def step(self, detections: Detections, info: FrameInfo) -> Detections:
+    def step(self, detections: Detections, info: FrameInfo, model_rank: int = 0) -> Detections:
+        """Returns the *detections* that have a track. *model_rank* is the position of their model
+        in a list, counted from 0 for the last and cheapest one."""
+        self._has_several_models |= model_rank > 0
         elapsed_ns = self._advance_clock(info)
         # The longer of two intervals may include held frames.
         frame_interval_ns = min(self._last_interval_ns, elapsed_ns)
@@ -167,6 +172,7 @@ class ByteTrack:
             lost_ns,
             first=self._frame_count == 1,
             size=(info.width, info.height),
+            model_rank=model_rank,
         )
         if tracked_count < len(ids):  # a detection without a confirmed track has the id 0
             rows = np.flatnonzero(ids)
@@ -183,6 +189,8 @@ class ByteTrack:
         self.context = TrackContext(
             ids, arrivals, estimates=estimates, vehicles=vehicles, undecided=undecided
         )
+        if self._has_several_models:
+            self.context = self.context._replace(unobserved_ids=self._tracks.unobserved_ids())
         return tracks
 
     def _estimates(self, tracks: Detections, classes: list[str]) -> dict[int, ObjectEstimate]:

@@ -124,6 +124,7 @@ class TrackCount:
         self._memory: TrackMemory[_Counted] = TrackMemory(_Counted)
         # The tracks that a pan brought into view, with their boxes when the view last moved.
         self._deferred: dict[int, Box] = {}
+        self._present_ids: set[int] = set()
 
     def export_state(self) -> dict[str, Any]:
         tracks = [sighting for *sighting, _entry in self._memory.export()]
@@ -145,8 +146,10 @@ class TrackCount:
             new_ids = self._defer(new_ids, objects, is_panning=context.is_pan)
 
         self.totals["total"] += len(new_ids)
-        present = sum(not estimate.rides for estimate in objects)
-        return Measurement("count", {"now": present, **self.totals, "new": new_ids})
+        present_ids = [estimate.track for estimate in objects if not estimate.rides]
+        present_ids += (self._present_ids & context.unobserved_ids).difference(present_ids)
+        self._present_ids = set(present_ids)
+        return Measurement("count", {"now": len(present_ids), **self.totals, "new": new_ids})
 
     def _new_objects(self, objects: list[ObjectEstimate], now_ns: int) -> list[int]:
         """Returns the new tracks, with a rider and the vehicle as one."""
@@ -230,13 +233,18 @@ class _Zone:
         """Records which of a frame's *objects* are inside, and returns the hidden occupants.
 
         These are undetected, but stood still and have been missed in fewer than ``confirm`` frames.
-        They stay in the count because, behind a gate, one frame's result may stand for long.
+        They stay in the count because, behind a gate, one frame's result may stand for long. So do
+        those that this frame's model cannot detect.
         """
         estimates = {estimate.track: estimate for estimate in objects}
         detected_ids = estimates.keys() | context.filtered_out(estimates)
         occupants = {}
         for track, occupant in self._occupants.items():
-            if track not in detected_ids and occupant.is_still:
+            if track in detected_ids:
+                continue
+            if track in context.unobserved_ids:
+                occupants[track] = occupant
+            elif occupant.is_still:
                 occupant.misses += 1
                 if occupant.misses < self._confirm:
                     occupants[track] = occupant
@@ -313,7 +321,8 @@ class ZoneCount:
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
         objects = context.decided_objects(tracks, self._memory)
-        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        ids = [estimate.track for estimate in objects]
+        sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
         self._passages.follow(objects, info, context)
         self._share_entries(objects)
@@ -435,7 +444,7 @@ class Dwell:
     ) -> Measurement:
         objects = context.objects_to_count(tracks, self._memory)
         ids = [estimate.track for estimate in objects]
-        sightings = self._memory.observe(ids, info.capture_mono_ns)
+        sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
         inside_ids = []
         for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):

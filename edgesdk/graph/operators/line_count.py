@@ -195,7 +195,8 @@ class LineCount:
 
         crossers = []
         objects = context.objects_to_count(tracks, self._memory)
-        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        ids = [estimate.track for estimate in objects]
+        sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
             path = sighting.entry
             earlier_box = context.earlier_box(estimate) if sighting.is_new else None

@@ -101,9 +101,17 @@ class TrackMemory(Generic[E]):
         entry, _, _ = self._entries[track]
         return entry
 
-    def observe(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
-        """Records the tracks of a frame, and returns a sighting for each, in order."""
+    def observe(
+        self, tracks: Iterable[int], now_ns: int, unobserved: Iterable[int] = ()
+    ) -> list[Sighting[E]]:
+        """Records the tracks of a frame, and returns a sighting for each, in order. The frame does
+        not count as a miss for the *unobserved* tracks."""
         self._steps += 1
+        for track in unobserved:
+            if track in self._entries:
+                entry, seen_step, seen_ns = self._entries[track]
+                self._entries[track] = (entry, seen_step + 1, seen_ns)
+
         sightings = []
         for track in tracks:
             previous = self._entries.pop(track, None)

@@ -56,6 +56,8 @@ class TrackContext(NamedTuple):
         estimates: The objects in the tracker's output, by id.
         vehicles: What each rider among them rides, by the rider's id.
         undecided: Pairs of a person's id and that of a vehicle which they may turn out to ride.
+        unobserved_ids: The tracks that are absent because only a better model than this frame's
+            detects them. They stay as they were.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -67,6 +69,7 @@ class TrackContext(NamedTuple):
     estimates: Mapping[int, ObjectEstimate] = MappingProxyType({})
     vehicles: Mapping[int, ObjectEstimate] = MappingProxyType({})
     undecided: Sequence[tuple[int, int]] = ()
+    unobserved_ids: frozenset[int] = frozenset()
 
     def estimates_of(self, tracks: Detections) -> list[ObjectEstimate]:
         """Returns the object of each row. A box or label that a custom operator set is kept."""

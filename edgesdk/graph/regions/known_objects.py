@@ -18,6 +18,8 @@ from edgesdk.values import Detections
 _CREDIBLE_SCORE = 0.35
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
+# If only a better model has found it, the search lasts until that model's next frame, up to this.
+_RETRIES_FOR_BETTER_MODEL = 15
 _SAME_PLACE_IOU = 0.5
 _NEW_SCORE_WEIGHT = 0.3  # in the running mean of a stationary object's score
 # The share of its score that a stationary detection keeps if it is tiny or unexpected.
@@ -42,6 +44,7 @@ class KnownObjects:
         # For each object, the step of the sweep at which an inference last found it.
         self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)
         self._clear_boxes = self._objects.boxes
+        self._keys_of_better_model: set[tuple[float, ...]] = set()  # from its last frame
         self._lost: list[tuple[Target, int]] = []  # with the retries left
         # The last argument and result of _moving(), which a frame needs several times.
         self._last_moving: tuple[MotionMap, NDArray[np.bool_]] | None = None
@@ -146,9 +149,14 @@ class KnownObjects:
         whole_detections: Detections,
         motion: MotionMap | None,
         sweep_step: int,
+        *,
+        by_better_model: bool = False,
     ) -> None:
         """Replaces the objects with the *detections* of a newer frame, including repeated ones.
         *whole_detections* are those of the whole area, if that was one of its regions."""
+        if by_better_model:
+            self._keys_of_better_model = set(_keys_of(detections))
+            self._lost = [(target, min(retries, _RETRIES)) for target, retries in self._lost]
         self._note_lost(detections)
         self._clear_boxes = whole_detections.boxes[are_clear(whole_detections, self._layout)]
 
@@ -188,10 +196,14 @@ class KnownObjects:
     def _note_lost(self, detections: Detections) -> None:
         """Records the credible and the recently lost objects that none of *detections* touches."""
         candidates = [(target, retries - 1) for target, retries in self._lost if retries > 1]
-        for target in _targets_of(self._objects.boxes[self._objects.scores >= _CREDIBLE_SCORE]):
+        rows = np.flatnonzero(self._objects.scores >= _CREDIBLE_SCORE)
+        keys = _keys_of(self._objects) if self._keys_of_better_model else []
+        for row, target in zip(rows, _targets_of(self._objects.boxes[rows]), strict=True):
             if target.size < self._layout.large_size:  # search for it at a higher resolution
                 target = target._replace(size=target.size / _RESOLUTION_MARGIN)
-            candidates.append((target, _RETRIES))
+            needs_better_model = keys and keys[row] in self._keys_of_better_model
+            retries = _RETRIES_FOR_BETTER_MODEL if needs_better_model else _RETRIES
+            candidates.append((target, retries))
 
         candidate_boxes = np.reshape([target.box for target, _ in candidates], (-1, 4))
         is_found = _is_touched(candidate_boxes, detections)

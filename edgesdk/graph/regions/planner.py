@@ -77,6 +77,7 @@ class FramePlan(NamedTuple):
     patch_scale: float = math.inf
     targets: Sequence[Target] = ()
     stream_layout: Layout | None = None
+    is_for_better_model: bool = False
 
     @property
     def crops(self) -> Sequence[Region]:
@@ -253,7 +254,9 @@ class RegionPlanner:
                 self._patch_record.add(expected, found, plan.captured_ns)
             by_region = dict(zip(plan.regions, region_detections, strict=True))
             whole_detections = by_region.get(layout.whole, self._no_detections)
-            known_objects.update(detections, whole_detections, motion, step)
+            known_objects.update(
+                detections, whole_detections, motion, step, by_better_model=plan.is_for_better_model
+            )
             self._known_objects_ns = plan.captured_ns
         return detections
 

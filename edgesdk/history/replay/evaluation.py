@@ -123,6 +123,9 @@ class _Frame:
     contexts: dict[int, TrackContext] = field(default_factory=dict)
     has_tiles_left: bool = False  # that is stored
 
+    def rung_at(self, index: int) -> None:
+        """Returns None, because no model runs."""
+
 
 class Evaluation:
     """Advances the operators of *graph* over *stored* frames: all, or *only* those with these

@@ -109,6 +109,10 @@ class FrameTask:
                 regions[index] = inference.regions
         return regions
 
+    def rung_at(self, index: int) -> PlannedRung | None:
+        """Returns the rung that the inference *index* has used, if it ran and has a ladder."""
+        return self.rungs.get(index)
+
     def view_moves(self, app: str) -> bool:
         """Returns whether the counting of *app* is suspended, because the whole view moves."""
         if not self.contexts:

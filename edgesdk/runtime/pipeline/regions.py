@@ -137,11 +137,11 @@ class RegionControl:
         return RegionFrame(plan, self.in_flight + plan.image_count, self.planner.is_searching)
 
     def for_model(self, frame: RegionFrame, planned: PlannedOperator) -> RegionFrame:
-        """Returns *frame* with regions that suit the model of *planned*."""
+        """Returns *frame* with regions that suit the better model of *planned*."""
         card = planned.model
         assert card is not None
         plan = self.planner.for_model(frame.plan, card.input_size, stretches=card.stretches_images)
-        return replace(frame, plan=plan)
+        return replace(frame, plan=plan._replace(is_for_better_model=bool(plan.regions)))
 
     def has_search_turn(self, port: Port) -> bool:
         """Returns whether the next frame would continue a search."""

@@ -60,6 +60,7 @@ class Stage:
         exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
             any.
         score_check: Set for a tracker.
+        model_list: For a tracker, the detector before it, if that has a list of models.
         tracker: For a counter or ``speed``, the index of the built-in tracker before it, or -1.
         thread: For a custom operator, the name of the thread that calls it.
         is_running: Whether that thread is calling it now.
@@ -98,6 +99,7 @@ class Stage:
 
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
+        self.model_list = _model_list_before(plan, planned) if is_tracker else None
         takes_context = self.is_counter or (planned.kind == "speed" and not self.own)
         self.tracker = _tracker_before(plan, planned) if takes_context else -1
 
@@ -107,8 +109,9 @@ class Stage:
             self.step = self.planned.start()
         return self.step
 
-    def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext) -> Any:
-        """Calls the operator on one frame and returns its value. The *context* is its tracker's."""
+    def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext | int) -> Any:
+        """Calls the operator on one frame and returns its value. The *context* is its tracker's or,
+        for a tracker, the rank of the frame's model."""
         self.is_running = True
         try:
             return (self.step or self.start()).step(*inputs, info, *context)
@@ -201,6 +204,16 @@ def _tracker_before(plan: ExecutionPlan, planned: PlannedOperator) -> int:
             return -1
         planned = plan.operators[planned.inputs[0]]
     return planned.index
+
+
+def _model_list_before(plan: ExecutionPlan, planned: PlannedOperator) -> PlannedOperator | None:
+    """Returns a detector with a list of models on which *planned* depends, if there is one."""
+    if planned.better_models:
+        return planned
+    for index in planned.inputs:
+        if (detector := _model_list_before(plan, plan.operators[index])) is not None:
+            return detector
+    return None
 
 
 def _padded_box(

@@ -23,6 +23,7 @@ from edgesdk.runtime.pipeline.services import FrameHistory, Start, replay_of
 from edgesdk.values import Detections, Measurement
 
 if TYPE_CHECKING:
+    from edgesdk.graph.plan import PlannedOperator, PlannedRung
     from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 
 VIEW_MOVES_KEY = "view moves"
@@ -33,6 +34,9 @@ RESTART_KEY = "tracks begin anew"
 """Stored for each incarnation. It is false if only the source has reconnected."""
 NO_TOTALS_KEY = "no totals"
 """Stored with a restart after which the counters know nothing of the objects before it."""
+MODEL_RANK_KEY = "model rank"
+"""Begins the key that is stored for each frame which a better model of a list has analysed. The
+rank and the detector's id follow."""
 
 CounterWithTotals = TrackCount | ZoneCount | LineCount
 
@@ -52,6 +56,7 @@ class TrackedFrame(Protocol):
     def contexts(self) -> dict[int, TrackContext]: ...
     @property
     def has_tiles_left(self) -> bool: ...
+    def rung_at(self, index: int) -> PlannedRung | None: ...
 
 
 class Tracking:
@@ -117,7 +122,7 @@ class Tracking:
         """Runs a built-in *stage* on *frame*, and returns its value."""
         if isinstance(stage.step, ByteTrack):
             self._repeat_restart(stage, frame.info)
-            tracks = stage.run(inputs, frame.info)
+            tracks = stage.run(inputs, frame.info, self._model_rank(stage.model_list, frame))
             frame.contexts[stage.index] = self._context(stage, tracks, frame)
             return tracks
         if stage.is_counter:
@@ -132,6 +137,22 @@ class Tracking:
         if not degrees:
             return stage.run(inputs, frame.info, *contexts)
         return _run_rotated(stage, inputs[0], frame.info, degrees, *contexts)
+
+    def _model_rank(self, detector: PlannedOperator | None, frame: TrackedFrame) -> int:
+        """Returns which model of the list of *detector* has analysed *frame*; 0 for the last."""
+        if detector is None:
+            return 0
+
+        rung = frame.rung_at(detector.index)
+        for number in range(len(detector.better_models)):
+            rank = len(detector.better_models) - number
+            key = f"{MODEL_RANK_KEY} {rank} {detector.id}"
+            if rung is not None and rung.number == number:
+                self._keep(key, frame.info, True)
+                return rank
+            if rung is None and self._stored(key, frame.info):
+                return rank
+        return 0
 
     def _count(self, stage: Stage, tracks: Detections, frame: TrackedFrame) -> Measurement:
         info = frame.info

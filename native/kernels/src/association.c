@@ -19,6 +19,8 @@
 #define SAME_PLACE 0.6    /* the lowest IoU of a match with a detection of another class */
 #define RETURNED 0.5      /* the lowest IoU of a place with a detection that it does not contain */
 
+#define BETTER_MODEL_WAIT 1.5 /* times the retention: five frames of the slowest camera */
+
 enum measure {
     BY_COST,
     ALSO_PARTS, /* by cost, and the detection may be a part of an object that was whole */
@@ -128,6 +130,12 @@ static int32_t list_detections(struct matcher *m)
     return count;
 }
 
+double edge_retention(const edge_track *track, const edge_tracker_frame *frame)
+{
+    bool awaits_better_model = track->needed_rank > 0 && track->misses <= 1;
+    return awaits_better_model ? BETTER_MODEL_WAIT * frame->retention : frame->retention;
+}
+
 static bool takes_part(const struct matcher *m, const edge_track *track)
 {
     bool is_candidate = track->candidate != 0;
@@ -144,10 +152,16 @@ static bool takes_part(const struct matcher *m, const edge_track *track)
         return true;
     }
     /* A hidden parked car must not jump to one that appears beside it. */
-    if (stationary && m->pass.measure == BY_COST && m->pass.limit > WEAK_COST) {
+    bool is_for_cheaper_model = m->frame->model_rank < track->needed_rank;
+    bool is_hidden = track->misses > 0 || is_for_cheaper_model;
+    if (stationary && is_hidden && m->pass.measure == BY_COST && m->pass.limit > WEAK_COST) {
         return false;
     }
-    return (double)time_minus(m->frame->now, track->matched) <= m->frame->retention;
+    /* Without a known velocity, it would take whatever that model finds next. */
+    if (is_for_cheaper_model && track->id == 0 && track->unobserved + track->misses > 1) {
+        return false;
+    }
+    return (double)time_minus(m->frame->now, track->matched) <= edge_retention(track, m->frame);
 }
 
 static int32_t list_tracks(struct matcher *m)

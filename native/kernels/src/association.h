@@ -17,6 +17,9 @@ static inline const double *frame_box(const edge_tracker_frame *frame, uint32_t 
                                                                                         : NULL;
 }
 
+/* Returns for how long after its last match a moving `track` can be found again. */
+double edge_retention(const edge_track *track, const edge_tracker_frame *frame);
+
 /* Stores the index of each detection's track, or UNMATCHED, in `track_of`. Restarts the filter of a
  * track that is found at its place. Uses 40 bytes per detection and 54 per track of `arena`. */
 void edge_associate(edge_tracker *tracker, const edge_tracker_frame *frame, int32_t *track_of,

@@ -1,5 +1,6 @@
 #include "confirmation.h"
 
+#include "completion.h"
 #include "edges.h"
 #include "filter.h"
 #include "place.h"
@@ -13,10 +14,11 @@
 #define CLEAR_SCORE 0.35  /* of the way from `start` to 1 */
 
 /* Whatever lingers in one place has some lucky scores. After `confirm` and these hits, its scores
- * from `high` to `start` are weak evidence, and lower ones are none. */
+ * below `high` are no evidence. If its box also sways, unlike that of someone who stands in dim
+ * light, those from `high` to `start` are weak evidence. */
 #define SPARE_HITS 3
 #define SPARE_TIME (SECOND / 2) /* at least, for fast cameras */
-#define DOUBTFUL_SCORE 0.9      /* times `high`; a lower one counts against it, by at least DOUBT */
+#define DOUBTFUL_SCORE 0.9      /* times `high`; a lower one counts against what sways, by DOUBT */
 #define DOUBT 0.25
 #define LINGERING_DEPTH 0.2 /* heights by which its bottom may move */
 #define LINGERING_SWAY 1.0  /* widths */
@@ -70,20 +72,28 @@ static bool is_lingering(const edge_tracker *tracker, const edge_track *track)
 static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
     bool lingers = is_lingering(tracker, track);
+    bool sways = lingers && track->hits >= KNOWN_HITS && !edge_place_is_resting(&track->place);
     if (score >= tracker->high) {
-        return lingers && score < tracker->start ? WEAK_WEIGHT : 1;
+        return sways && score < tracker->start ? WEAK_WEIGHT : 1;
     }
     double weight = WEAK_WEIGHT * (score / tracker->high - NEUTRAL_SCORE) / (1 - NEUTRAL_SCORE);
     if (!lingers) {
         return weight;
     }
-    return score < DOUBTFUL_SCORE * tracker->high ? fmin(weight, -DOUBT) : 0;
+    bool is_doubtful = sways && score < DOUBTFUL_SCORE * tracker->high;
+    return fmin(weight, is_doubtful ? -DOUBT : 0);
 }
 
-void edge_add_evidence(const edge_tracker *tracker, edge_track *track, double score)
+void edge_add_evidence(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                       edge_track *track, double score)
 {
+    double evidence = evidence_of(tracker, track, score);
+    if (evidence < 0 && frame->model_rank < track->needed_rank) {
+        return;
+    }
+
     bool is_strong = score >= tracker->high;
-    track->evidence = fmax(track->evidence + evidence_of(tracker, track, score), 0);
+    track->evidence = fmax(track->evidence + evidence, 0);
     if (is_strong && score >= tracker->start) {
         track->candidate = false;
     }

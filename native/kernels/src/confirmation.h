@@ -10,7 +10,8 @@
 bool edge_is_worth_following(const edge_tracker *tracker, double score);
 
 /* Adds the `score` of a detection to the evidence of its `track`. */
-void edge_add_evidence(const edge_tracker *tracker, edge_track *track, double score);
+void edge_add_evidence(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                       edge_track *track, double score);
 
 /* Returns whether a detection is the first good one of a candidate that has not travelled. That
  * score may be luck, so the weaker ones before it are no evidence. */

@@ -96,7 +96,7 @@ void edge_tracker_reconnect(edge_tracker *tracker, int64_t now)
         /* Behind a motion gate, a parked car may have been in the first frame only. */
         bool is_still =
             edge_place_is_resting(&track.place) || edge_filter_speed(&track.filter) == 0;
-        bool has_gone = track.lost && !edge_place_is_stationary(&track.place);
+        bool has_gone = track.misses > 0 && !edge_place_is_stationary(&track.place);
         if (track.id == 0 || !is_still || has_gone) {
             continue;
         }
@@ -144,6 +144,8 @@ void edge_tracker_import(edge_tracker *tracker)
         track->evidence = 1;
         track->candidate = false;
         track->weak_hits = 0;
+        track->needed_rank = 0;
+        track->unobserved = 0;
         track->first_seen = track->matched;
         track->clear_since = track->matched;
         memcpy(track->first_box, box, sizeof box);

@@ -23,7 +23,7 @@ static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *fra
         edge_track *track = &tracker->tracks[i];
         bool stationary = edge_place_is_stationary(&track->place);
         /* Behind a gate, the frames of a still scene are far apart even if the camera is fast. */
-        double retention = stationary && !track->lost ? tracker->lost : frame->retention;
+        double retention = stationary && track->misses == 0 ? tracker->lost : frame->retention;
         double gap = fmin(frame->elapsed - retention / RETAINED_FRAMES, 1e18);
         if (!(gap > 0)) {
             continue;
@@ -33,7 +33,7 @@ static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *fra
             continue;
         }
         track->matched = time_minus(track->matched, -(int64_t)gap);
-        edge_place_skip(&track->place, (int64_t)gap, !track->lost && speed == 0);
+        edge_place_skip(&track->place, (int64_t)gap, track->misses == 0 && speed == 0);
     }
 }
 
@@ -70,7 +70,8 @@ static bool has_ended(const edge_tracker *tracker, const edge_track *track,
     if (track->id == 0) {
         return track->misses > 1;
     }
-    double allowed = fmax(edge_place_patience(&track->place, tracker->lost), frame->retention);
+    double patience = edge_place_patience(&track->place, tracker->lost);
+    double allowed = fmax(patience, edge_retention(track, frame));
     return (double)time_minus(frame->now, track->matched) > allowed || has_left_frame(track, frame);
 }
 
@@ -112,6 +113,7 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
         .candidate = true,
         .first_seen = frame->now,
         .clear_since = frame->now,
+        .needed_rank = frame->model_rank,
     };
     edge_extent_start(track, box);
     memcpy(track->first_box, box, sizeof track->first_box);
@@ -130,9 +132,24 @@ static void replace_candidate(edge_tracker *tracker, const edge_tracker_frame *f
     candidate->misses = INT32_MAX; /* the next step forgets it */
 }
 
+/* Notes that the model of `frame` has detected `track` with a strong score. */
+static void note_model(edge_track *track, const edge_tracker_frame *frame, const double detected[4])
+{
+    /* A detector with regions repeats a still object's box, whichever model has found it. */
+    bool is_repeated = memcmp(detected, track->extent.detected, sizeof track->extent.detected) == 0;
+    bool is_cheaper = frame->model_rank < track->needed_rank && !is_repeated;
+    bool others_have_failed = track->candidate || track->misses > 1; /* this frame counts as one */
+    if (is_cheaper || others_have_failed) {
+        track->needed_rank = frame->model_rank;
+    }
+}
+
 static void continue_track(edge_track *track, const edge_tracker_frame *frame,
                            const double detected[4], bool is_strong)
 {
+    if (is_strong) {
+        note_model(track, frame, detected);
+    }
     edge_extent_update(track, frame, detected);
     const double *box = track->extent.completed; /* the filter does its own smoothing */
     edge_filter_update(&track->filter, box);
@@ -141,9 +158,24 @@ static void continue_track(edge_track *track, const edge_tracker_frame *frame,
     track->hits++;
     track->lost = false;
     track->misses = 0;
+    track->unobserved = 0;
     track->unseen_seconds = 0;
     if (is_strong) {
         memcpy(track->strong_box, box, sizeof track->strong_box);
+    }
+}
+
+/* A model that does not detect an object gives no evidence that it has gone. That holds only for a
+ * while, because the better model may itself have gone. */
+static void mark_lost(edge_track *track, const edge_tracker_frame *frame)
+{
+    double unseen = (double)time_minus(frame->now, track->matched);
+    track->lost = true;
+    if (frame->model_rank < track->needed_rank && unseen <= edge_retention(track, frame)) {
+        track->unobserved += track->unobserved < INT16_MAX;
+    } else {
+        track->unobserved = 0;
+        track->misses += track->misses < INT32_MAX;
     }
 }
 
@@ -151,9 +183,7 @@ static void continue_track(edge_track *track, const edge_tracker_frame *frame,
 static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32_t *track_of)
 {
     for (uint32_t i = 0; i < tracker->count; i++) {
-        edge_track *track = &tracker->tracks[i];
-        track->lost = true;
-        track->misses += track->misses < INT32_MAX;
+        mark_lost(&tracker->tracks[i], frame);
     }
     for (uint32_t i = 0; i < frame->count; i++) {
         const double *box = frame_box(frame, i);
@@ -169,7 +199,7 @@ static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32
             start_track(tracker, frame, i);
         }
         if (track_of[i] != UNMATCHED) {
-            edge_add_evidence(tracker, &tracker->tracks[track_of[i]], frame->scores[i]);
+            edge_add_evidence(tracker, frame, &tracker->tracks[track_of[i]], frame->scores[i]);
         }
     }
 }

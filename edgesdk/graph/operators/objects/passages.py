@@ -23,11 +23,11 @@ _MIN_STRAIGHTNESS = 0.9  # the distance that two steps cover, over their length
 
 
 class _Waypoint(NamedTuple):
-    """Holds an anchor in pixels, and the number of its frame."""
+    """Holds an anchor in pixels, and the number of frames before it that *missed* the object."""
 
     x: float
     y: float
-    frame: int
+    missed: int
 
 
 class Passages:
@@ -41,22 +41,21 @@ class Passages:
         self._polygon = polygon
         self._bounds = [*np.min(polygon, axis=0).tolist(), *np.max(polygon, axis=0).tolist()]
         self._anchor = anchor
-        self._frame_count = 0
         self._memory: TrackMemory[deque[_Waypoint]] = TrackMemory(lambda: deque(maxlen=3))
 
     def follow(
         self, objects: Sequence[ObjectEstimate], info: FrameInfo, context: TrackContext
     ) -> None:
         """Adds the *objects* of the next frame."""
-        self._frame_count += 1
-        sightings = self._memory.observe([each.track for each in objects], info.capture_mono_ns)
+        ids = [estimate.track for estimate in objects]
+        sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
             path = sighting.entry
             if context.view_moves:
                 path.clear()
             elif (first_box := context.earlier_box(estimate)) is not None:
-                path.append(self._waypoint(first_box, self._frame_count - 1, info))
-            path.append(self._waypoint(estimate.box, self._frame_count, info))
+                path.append(self._waypoint(first_box, 0, info))
+            path.append(self._waypoint(estimate.box, sighting.missed, info))
 
     def has_passed(self, estimate: ObjectEstimate, info: FrameInfo, *, is_inside: bool) -> bool:
         """Returns whether an object of the last frame has just been in the polygon.
@@ -78,7 +77,7 @@ class Passages:
             return False
 
         # The durations of the two steps differ if the object was missed.
-        ratio = max(path[2].frame - path[1].frame, 1) / max(path[1].frame - path[0].frame, 1)
+        ratio = (path[2].missed + 1) / (path[1].missed + 1)
         margin = (last - first)[::-1] * (1, -1) * _SIDE_MARGIN * side / length
         segments = [
             (first + margin, last + margin),
@@ -89,9 +88,9 @@ class Passages:
         ends = within_frame(np.array(segments) / (info.width, info.height), info)
         return all(meets(segment, self._polygon) for segment in ends)
 
-    def _waypoint(self, box: Box, frame: int, info: FrameInfo) -> _Waypoint:
+    def _waypoint(self, box: Box, missed: int, info: FrameInfo) -> _Waypoint:
         x, y = anchor_of(box, self._anchor, info)
-        return _Waypoint(min(max(x, 0), 1) * info.width, min(max(y, 0), 1) * info.height, frame)
+        return _Waypoint(min(max(x, 0), 1) * info.width, min(max(y, 0), 1) * info.height, missed)
 
     def _is_near(self, start: _Waypoint, end: _Waypoint, info: FrameInfo) -> bool:
         """Compares bounding boxes, which rules out most paths cheaply."""

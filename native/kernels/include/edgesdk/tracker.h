@@ -66,7 +66,7 @@ typedef struct edge_track {
     int32_t lost;    /* whether it was missed in the last frame */
     edge_filter filter;
     edge_place place;
-    int32_t misses;        /* consecutive frames */
+    int32_t misses;        /* consecutive frames, without those in which it was unobserved */
     double unseen_seconds; /* for which the filter has predicted since the last match */
     double first_box[4];   /* where it was first detected, which may be before it had an id */
     double strong_box[4];  /* where it last had a score of at least `high` */
@@ -77,6 +77,8 @@ typedef struct edge_track {
     int64_t first_seen;
     int64_t clear_since; /* all its scores after this time were well above `start` */
     edge_extent extent;
+    int32_t needed_rank; /* of the cheapest model that detects it; see `model_rank` */
+    int32_t unobserved;  /* consecutive frames in which only a cheaper model has missed it */
 } edge_track;
 
 typedef struct edge_tracker {
@@ -100,6 +102,7 @@ typedef struct edge_tracker_frame {
     const double *scores;
     const int32_t *labels;
     double width, height; /* of the image, so that tracks end at its border; 0 if unknown */
+    int32_t model_rank;   /* 0 for the only or the cheapest detector, and higher for better ones */
 } edge_tracker_frame;
 
 /* Advances the tracker, and stores the id of each detection's track in `ids`, or 0 if it has no
