@@ -21,6 +21,7 @@ JITTER = 0.026
 OUTLIER_JITTER = 0.09
 OUTLIER_RATE = 0.12
 MISS_RATE = 0.04
+JUMP_PERIOD = 7  # frames
 
 MEAN_SCORES = 0.6, 0.84  # the range, among objects in plain view
 SCORE_NOISE = 0.05
@@ -56,7 +57,8 @@ def detect(scene: Scene, rate: float, rng: Random) -> list[list[DetectedBox]]:
     frames: list[list[DetectedBox]] = [[] for _ in scene.times(rate)]
     for appearance in appearances(scene, rate):
         for index, detection in detect_object(appearance, rate, rng):
-            frames[index].append(detection)
+            if scene.has_better_model(index) or not appearance.body.needs_better_model:
+                frames[index].append(detection)
     return frames
 
 
@@ -75,7 +77,9 @@ def detect_object(
         if index == lucky_index:
             score = body.lucky_score
         label = next(labels)
-        x1, y1, x2, y2 = box = jittered(appearance.boxes[index], rng)
+        x1, y1, x2, y2 = box = jittered(appearance.boxes[index], rng, body.jitter)
+        if index % JUMP_PERIOD == 0:
+            box[3] += body.jump * (y2 - y1)
         if score < MIN_SCORE or min(x2 - x1, y2 - y1) < MIN_SIDE or rng.random() < MISS_RATE:
             continue
         yield index, DetectedBox(label, box, score)
@@ -102,10 +106,10 @@ def confused_labels(true_label: str, rng: Random) -> Iterator[str]:
             yield label
 
 
-def jittered(box: Array, rng: Random) -> list[float]:
+def jittered(box: Array, rng: Random, scale: float) -> list[float]:
     """Returns *box* with errors. An edge that the frame cuts off stays close to the border."""
     deviation = OUTLIER_JITTER if rng.random() < OUTLIER_RATE else JITTER
     errors = np.array([rng.gauss(0, deviation) for _ in box]) * np.tile(box[2:] - box[:2], 2)
     is_at_border = clipped(box + np.array([-1, -1, 1, 1])) == box
     errors[is_at_border] /= 5
-    return clipped(box + errors).tolist()
+    return clipped(box + scale * errors).tolist()

@@ -252,6 +252,57 @@ def swaying_things(rng: Random, pitch: float) -> Scene:
     return with_line_and_zone(camera_at(rng, pitch, ROOM, ANY_YAW), [thing], ROOM)
 
 
+def dim_visitors(rng: Random, pitch: float) -> Scene:
+    """A light shows someone who stands still, with weak scores."""
+    visitor = body_at(rng, "person", 0, 0).wait(10)
+    visitor.score = rng.uniform(0.4, 0.46)
+    visitor.lucky_score = 0.65
+    visitor.jitter = rng.uniform(0.3, 1)
+    return Scene(camera_at(rng, pitch, ROOM, ANY_YAW), [visitor])
+
+
+def sitting_back(rng: Random, pitch: float) -> Scene:
+    """Someone sits back on a bed in plain view, so that their box shrinks from both ends."""
+    camera = camera_at(rng, min(pitch, 30), ROOM, SIDEWAYS)
+    person = body_at(rng, "person", -4, 0).go(0, 0, usual_speed(rng, "person"))
+    person.wait(rng.uniform(0.5, 3))
+    seated_s = person.end_s + rng.uniform(0.3, 1.5)
+    posture = rng.uniform(0.4, 0.55)
+    person.poses.append(Pose(seated_s, 0, 0.1, posture=posture, lift=rng.uniform(0.4, 0.5)))
+    return Scene(camera, [person.wait(5, posture)], [], [rectangle(camera, -2, 0.3, 2, 4)])
+
+
+def jumping_boxes(rng: Random, pitch: float) -> Scene:
+    """The box of someone who stands behind a zone includes their reflection in single frames."""
+    camera = camera_at(rng, min(pitch, 45), ROOM, SIDEWAYS)
+    person = body_at(rng, "person", 0, 0, rng.uniform(0.5, 4)).wait(8)
+    person.jump = rng.uniform(0.3, 0.6)
+    person.jitter = rng.uniform(0, 1)
+    return Scene(camera, [person], [], [rectangle(camera, -2, -3, 2, -rng.uniform(0.9, 1.2))])
+
+
+def better_model(rng: Random, pitch: float) -> Scene:
+    """Only a model that gets one frame in three or five detects one of two objects."""
+    label, reach = person_or_car(rng)
+    faint = body_at(rng, label, -reach, 0).go(reach, 0, rng.uniform(0.1, 0.15) * reach)
+    faint.needs_better_model = True
+    bodies = [faint, passing(rng, label, reach, 0.2 * reach, rng.uniform(0.5, 6))]
+    scene = with_line_and_zone(camera_at(rng, pitch, reach, SIDEWAYS), bodies, reach)
+    scene.better_period = rng.choice([3, 5])
+    return scene
+
+
+def speeds_along_a_road(rng: Random, pitch: float) -> Scene:
+    """A vehicle enters or leaves through the lower edge of the frame, below a bridge."""
+    camera = Camera(min(pitch / 2, 20) + rng.uniform(-2, 2), 90, STREET)
+    speed = rng.uniform(5, 14)
+    start_x, end_x = rng.sample([-0.8 * STREET, 0.1 * STREET], 2)
+    car = body_at(rng, rng.choice(["car", "truck"]), start_x, 0).go(end_x, 0, speed)
+    car.jitter = 0.2
+    car.has_inertia = False
+    return Scene(camera, [car], speed=speed)
+
+
 FAMILIES: dict[str, Callable[[Random, float], Scene]] = {
     family.__name__: family
     for family in (
@@ -269,5 +320,10 @@ FAMILIES: dict[str, Callable[[Random, float], Scene]] = {
         narrow_zones,
         riders,
         swaying_things,
+        dim_visitors,
+        sitting_back,
+        jumping_boxes,
+        better_model,
+        speeds_along_a_road,
     )
 }

@@ -5,6 +5,7 @@ Each function imports its own library, so that an environment needs only one of 
 
 from __future__ import annotations
 
+from inspect import signature
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from .truth import Tally
 from .world import FRAME_SIZE, Scene
 
 LABELS = list(SIZES)
+GROUND_SQUARE = [(-1, -1), (1, -1), (1, 1), (-1, 1)]
 LINE_ZONE_DIRECTIONS = "out", "in"  # edgesdk's names for supervision's "in" and "out"
 
 
@@ -28,21 +30,34 @@ def columns(frame: list[DetectedBox]) -> tuple[NDArray[Any], NDArray[Any], NDArr
 
 def count_with_edgesdk(scene: Scene, frames: list[list[DetectedBox]], rate: float) -> Tally:
     """Runs the tracker and the counters of watch, with its defaults."""
-    from edgesdk import Detections, FrameInfo
+    from edgesdk import Detections, FrameInfo, ground_plane
     from edgesdk.graph.operators.bytetrack import ByteTrack
     from edgesdk.graph.operators.count import ZoneCount
     from edgesdk.graph.operators.line_count import LineCount
+    from edgesdk.graph.operators.speed import Speed
 
     tracker = ByteTrack(high=0.5, low=0.1, start=0.6, overlap=0.2, lost_ns=2 * 10**9, confirm=2)
     lines = [LineCount(line=line, margin=0.01, anchor="bottom", confirm=2) for line in scene.lines]
     zones = [ZoneCount(polygon=zone, anchor="bottom", confirm=2) for zone in scene.zones]
+    plane = ground_plane(image=scene.camera.drawing(*GROUND_SQUARE), metres=GROUND_SQUARE)
+    speed = Speed(scale=plane, over_ns=10**9, name="speed")
+
+    # Earlier releases lack these arguments.
+    takes_rank = "model_rank" in signature(tracker.step).parameters
+    takes_context = "context" in signature(speed.step).parameters
 
     tally = Tally()
     for number, frame in enumerate(frames):
         time_ns = round(number / rate * 1e9)
         info = FrameInfo(number, 1, time_ns, time_ns, *FRAME_SIZE)
-        tracks = tracker.step(Detections(*columns(frame), tuple(row.label for row in frame)), info)
+        detections = Detections(*columns(frame), tuple(row.label for row in frame))
+        rank = [int(scene.has_better_model(number))] if takes_rank else []
+        tracks = tracker.step(detections, info, *rank)
 
+        if scene.speed:
+            context = [tracker.context] if takes_context else []
+            speeds = speed.step(tracks, info, *context).attributes["speed"]
+            tally.speeds += [value / scene.speed for value in speeds if value is not None]
         for index, line in enumerate(lines):
             for crossing in line.step(tracks, info, tracker.context).fields["crossings"]:
                 tally.labels[crossing["direction"], index][crossing["label"]] += 1

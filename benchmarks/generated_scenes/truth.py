@@ -23,18 +23,21 @@ FRAME_TOLERANCE = 0.015
 BOX_TOLERANCE = 0.08
 ZONE_DEPTH = 0.3  # of that distance; a narrow zone has no deeper points
 END_TOLERANCE = 0.05  # of a line's length
-MISTAKES = "crossings", "entries", "events", "classes"
+MISTAKES = "crossings", "entries", "events", "classes", "speeds"
+SPEED_TOLERANCE = 0.2
 
 
 @dataclass
 class Tally:
     """Holds a scene's number of tracks, and the classes that were counted by ``in``, ``out`` or
-    ``zone`` and the index of that line or zone."""
+    ``zone`` and the index of that line or zone. *speeds* are the measured ones, as shares of the
+    true one."""
 
     events: int = 0
     labels: dict[tuple[str, int], Counter[str]] = field(
         default_factory=lambda: defaultdict(Counter)
     )
+    speeds: list[float] = field(default_factory=list)
 
 
 def true_tallies(scene: Scene) -> tuple[Tally, Tally]:
@@ -101,6 +104,7 @@ def mistakes(counted: Tally, required: Tally, allowed: Tally) -> Counter[str]:
     """Returns the number of each of MISTAKES, and the number of ``true`` counts and events."""
     figures = Counter(true=required.events)
     figures["events"] = max(required.events - counted.events, counted.events - allowed.events, 0)
+    figures["speeds"] = int(any(abs(share - 1) > SPEED_TOLERANCE for share in counted.speeds))
 
     for key in counted.labels.keys() | required.labels.keys():
         total = counted.labels[key].total()

@@ -57,13 +57,15 @@ class Camera:
 
 
 class Pose(NamedTuple):
-    """Holds where a body is at a time. *heading* is in radians, and *posture* scales its height."""
+    """Holds where a body is at a time. *heading* is in radians, *posture* scales its height, and
+    *lift* raises it from the ground."""
 
     seconds: float
     x: float
     y: float
     heading: float = 0.0
     posture: float = 1.0
+    lift: float = 0.0
 
 
 @dataclass
@@ -78,6 +80,10 @@ class Body:
         is_rider: Whether it rides another body. It may have a track, but must not be counted.
         is_false: Whether the detector only mistakes it for an object.
         is_opaque: Whether it hides what is behind it.
+        jitter: The errors of its boxes, as a share of the usual ones.
+        jump: The share of its height by which its box reaches too low, in single frames.
+        needs_better_model: Whether the cheaper model of a list misses it.
+        has_inertia: Whether it starts, turns and stops gradually.
     """
 
     label: str | None
@@ -89,6 +95,10 @@ class Body:
     is_rider: bool = False
     is_false: bool = False
     is_opaque: bool = True
+    jitter: float = 1.0
+    jump: float = 0.0
+    needs_better_model: bool = False
+    has_inertia: bool = True
 
     @property
     def end_s(self) -> float:
@@ -112,12 +122,13 @@ class Motion:
 
     def __init__(self, body: Body, times: Array) -> None:
         seconds, *columns = np.transpose(body.poses)
-        around = times[:, None] + INERTIA_S
-        x, y, heading, posture = [np.interp(around, seconds, column).mean(1) for column in columns]
+        around = times[:, None] + (INERTIA_S if body.has_inertia else 0)
+        means = [np.interp(around, seconds, column).mean(1) for column in columns]
+        x, y, heading, posture, lift = means
 
         self.body = body
         self.exists = (seconds[0] <= times) & (times <= seconds[-1])
-        self._origin = np.column_stack([x, y, np.full_like(x, body.lift)])[:, None]
+        self._origin = np.column_stack([x, y, body.lift + lift])[:, None]
         length, width, height = body.size
         self._axes = np.zeros((len(times), 3, 3))
         self._axes[:, 0, :2] = length * np.column_stack([np.cos(heading), np.sin(heading)])
@@ -151,10 +162,18 @@ class Motion:
 
 @dataclass
 class Scene:
+    """Holds a scene. A better model gets one frame in *better_period*, if that is set. If all its
+    objects have one *speed* in metres per second, that is measured too."""
+
     camera: Camera
     bodies: list[Body]
     lines: list[Points] = field(default_factory=list)
     zones: list[Points] = field(default_factory=list)
+    better_period: int = 0
+    speed: float = 0.0
+
+    def has_better_model(self, frame: int) -> bool:
+        return self.better_period > 0 and frame % self.better_period == 0
 
     def times(self, rate: float) -> Array:
         """Returns the times of its frames. It ends with its last object."""
