@@ -111,7 +111,8 @@ class FrameTask:
 
     def rung_at(self, index: int) -> PlannedRung | None:
         """Returns the rung that the inference *index* has used, if it ran and has a ladder."""
-        return self.rungs.get(index)
+        inference = self.inferences.get(index)
+        return None if inference is None else inference.rung
 
     def view_moves(self, app: str) -> bool:
         """Returns whether the counting of *app* is suspended, because the whole view moves."""

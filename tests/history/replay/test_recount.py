@@ -355,6 +355,7 @@ def other_model(folder, keys=""):
 
 def totals_with(folder, model):
     report = json.loads(printed(folder, "--json", "--recompute", "--model", model))
+    assert "all frames" in report["model_note"]
     pairs = zip(report["counters"], report["with_model"], strict=True)
     return {old["name"]: (old["total"]["in"], new["total"]["in"]) for old, new in pairs}
 

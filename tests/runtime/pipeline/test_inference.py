@@ -116,3 +116,38 @@ def test_a_pipeline_and_its_pixels_live_exactly_as_long_as_its_requests(no_colle
     assert states(node) == ["ok"]
     assert pipeline() is None
     assert pixels() is None
+
+
+class MockHistory:
+    def __init__(self):
+        self.stored = {}
+
+    def keep(self, camera, key, info, values, provenance):
+        self.stored[key, info.sequence] = Mock(values=values, provenance=provenance)
+
+    def keep_gate(self, camera, key, info, passed):
+        self.stored[key, info.sequence] = passed
+
+    def value(self, camera, key, info, count=None):
+        return self.stored.get((key, info.sequence))
+
+    gate = value
+
+
+def test_a_tracker_knows_each_frames_model_also_from_stored_detections():
+    @edge.app(deadline="1s")
+    def app(camera):
+        return camera.detect(["best", "better", "mock"]).filter(score=0.5).track().count()
+
+    history = MockHistory()
+    for inferences in (15, 0):
+        node = MockNode([app], size=(64, 64), history=history)
+        for number in range(15):
+            is_best = number % 5 == 2
+            node.unloaded = set() if is_best else {"best"}
+            node.frame(PEOPLE if is_best else [])
+            node.drain()
+
+        assert node.inferences == inferences
+        present = [outputs["output"]["now"] for *_, outputs in node.outputs("app")]
+        assert present == [0] * 7 + [1] * 8
