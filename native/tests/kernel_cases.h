@@ -286,6 +286,7 @@ static inline void tracker_case(struct draw *d)
         now += elapsed;
         edge_tracker_frame frame = {
             .now = (int64_t)now, .elapsed = (double)elapsed, .retention = 1e9, .first = i == 0};
+        frame.model_rank = (int32_t)below(d, 3);
         step_case(d, &tracker, &frame);
     }
     free(tracker.tracks);

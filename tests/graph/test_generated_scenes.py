@@ -25,6 +25,11 @@ LIMITS = {
     "narrow_zones": 0,
     "riders": 3,
     "swaying_things": 4,
+    "dim_visitors": 3,
+    "sitting_back": 0,
+    "jumping_boxes": 0,
+    "better_model": 7,
+    "speeds_along_a_road": 0,
 }
 SPARE_MISTAKES = 1  # another CPU's rounding can change a match
 
@@ -64,4 +69,4 @@ def test_each_kind_of_mistake_is_scored(direction, labels, events, expected):
     counted = Tally(events)
     counted.labels[direction, 0].update(labels)
     figures = mistakes(counted, *true_tallies(walk_behind_a_table()))
-    assert [figures[kind] for kind in MISTAKES] == expected
+    assert [figures[kind] for kind in MISTAKES] == [*expected, 0]

@@ -10,9 +10,8 @@
 #define NEAR_COST 5.0
 #define FAR_COST 15.0
 #define WEAK_COST 6.0
-/* What it costs to take a detection for a part of the object. */
-#define NEW_CUT_COST 2.5
-#define LASTING_CUT_COST 0.5
+
+#define CUT_COST 2.5   /* of taking a detection for a part of the object */
 #define PART_SHARE 0.7 /* of such a detection, within the predicted box */
 
 #define PLACE_OVERLAP 0.2 /* the lowest IoU of a match at a place */
@@ -93,8 +92,7 @@ static double cost_as_part(const struct matcher *m, int32_t index, const double 
     }
 
     struct outline outline = edge_outline_of(whole);
-    double cut_cost = was_cut ? LASTING_CUT_COST : NEW_CUT_COST;
-    return cut_cost + edge_match_cost(track, &m->expected[index], whole, &outline, m->pass.limit);
+    return CUT_COST + edge_match_cost(track, &m->expected[index], whole, &outline, m->pass.limit);
 }
 
 /* Returns a negative number for a pair that may be matched; the lower, the better. */
@@ -224,11 +222,15 @@ void edge_associate(edge_tracker *tracker, const edge_tracker_frame *frame, int3
 
     /* Close matches come first, so that a long jump cannot take a detection from its track. */
     const struct pass passes[] = {
-        {CONFIRMED, BY_COST, false, NEAR_COST},     {STARTED, BY_COST, false, NEAR_COST},
-        {STARTED, BY_COST, true, NEAR_COST},        {STARTED, ANY_CLASS, false, SAME_PLACE},
-        {STARTED, AT_PLACES, false, PLACE_OVERLAP}, {STARTED, BY_COST, false, FAR_COST},
-        {STARTED, ALSO_PARTS, true, WEAK_COST},     {STARTED, BY_OVERLAP, false, tracker->overlap},
-        {CANDIDATES, BY_COST, false, WEAK_COST},    {CANDIDATES, BY_COST, true, WEAK_COST},
+        {CONFIRMED, BY_COST, false, NEAR_COST},
+        {STARTED, BY_COST, true, NEAR_COST},
+        {STARTED, ANY_CLASS, false, SAME_PLACE},
+        {STARTED, AT_PLACES, false, PLACE_OVERLAP},
+        {STARTED, BY_COST, false, FAR_COST},
+        {STARTED, ALSO_PARTS, true, WEAK_COST},
+        {STARTED, BY_OVERLAP, false, tracker->overlap},
+        {CANDIDATES, BY_COST, false, WEAK_COST},
+        {CANDIDATES, BY_COST, true, WEAK_COST},
     };
     for (size_t i = 0; i < sizeof passes / sizeof *passes; i++) {
         match(&m, passes[i], arena);

@@ -25,7 +25,6 @@
 /* An obstacle does not follow the object, so a cut that travels along is a change of shape. */
 #define FADING_TRAVEL 0.6 /* in sides */
 #define FADED 0.5         /* the share of the cut that remains */
-#define TURNING_DEPTH 3.0 /* the weight of the bottom's travel, for a cut at the side */
 #define WALL_SLOPE 0.3    /* in the image, up to which the top of an obstacle runs along a path */
 
 #define RECENT_MEMORY 0.25  /* seconds */
@@ -118,8 +117,7 @@ static double remaining_share(const edge_track *track, const double box[4], int 
     const double *first = extent->cuts[axis].first_box;
     double travel = move_in_depth(first, box) / extent->size[VERTICAL];
     if (axis == HORIZONTAL && !edge_place_is_parked_around(&track->place, box)) {
-        travel = TURNING_DEPTH * fabs(box[BOTTOM] - first[BOTTOM]) / extent->size[VERTICAL];
-        travel += fabs(common_move(first, box, HORIZONTAL)) / extent->size[HORIZONTAL];
+        travel = fabs(common_move(first, box, HORIZONTAL)) / extent->size[HORIZONTAL];
     }
     return fmax(1 - square(travel / FADING_TRAVEL), 0);
 }
@@ -202,10 +200,6 @@ static void complete_sides(const edge_track *track, const edge_tracker_frame *fr
     }
 
     double expected_left = track->filter.position[CENTRE_X] - width / 2;
-    const edge_place *place = &track->place;
-    if (edge_place_is_parked_around(&track->place, box)) {
-        expected_left = (place->box[LEFT] + place->box[RIGHT] - width) / 2;
-    }
     double left_share = (box[LEFT] - expected_left) / missing;
     if (is_at_border(frame, box, LEFT) != is_at_border(frame, box, RIGHT)) {
         left_share = is_at_border(frame, box, LEFT);
@@ -254,8 +248,5 @@ double edge_uncovered_below(const edge_track *track, const edge_tracker_frame *f
     double growth = height - fmax(box_side(extent->completed, VERTICAL), extent->size[VERTICAL]);
     double approach = fmax(extent->ground_velocity, 0) * track->unseen_seconds;
     double uncovered = fmin(growth, whole[BOTTOM] - extent->completed[BOTTOM] - approach);
-    bool has_approached = square(side_ratio(extent->completed, whole, HORIZONTAL)) >
-                              side_ratio(extent->completed, whole, VERTICAL) &&
-                          moves_in_depth(track);
-    return uncovered > SMALLEST_UNCOVERING * height && !has_approached ? uncovered : 0;
+    return uncovered > SMALLEST_UNCOVERING * height ? uncovered : 0;
 }

@@ -1,6 +1,5 @@
 #include "confirmation.h"
 
-#include "completion.h"
 #include "edges.h"
 #include "filter.h"
 #include "place.h"
@@ -22,6 +21,7 @@
 #define DOUBT 0.25
 #define LINGERING_DEPTH 0.2 /* heights by which its bottom may move */
 #define LINGERING_SWAY 1.0  /* widths */
+#define STEADY_WOBBLE 0.04  /* of its height, between two frames */
 
 /* A near visitor has this share of the frame's height, and moves by this share of their width. */
 #define NEAR_HEIGHT 0.3
@@ -69,10 +69,15 @@ static bool is_lingering(const edge_tracker *tracker, const edge_track *track)
     return !is_new && depth < LINGERING_DEPTH && sway < LINGERING_SWAY;
 }
 
+static bool is_steady(const edge_track *track)
+{
+    return edge_place_is_resting(&track->place) && track->extent.wobble[VERTICAL] < STEADY_WOBBLE;
+}
+
 static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
     bool lingers = is_lingering(tracker, track);
-    bool sways = lingers && track->hits >= KNOWN_HITS && !edge_place_is_resting(&track->place);
+    bool sways = lingers && !is_steady(track);
     if (score >= tracker->high) {
         return sways && score < tracker->start ? WEAK_WEIGHT : 1;
     }

@@ -120,13 +120,17 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
     memcpy(track->strong_box, box, sizeof track->strong_box);
 }
 
-/* The new track keeps the first box, in case the candidate has crossed a line. */
+/* The new track keeps the first box, in case the candidate has crossed a line, and what shows
+ * whether its box is steady. */
 static void replace_candidate(edge_tracker *tracker, const edge_tracker_frame *frame,
                               uint32_t detection, edge_track *candidate)
 {
     start_track(tracker, frame, detection);
     edge_track *track = &tracker->tracks[tracker->count - 1];
     memcpy(track->first_box, candidate->first_box, sizeof track->first_box);
+    memcpy(track->extent.wobble, candidate->extent.wobble, sizeof track->extent.wobble);
+    track->place = candidate->place;
+    edge_place_see(&track->place, frame_box(frame, detection), frame->now);
     track->weak_hits = candidate->hits;
     track->first_seen = candidate->first_seen;
     candidate->misses = INT32_MAX; /* the next step forgets it */
