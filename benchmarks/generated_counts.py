@@ -1,4 +1,4 @@
-"""Counts a tracker's wrong crossings, zone entries, events and classes in generated scenes.
+"""Counts wrong crossings, zone entries, events, classes and speeds in generated scenes.
 
 usage: python benchmarks/generated_counts.py [--tracker supervision] [--first-seed 0] [--seeds 12]
 
