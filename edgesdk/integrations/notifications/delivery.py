@@ -187,13 +187,21 @@ class NotificationWriter(RecordWriter):
         if self._progress and report.away is None:
             pause_s = min(map(self._due_s, self._progress.values())) - loop_time()
             pause_s = min(pause_s, _UNANSWERED_PAUSES_S[0])  # other services may return sooner
-            if self._probe is not None and not self._is_in_outage:
+            if self._probe and not (self._is_in_outage or self._is_too_early_for(self._probe)):
                 pause_s = 0.0  # only a probe that has seen the outage can see its end
             report.away = WriterUnavailable(self._failure, max(0.0, pause_s))
         return report
 
+    def _is_too_early_for(self, probe: ServiceProbe) -> bool:
+        """Returns whether *probe* could use up the second attempt before that is due."""
+        is_due = loop_time() >= self._last_silence_s + _UNANSWERED_PAUSES_S[0]
+        return probe.silence.kind == "timeout" and not (is_due or self._is_in_outage)
+
     def _check_service(self, probe: ServiceProbe) -> None:
         """Holds the repetitions back during an outage, and makes them due when it ends."""
+        if self._is_too_early_for(probe):
+            return
+
         finding = probe.check()
         if finding == "pending":
             # A device that acts on any request has acted on this one, so it is the second attempt.
@@ -227,7 +235,8 @@ class NotificationWriter(RecordWriter):
             return -math.inf
         if progress.unanswered >= _MAX_UNANSWERED:
             return math.inf
-        pauses_s = _OUTAGE_PAUSES_S if self._is_in_outage else _UNANSWERED_PAUSES_S
+        is_held = self._is_in_outage and self._probe is not None and not self._probe.is_ambiguous
+        pauses_s = _OUTAGE_PAUSES_S if is_held else _UNANSWERED_PAUSES_S
         return self._last_silence_s + pauses_s[progress.unanswered - 1]
 
     def _due(self, entries: Sequence[OutboxEntry]) -> list[OutboxEntry]:

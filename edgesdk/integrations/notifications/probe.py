@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+import time
 from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from typing import Literal
@@ -14,7 +15,9 @@ from edgesdk.sinks.silence import Silence
 Finding = Literal["up", "down", "pending", "mute"]
 
 _HOLD_S = 4.0  # a forwarder needs 3 s to find that a host of its LAN is gone
+_MIN_IDLE_TIMEOUT_S = 0.8  # small devices drop an idle connection after a second or more
 _ANSWER_S = 5.0
+_CONNECT_S = 4.0  # below _ANSWER_S, so that a request that was never sent is not "pending"
 _PROXY_TIMEOUT_S = 65.0  # nginx returns 504 after 60 s
 _GATEWAY_ERRORS = (502, 503, 504)
 _UNUSED_NAME = "edgesdk-probe"
@@ -25,10 +28,14 @@ class ServiceProbe:
 
     The simplest devices act on any request. So requests are repeated only to a server that has
     answered as a proxy, and never have the message's method, path, query or credentials.
+
+    Attributes:
+        is_ambiguous: Whether a working server could have caused the latest "down" too.
     """
 
     def __init__(self, url: str, silence: Silence) -> None:
         self.silence = silence
+        self.is_ambiguous = False
         self._url = url
         self._slow_request: Future[Finding] | None = None
 
@@ -38,6 +45,7 @@ class ServiceProbe:
         After a timeout, one request waits in the background for as long as a proxy may take. It is
         "pending" meanwhile, and "mute" if it ends without an answer.
         """
+        self.is_ambiguous = False
         if self.silence.kind == "closed":
             return self._hold_connection()
 
@@ -74,10 +82,13 @@ class ServiceProbe:
                 return "down"
 
             connection.settimeout(_HOLD_S)
+            opened_s = time.monotonic()
             try:
                 return "up" if connection.recv(1) else "down"
             except OSError as error:
                 return "up" if isinstance(error, TimeoutError) else "down"
+            finally:
+                self.is_ambiguous = time.monotonic() - opened_s >= _MIN_IDLE_TIMEOUT_S
 
     def _ask(self, timeout_s: float) -> Finding:
         import httpx
@@ -88,11 +99,13 @@ class ServiceProbe:
         origin = httpx.URL(self.silence.origin)
         folder = re.search(rf"{re.escape(origin.netloc.decode())}(/[\w.-]+)/\w", self._url)
         url = origin.join(f"{folder[1] if folder else ''}/{_UNUSED_NAME}")
-        timeouts = httpx.Timeout(timeout_s).as_dict()
+        timeouts = httpx.Timeout(timeout_s, connect=_CONNECT_S).as_dict()
         request = httpx.Request("OPTIONS", url, extensions={"timeout": timeouts})
         try:
             with ProxyChoosingTransport(verify=self.silence.verifies) as transport:
                 status = transport.handle_request(request).status_code
-        except httpx.HTTPError:
+        except httpx.HTTPError as error:
+            # A proxy may hang up on unknown methods or paths.
+            self.is_ambiguous = isinstance(error, httpx.RemoteProtocolError | httpx.ReadError)
             return "mute"
         return "down" if status in _GATEWAY_ERRORS else "up"

@@ -136,3 +136,29 @@ def test_a_timeout_is_a_slow_proxy_or_a_device_that_hangs(gateway, url, ending, 
     else:
         rule.writer.close()
         assert (len(gateway.taken), rule.waiting) == (3, [])
+
+
+@pytest.mark.parametrize("state", ["mute", 504])
+def test_a_server_that_hangs_up_on_probes_delays_no_attempt(gateway, state, monkeypatch):
+    monkeypatch.setattr(probe, "_MIN_IDLE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(MockGateway, "timeout", 0.2)
+    monkeypatch.setattr(MockGateway, "do_OPTIONS", lambda handler: None)
+    gateway.state = state
+    rule = Rule(URLS[0].format(gateway.address))
+    rule.notify("alarm")
+    retry_after(rule, 10)
+    advance_loop_time(900)
+    assert len(gateway.taken) == 2
+    assert_arrives_at_once(rule, gateway)
+
+
+def test_a_brief_hang_does_not_cost_the_second_attempt(gateway, monkeypatch):
+    gateway.state = "hang"
+    with monkeypatch.context() as impatient:
+        for module in (webhook, probe):
+            impatient.setattr(module, "_ANSWER_S", 0.5)
+        rule = Rule(URLS[0].format(gateway.address))
+        rule.notify("alarm")
+        rule.retry()
+    advance_loop_time(10)
+    assert_arrives_at_once(rule, gateway)
