@@ -195,3 +195,9 @@ def test_a_car_that_drives_along_the_lower_edge_has_a_speed():
     plane = edge.ground_plane(image=corners, metres=np.multiply(corners, (12.8, 7.2)).tolist())
     script = glide("car", (0, (50, 560, 400, 740)), (2, (850, 560, 1200, 740)))
     assert speeds(script, plane) == pytest.approx([4] * 7, rel=0.1)
+
+
+def test_a_person_who_leans_on_a_counter_stays_in_place():
+    leaning = 600, 240, 720, 450
+    script = glide("person", (0, STANDING), (2, STANDING), (2.6, leaning), (6, leaning))
+    assert play(zone_at(500, 520, 800, 600), script)[-1].fields["now"] == 1

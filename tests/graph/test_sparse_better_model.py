@@ -58,7 +58,7 @@ def test_a_standing_person_stays_between_its_frames(period, cheap_score):
     ("script", "ranks", "cheap_score", "frames"),
     [
         (standing(4) + [[]] * 20, one_in(5), 0, 5),
-        (standing(8), one_in(5, 20) + [0] * 20, 0, 12),
+        (standing(8), one_in(5, 20) + [0] * 20, 0, 6),
         (standing(4) + [[]] * 20, one_in(5), 0.8, 1),
     ],
     ids=["the person leaves", "the better model goes away", "both models detect them"],
@@ -67,6 +67,15 @@ def test_a_zone_empties_in_time(script, ranks, cheap_score, frames):
     occupants = [each["now"] for each in play(zone_at(*ZONE), script, ranks, cheap_score)]
     assert occupants[19] == 1
     assert not any(occupants[20 + frames :])
+
+
+def test_a_gates_rare_frames_do_not_prolong_the_wait_for_the_better_model():
+    tracker = ByteTrack(**OPTIONS)
+    for number, objects in enumerate(standing(4)):
+        tracker.step(detected(objects), frame(number / 5), 1)
+    for seconds, awaited in [(4, {1}), (14, set()), (24, set())]:
+        tracker.step(detected([]), frame(seconds))
+        assert tracker.context.unobserved_ids == awaited
 
 
 def test_an_object_that_stops_keeps_a_region_until_the_better_model_has_examined_it():

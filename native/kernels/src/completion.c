@@ -31,6 +31,7 @@
 #define WOBBLES 3.0         /* a cut exceeds this many times the usual change of its side */
 #define FREE_EDGE 0.3       /* the most that the opposite edge moves, as a share of a cut */
 #define RECEDING_WIDTH 0.35 /* the least loss of width, against that of the height */
+#define SITTING_FALL 0.55   /* of the top, against the rise of the bottom; leaning gives less */
 #define TURNED 1.3          /* the growth of one side that explains why the other has shrunk */
 #define WIDE 1.2            /* the aspect of a vehicle */
 
@@ -142,14 +143,15 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
 
     /* An obstacle leaves the top in place, unlike sitting back on a bed or dropping into a pool. */
     double fall = box[TOP] - (extent->ground - extent->size[VERTICAL]);
-    if (!is_wide(extent) && fall > FREE_EDGE * hidden) {
+    if (!is_wide(extent) && fall > SITTING_FALL * hidden) {
         return 0;
     }
 
     bool recedes =
         has_receded(share_of_size(extent, box, HORIZONTAL), share_of_size(extent, box, VERTICAL));
     if (edge_shrinks_suddenly(track, box)) {
-        return recedes && moves_in_depth(track) ? 0 : hidden;
+        bool moves_away = extent->ground_velocity < 0 && moves_in_depth(track);
+        return recedes && moves_away ? 0 : hidden;
     }
 
     /* A gradual loss is a cut only if the object's own motion cannot explain it. */

@@ -13,15 +13,16 @@
 #define CLEAR_SCORE 0.35  /* of the way from `start` to 1 */
 
 /* Whatever lingers in one place has some lucky scores. After `confirm` and these hits, its scores
- * below `high` are no evidence. If its box also sways, unlike that of someone who stands in dim
- * light, those from `high` to `start` are weak evidence. */
+ * below `high` are no evidence. Unless it may be someone who stands in dim light, it is suspect:
+ * those from `high` to `start` are then weak evidence. */
 #define SPARE_HITS 3
 #define SPARE_TIME (SECOND / 2) /* at least, for fast cameras */
-#define DOUBTFUL_SCORE 0.9      /* times `high`; a lower one counts against what sways, by DOUBT */
+#define DOUBTFUL_SCORE 0.9      /* times `high`; a lower one counts against a suspect, by DOUBT */
 #define DOUBT 0.25
 #define LINGERING_DEPTH 0.2 /* heights by which its bottom may move */
 #define LINGERING_SWAY 1.0  /* widths */
-#define STEADY_WOBBLE 0.04  /* of its height, between two frames */
+#define ARRIVAL_TIME (11 * SECOND)
+#define STEADY_WOBBLE 0.04 /* of its height, between two frames */
 
 /* A near visitor has this share of the frame's height, and moves by this share of their width. */
 #define NEAR_HEIGHT 0.3
@@ -69,23 +70,26 @@ static bool is_lingering(const edge_tracker *tracker, const edge_track *track)
     return !is_new && depth < LINGERING_DEPTH && sway < LINGERING_SWAY;
 }
 
-static bool is_steady(const edge_track *track)
+/* A post is as steady as someone who stands, but has had far more time for lucky scores. */
+static bool may_be_standing_visitor(const edge_track *track)
 {
-    return edge_place_is_resting(&track->place) && track->extent.wobble[VERTICAL] < STEADY_WOBBLE;
+    bool is_recent = time_minus(track->matched, track->first_seen) < ARRIVAL_TIME;
+    return is_recent && edge_place_is_resting(&track->place) &&
+           track->extent.wobble[VERTICAL] < STEADY_WOBBLE;
 }
 
 static double evidence_of(const edge_tracker *tracker, const edge_track *track, double score)
 {
     bool lingers = is_lingering(tracker, track);
-    bool sways = lingers && !is_steady(track);
+    bool is_suspect = lingers && !may_be_standing_visitor(track);
     if (score >= tracker->high) {
-        return sways && score < tracker->start ? WEAK_WEIGHT : 1;
+        return is_suspect && score < tracker->start ? WEAK_WEIGHT : 1;
     }
     double weight = WEAK_WEIGHT * (score / tracker->high - NEUTRAL_SCORE) / (1 - NEUTRAL_SCORE);
     if (!lingers) {
         return weight;
     }
-    bool is_doubtful = sways && score < DOUBTFUL_SCORE * tracker->high;
+    bool is_doubtful = is_suspect && score < DOUBTFUL_SCORE * tracker->high;
     return fmin(weight, is_doubtful ? -DOUBT : 0);
 }
 

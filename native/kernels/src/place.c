@@ -102,6 +102,7 @@ void edge_tracker_reconnect(edge_tracker *tracker, int64_t now)
         }
         track.lost = true;
         track.matched = now;
+        track.observed = now;
         track.extent.ground_velocity = 0;
         track.place.since = time_minus(now, LONGEST);
         track.place.until = now;

@@ -1,6 +1,7 @@
 /* The life of tracks: they are predicted, updated or started, confirmed, and forgotten. */
 #include "association.h"
 #include "confirmation.h"
+#include "edges.h"
 #include "extent.h"
 #include "filter.h"
 #include "place.h"
@@ -15,6 +16,11 @@
 #define LONGEST_STEP 1.5    /* seconds; after a longer gap, the velocity is unreliable */
 #define SAME_OBJECT 0.5     /* IoU */
 #define WEAK_STAY 10e9      /* see is_stuck_on_clutter */
+
+/* A track waits this long for the next frame of a better model. The limits are times `lost`. */
+#define WAITING_FRAMES 4.5
+#define SHORTEST_WAIT 0.95 /* it ends before a gate closes, whose hold usually equals `lost` */
+#define LONGEST_WAIT 3.0
 
 /* Discounts the time in which no frame was analysed, because it is no evidence of absence. */
 static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *frame)
@@ -114,6 +120,7 @@ static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, 
         .first_seen = frame->now,
         .clear_since = frame->now,
         .needed_rank = frame->model_rank,
+        .observed = frame->now,
     };
     edge_extent_start(track, box);
     memcpy(track->first_box, box, sizeof track->first_box);
@@ -159,6 +166,7 @@ static void continue_track(edge_track *track, const edge_tracker_frame *frame,
     edge_filter_update(&track->filter, box);
     edge_place_see(&track->place, box, frame->now);
     track->matched = frame->now;
+    track->observed = frame->now;
     track->hits++;
     track->lost = false;
     track->misses = 0;
@@ -171,11 +179,18 @@ static void continue_track(edge_track *track, const edge_tracker_frame *frame,
 
 /* A model that does not detect an object gives no evidence that it has gone. That holds only for a
  * while, because the better model may itself have gone. */
-static void mark_lost(edge_track *track, const edge_tracker_frame *frame)
+static void mark_lost(const edge_tracker *tracker, const edge_tracker_frame *frame,
+                      edge_track *track)
 {
-    double unseen = (double)time_minus(frame->now, track->matched);
+    bool is_cheaper = frame->model_rank < track->needed_rank;
+    if (!is_cheaper) {
+        track->observed = frame->now;
+    }
+    double allowed = clamp(WAITING_FRAMES * frame->elapsed, SHORTEST_WAIT * tracker->lost,
+                           LONGEST_WAIT * tracker->lost);
+
     track->lost = true;
-    if (frame->model_rank < track->needed_rank && unseen <= edge_retention(track, frame)) {
+    if (is_cheaper && (double)time_minus(frame->now, track->observed) <= allowed) {
         track->unobserved += track->unobserved < INT16_MAX;
     } else {
         track->unobserved = 0;
@@ -187,7 +202,7 @@ static void mark_lost(edge_track *track, const edge_tracker_frame *frame)
 static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32_t *track_of)
 {
     for (uint32_t i = 0; i < tracker->count; i++) {
-        mark_lost(&tracker->tracks[i], frame);
+        mark_lost(tracker, frame, &tracker->tracks[i]);
     }
     for (uint32_t i = 0; i < frame->count; i++) {
         const double *box = frame_box(frame, i);

@@ -79,6 +79,7 @@ typedef struct edge_track {
     edge_extent extent;
     int32_t needed_rank; /* of the cheapest model that detects it; see `model_rank` */
     int32_t unobserved;  /* consecutive frames in which only a cheaper model has missed it */
+    int64_t observed;    /* the time of the last frame that matched it or had the needed model */
 } edge_track;
 
 typedef struct edge_tracker {
