@@ -25,10 +25,10 @@ from edgesdk.node.diagnostics.stream_search import LoginRejected
 from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.node.host.own_cameras import own_cameras
 from edgesdk.support.files import write_atomically
+from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 from edgesdk.support.records import print_line
 
 _WEB_PORTS = range(8080, 8100)
-DEFAULT_REQUIREMENT = "detect, has class person"  # that of watch, as init configures it
 
 
 class FirstConfigDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,6 +10,7 @@ from msgspec import Meta
 
 import edgesdk as edge
 from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE, with_weak_detections
+from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 
 _WEAK_SCORE = 0.1
 
@@ -67,6 +68,9 @@ def watch(
         raise ValueError(f"{name!r} is both a zone and a line; rename one")
     names = [classes] if isinstance(classes, str) else classes
     requirements = ", ".join(["detect", *(f"has class {name}" for name in names)])
+    if model and not isinstance(model, str) and model[-1] == DEFAULT_REQUIREMENT:
+        model = [*model[:-1], requirements]  # init writes it, and the classes may change later
+
     # The hold lets the tracker confirm an object that stops, and see that one has gone. The
     # periodic frame corrects the counts after a change that was too slow for the gate.
     frames = camera.sample(fps=fps).gate(

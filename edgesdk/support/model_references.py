@@ -11,6 +11,7 @@ PYTORCH_SUFFIXES = (".pt", ".pth")
 PINNED = "pinned:"
 """Begins the reference to a deployment's model: its pin and its backbones', joined by ``+``."""
 
+DEFAULT_REQUIREMENT = "detect, has class person"  # that of watch, as init configures it
 MODEL_LIST_HINT = (
     'name one model, or give an application a list with each name in quotes: model = ["a", "b"]'
 )

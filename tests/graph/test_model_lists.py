@@ -13,6 +13,7 @@ from edgesdk.graph.model_lists import check_substitute, in_score_scale_of
 from edgesdk.graph.regions import RegionPlanner
 from edgesdk.graph.regions.layout import contains
 from edgesdk.models.card_schema import Thresholds
+from edgesdk.programs import watch
 
 
 def mock_card(name, **changes):
@@ -33,6 +34,12 @@ def test_only_a_list_of_several_models_has_another_id():
     models = "nano", ["nano"], ["large", "nano"], ("large", "nano"), ["huge", "nano"]
     single, alone, pair, as_tuple, other = (compiled(model)[1].id for model in models)
     assert single == alone != pair == as_tuple != other
+
+
+def test_the_list_that_init_writes_follows_the_classes_of_watch():
+    app = watch.with_params(classes=["car"], model=["best", "detect, has class person"])
+    plan = edge.compile_applications([(app, "yard")], mock_card)
+    assert [each.model.name for each in plan.operators if each.model] == ["detect, has class car"]
 
 
 def test_rungs_keep_their_numbers_while_a_card_is_missing():
