@@ -36,6 +36,7 @@ class ServiceProbe:
     def __init__(self, url: str, silence: Silence) -> None:
         self.silence = silence
         self.is_ambiguous = False
+        self._has_seen_504 = False
         self._url = url
         self._slow_request: Future[Finding] | None = None
 
@@ -108,4 +109,8 @@ class ServiceProbe:
             # A proxy may hang up on unknown methods or paths.
             self.is_ambiguous = isinstance(error, httpx.RemoteProtocolError | httpx.ReadError)
             return "mute"
+
+        # The message's own status was 504, so the proxy may have sent the probe to another service.
+        self._has_seen_504 |= status == httpx.codes.GATEWAY_TIMEOUT
+        self.is_ambiguous = not self._has_seen_504
         return "down" if status in _GATEWAY_ERRORS else "up"

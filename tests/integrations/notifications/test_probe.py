@@ -138,11 +138,11 @@ def test_a_timeout_is_a_slow_proxy_or_a_device_that_hangs(gateway, url, ending, 
         assert (len(gateway.taken), rule.waiting) == (3, [])
 
 
-@pytest.mark.parametrize("state", ["mute", 504])
-def test_a_server_that_hangs_up_on_probes_delays_no_attempt(gateway, state, monkeypatch):
+@pytest.mark.parametrize(("state", "status"), [("mute", None), (504, None), (504, 502)])
+def test_a_server_that_refuses_probes_delays_no_attempt(gateway, state, status, monkeypatch):
     monkeypatch.setattr(probe, "_MIN_IDLE_TIMEOUT_S", 0.0)
     monkeypatch.setattr(MockGateway, "timeout", 0.2)
-    monkeypatch.setattr(MockGateway, "do_OPTIONS", lambda handler: None)
+    monkeypatch.setattr(MockGateway, "do_OPTIONS", lambda it: status and it.send_error(status))
     gateway.state = state
     rule = Rule(URLS[0].format(gateway.address))
     rule.notify("alarm")
