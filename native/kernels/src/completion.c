@@ -25,6 +25,7 @@
 /* An obstacle does not follow the object, so a cut that travels along is a change of shape. */
 #define FADING_TRAVEL 0.6 /* in sides */
 #define FADED 0.5         /* the share of the cut that remains */
+#define TURNING_DEPTH 3.0 /* the weight of the bottom's travel, for a cut at the side */
 #define WALL_SLOPE 0.3    /* in the image, up to which the top of an obstacle runs along a path */
 
 #define RECENT_MEMORY 0.25  /* seconds */
@@ -118,7 +119,8 @@ static double remaining_share(const edge_track *track, const double box[4], int 
     const double *first = extent->cuts[axis].first_box;
     double travel = move_in_depth(first, box) / extent->size[VERTICAL];
     if (axis == HORIZONTAL && !edge_place_is_parked_around(&track->place, box)) {
-        travel = fabs(common_move(first, box, HORIZONTAL)) / extent->size[HORIZONTAL];
+        travel = TURNING_DEPTH * fabs(box[BOTTOM] - first[BOTTOM]) / extent->size[VERTICAL];
+        travel += fabs(common_move(first, box, HORIZONTAL)) / extent->size[HORIZONTAL];
     }
     return fmax(1 - square(travel / FADING_TRAVEL), 0);
 }
@@ -250,5 +252,8 @@ double edge_uncovered_below(const edge_track *track, const edge_tracker_frame *f
     double growth = height - fmax(box_side(extent->completed, VERTICAL), extent->size[VERTICAL]);
     double approach = fmax(extent->ground_velocity, 0) * track->unseen_seconds;
     double uncovered = fmin(growth, whole[BOTTOM] - extent->completed[BOTTOM] - approach);
-    return uncovered > SMALLEST_UNCOVERING * height ? uncovered : 0;
+    bool has_approached = square(side_ratio(extent->completed, whole, HORIZONTAL)) >
+                              side_ratio(extent->completed, whole, VERTICAL) &&
+                          moves_in_depth(track);
+    return uncovered > SMALLEST_UNCOVERING * height && !has_approached ? uncovered : 0;
 }
