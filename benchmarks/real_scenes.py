@@ -11,7 +11,7 @@ extra. Each track is an event. Events are only compared with the number of true 
 object and a duplicate in one scene cancel out. With several phases, the figures are their means.
 
 With --better, it compares the defaults with a list of that model and YOLOX-Nano instead. The better
-model gets all frames, and then every second and every fifth one.
+model gets all frames, and then every fifth one.
 
 If the packages supervision and trackers are installed, ByteTrack counts the clips too.
 """
@@ -165,7 +165,7 @@ def measure_settings(
 
         from better_detector import capacity_for_one_frame_in
 
-        for setting, period in (("better", 1), ("half better", 2), ("1/5 better", 5)):
+        for setting, period in (("better", 1), ("1/5 better", 5)):
             with capacity_for_one_frame_in(period):
                 sums[setting] += measure(scene, clip, model, delay_s, better)
     return sums

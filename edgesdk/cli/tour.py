@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from edgesdk.cli.display import progress_display
-from edgesdk.cli.init import DEFAULT_REQUIREMENT, free_web_address
+from edgesdk.cli.init import free_web_address
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.options import WebAddress, duration_option
 from edgesdk.errors import Cancelled, EdgeError, UsageError
@@ -23,6 +23,7 @@ from edgesdk.node.host.settings import run_settings
 from edgesdk.node.tour.site import FIRST, SECOND, TourSite
 from edgesdk.node.tour.video_camera import video_camera
 from edgesdk.runtime.models.manager import download_progress
+from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 
 _POLL_S = 0.2
 _REPORT_INTERVAL_S = 5.0
