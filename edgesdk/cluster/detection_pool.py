@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
 
 _REFRESH_NS = 2_000_000_000
-_NO_POOL_NS = 30_000_000_000  # the refresh interval while no peer has a pool
+# A serving node of any release announces itself by asking its peers for their capacity each second.
+_SERVING_NS = 30_000_000_000
 # Models that one node may ask its peers to have for its clients.
 _MAX_REQUESTED = 8
 _Digest = Annotated[str, Meta(pattern="^(sha256:)?[0-9a-f]{64}$")]
@@ -58,7 +59,7 @@ class DetectionPool:
         self._copies = UploadCopies(node.registry, lambda digest: node.model_manager.unload(digest))
         self._lock = threading.Lock()
         self._view: PoolView | None = None
-        self._serving_peer = -1  # the number of the peer that the view came from
+        self._serving_peers: dict[int, int] = {}  # when each last asked, by number
         self._next_refresh_ns = 0
 
     def boxes(self, models: Sequence[str]) -> list[BoxView]:
@@ -86,6 +87,7 @@ class DetectionPool:
             raise WireError(f"malformed list of models: {error}") from None
         holder = self._peers.get(caller.number)
         if holder is not None:
+            self._serving_peers[holder.number] = time.monotonic_ns()
             self._supply(requested, holder)
             if len(requested) < _MAX_REQUESTED:  # otherwise the list may be incomplete
                 self._copies.record_request(requested)
@@ -96,6 +98,9 @@ class DetectionPool:
 
         Never blocks: it refreshes in the background, and a later call returns the result.
         """
+        if not self._serving_peers:
+            return None
+
         now = time.monotonic_ns()
         with self._lock:
             is_due = now >= self._next_refresh_ns
@@ -110,18 +115,17 @@ class DetectionPool:
         return self._node.host.served_pool()
 
     def _refresh_view(self) -> None:
-        peers = list(self._peers.values())
-        peers.sort(key=lambda peer: peer.number != self._serving_peer)
-        for peer in peers:
+        for number, asked_ns in list(self._serving_peers.items()):
+            peer = self._peers.get(number)
+            if peer is None or time.monotonic_ns() - asked_ns > _SERVING_NS:
+                self._serving_peers.pop(number, None)
+                continue
             with suppress(EdgeError):
                 view = _POOL.ask(self._send, peer, None)
                 if view is not None:
                     self._view = view
-                    self._serving_peer = peer.number
                     return
         self._view = None
-        if peers:  # a cluster that detects for its own cameras only is not asked all the time
-            self._next_refresh_ns = time.monotonic_ns() + _NO_POOL_NS
 
 
 class UploadCopies:

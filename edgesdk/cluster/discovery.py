@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import re
 import select
 import socket
@@ -45,6 +46,7 @@ _LOOKUP_ATTEMPTS = 3
 _LOOKUP_TIMEOUT_MS = 3000
 _POLL_SECONDS = 1.0
 _REMIND_POLLS = 15  # after this many polls, the query is repeated and known nodes are reported
+_QUERYING_NODES = 4  # in each such round; everyone parses each query, and hears the responses
 _DNS_QUERY = 0  # RFC 1035: the flags of a query, and the numbers of PTR and IN
 _DNS_POINTER = 12
 _DNS_INTERNET = 1
@@ -144,7 +146,8 @@ class Discovery:
         self._bindings = self._follow_addresses(self._bindings)
         if loop_time() >= self._remind_at_s:
             self._remind_at_s = loop_time() + _REMIND_POLLS * self._poll_seconds
-            if self._session is not None:
+            has_turn = random.random() * len(self._nodes) < _QUERYING_NODES  # noqa: S311
+            if self._session is not None and has_turn:
                 self._session.query()
             for node in self.members():
                 self._notify(node)

@@ -59,6 +59,7 @@ from edgesdk.cluster.offload.local_route import LocalRoute
 from edgesdk.cluster.offload.node_scheduler import NodeScheduler, NodeSpareCapacity
 from edgesdk.cluster.offload.server import OffloadServer
 from edgesdk.cluster.peer_requests import PeerRequests
+from edgesdk.cluster.peer_search import PeerSearch
 from edgesdk.cluster.status import (
     GroupCounts,
     LinkStatus,
@@ -100,8 +101,6 @@ _TICK_NS = 20_000_000
 # Above this utilisation, offloading is likely soon. Connections are opened in advance because a
 # handshake takes longer than a reservation waits for its data.
 _BUSY_UTILISATION = 0.5
-# Connections to this many peers are opened even when idle, for the first group of a load spike.
-_IDLE_CONNECTIONS = 4
 # The transport's counters of messages that it refused.
 _REFUSAL_COUNTERS = ("malformed", "limited")
 
@@ -170,7 +169,7 @@ class Member:
         )
         self._connect_for_bulk = partial(BulkClient, credentials, must_yield=traffic.needs_link)
         self.peer_requests = PeerRequests(
-            self.peers, self._request, self._known_nodes, self._connect_for_bulk
+            self.peers, self.request, self._known_nodes, self._connect_for_bulk
         )
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
@@ -246,7 +245,7 @@ class Member:
         self.model_placer: ModelPlacer = ModelPlacer(node, self.scheduler, self._refresh_models)
         self.model_sync = ModelSync(
             node.registry,
-            self._request,
+            self.request,
             self._connect_for_bulk,
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
@@ -255,16 +254,16 @@ class Member:
             own_cards=node.model_cards,
             arrived=self.model_placer.rescan,
         )
-        self._loaded_models = LoadedModels(node, self.model_sync, self._request, self.peers)
+        self._loaded_models = LoadedModels(node, self.model_sync, self.request, self.peers)
         self._remote_models = RemoteModels(node, is_held=self._is_held, demand=self._demand)
         self._optional_models = OptionalModelExchange(
-            node, self.model_sync, self._request, self.peers, self._seek_holder
+            node, self.model_sync, self.request, self.peers, self._seek_holder
         )
 
         self.detection_pool = DetectionPool(
             node,
             peers=self._peers,
-            send=self._request,
+            send=self.request,
             supply=lambda models, peer: self.model_sync.supply(
                 models, peer, self.model_placer.hold
             ),
@@ -293,7 +292,7 @@ class Member:
             lambda: node.pipeline_manager.identities,
             lambda function, seconds: node.dispatcher.call(function, seconds),
             peers=self.peers,
-            ask=self._request,
+            ask=self.request,
         )
         self.offload_server = OffloadServer(
             self.scheduler, node.name, claimed=self._claim, peer_name=self._name
@@ -315,6 +314,7 @@ class Member:
             handlers=self._handlers(),
         )
         self.scheduler.received_bytes = self.transport.held_bytes
+        self._peer_search = PeerSearch(self.transport, self._roster)
 
         self.offload_client = OffloadClient(
             self.scheduler,
@@ -346,6 +346,7 @@ class Member:
                 self.transport.reach(*parse_address(seed), forever=True)
             if self.discovery is not None:
                 self.discovery.start()
+            self._peer_search.start()
         except BaseException:
             self.certificates.close()
             self.transport.close()
@@ -588,10 +589,12 @@ class Member:
         names = self._names
         return {names[number]: count for number, count in counts.items() if number in names}
 
-    def _request(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
-        return self.transport.request(peer, verb, body, timeout=seconds)
+    def request(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
+        """Returns the answer of *peer*. Raises PeerError. Thread-safe after :meth:`join`."""
+        return self.transport.ask(peer, verb, body, seconds)
 
     def _close(self) -> None:
+        self._peer_search.stop()
         self.certificates.close()
         self.identity_exchange.close()
         self.model_placer.close()
@@ -715,6 +718,9 @@ class Member:
         self._peers[peer.number] = peer
         if self._roster is not None:
             self._roster.note(peer)
+        if previous is None:
+            log.info("%s joined", peer.node_id)
+            self._peer_search.wake()
         self._on_joined(peer)
         if previous is not None and previous.incarnation != peer.incarnation:
             self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
@@ -737,10 +743,9 @@ class Member:
         """Opens call connections to the peers in *numbers* that may be needed soon."""
         is_busy = self.scheduler.utilisation() > _BUSY_UTILISATION
         for number in numbers:
-            peer = self._peers.get(number)
-            if peer is not None and (
-                is_busy or len(self.transport.connected()) < _IDLE_CONNECTIONS
-            ):
+            if not self.transport.may_prepare(is_busy=is_busy):
+                return
+            if (peer := self._peers.get(number)) is not None:
                 self.transport.prepare(peer)
 
     def _peer_left(self, peer: Peer, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""A persistent list of all nodes seen so far, used to report those that are offline."""
+"""A persistent list of all nodes seen so far, to dial them and to report those that are offline."""
 
 from __future__ import annotations
 
@@ -69,8 +69,15 @@ class Roster:
 
     def address_of(self, name: str) -> tuple[str, int] | None:
         """Returns the last address of the node *name*, unless it is unknown or was removed."""
-        numbers = [number for number, node in self.members() if node == name]
-        return self._members[numbers[-1]].address if numbers else None
+        return self.addresses().get(name)
+
+    def addresses(self) -> dict[str, tuple[str, int]]:
+        """Returns the last address of each of :meth:`members`, the longest known first."""
+        addresses = {}
+        for number, name in self.members():
+            if (address := self._members[number].address) is not None:
+                addresses[name] = address
+        return addresses
 
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed, and no other has joined under its name."""

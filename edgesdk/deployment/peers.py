@@ -19,7 +19,6 @@ from edgesdk.cluster.models.pinned import PinnedModels
 from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
-from edgesdk.cluster.transport.endpoint import request
 from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.deployment.documents import CameraQuestion
@@ -30,7 +29,7 @@ from edgesdk.history.sql.query import CameraRow
 from edgesdk.models.card import ModelCard
 from edgesdk.models.registry import ModelRegistry
 from edgesdk.runtime.programs import CHUNK_BYTES, ProgramStore
-from edgesdk.support.node_requests import Body, NodeRequest, Reply
+from edgesdk.support.node_requests import Body, NodeRequest, Reply, Send
 from edgesdk.support.verbs import Verb
 
 log = logging.getLogger(__name__)
@@ -74,14 +73,18 @@ _CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[Cam
 class PeerExchange:
     """Serves and fetches deployments for the node with *credentials*. Thread-safe.
 
-    *peers* returns the nodes that it is connected to. *has_runtime* is as for
-    :class:`PinnedModels`. *stopping* cancels a transfer.
+    *peers* returns the nodes that it is connected to, and *send* reaches them. *has_runtime* is as
+    for :class:`PinnedModels`. *stopping* cancels a transfer.
+
+    Attributes:
+        peers_ahead: The nodes whose requests have shown later records. Its user removes them.
     """
 
     def __init__(
         self,
         credentials: Credentials,
         peers: Callable[[], Sequence[Addressee]],
+        send: Send[Addressee],
         store: DeploymentStore,
         programs: ProgramStore,
         registry: ModelRegistry,
@@ -90,6 +93,8 @@ class PeerExchange:
     ) -> None:
         self._credentials = credentials
         self.peers = peers
+        self.peers_ahead: set[str] = set()
+        self._send = send
         self._store = store
         self._programs = programs
         self._last_rejection = ""  # it is not logged twice in a row
@@ -99,7 +104,7 @@ class PeerExchange:
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            _RECORDS.verb: Verb(self._newer_records, for_nodes=True),
+            _RECORDS.verb: Verb(self._newer_records, for_nodes=True, with_caller=True),
             _PROGRAM.verb: Verb(self._chunk, for_nodes=True),
         }
 
@@ -184,8 +189,14 @@ class PeerExchange:
             raise ProgramError("its copy does not match the SHA-256 in the record")
         return bytes(data)
 
-    def _newer_records(self, body: Any) -> _RecordsReply:
+    def _newer_records(self, call: tuple[str, Any]) -> _RecordsReply:
+        caller, body = call
         request = converted(body, _RecordsRequest)
+        for name, order in request.orders.items():
+            own = self._store.entries.get(name)
+            if own is None or order > own.signed.order():
+                self.peers_ahead.add(caller)
+
         revocations = self._credentials.revocations
         records = [
             entry.signed
@@ -199,11 +210,6 @@ class PeerExchange:
     def _chunk(self, body: Any) -> bytes:
         request = converted(body, _Chunk)
         return self._programs.read(request.sha256, request.offset, request.length)
-
-    def _send(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
-        return request(
-            self._credentials, peer.address, verb, body, timeout=seconds, expected=peer.node_id
-        )
 
     def _ask_all(
         self, peers: Sequence[Addressee], node_request: NodeRequest[Body, Reply], body: Body

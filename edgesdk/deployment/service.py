@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import random
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
@@ -28,6 +27,7 @@ from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
 from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.support.background import BackgroundLoop, loop_time
+from edgesdk.support.node_requests import Send, gossip_partners
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -38,9 +38,8 @@ log = logging.getLogger(__name__)
 _PULL_INTERVAL_S = 15.0  # of asking peers for their records
 _RESELECT_INTERVAL_S = 30.0  # of evaluating the releases' camera queries
 _PRUNE_INTERVAL_S = 3600.0  # of deleting unused models
-# Peers to ask in each round, and at most how many of those that have just connected.
-_FANOUT = 2
-_MAX_NEW_PEERS = 8
+# A node with more peers than this has heard enough, and asks no newcomer.
+_FEW_PEERS = 3
 # Peers connect in bursts; a pause lets one round cover them.
 _GATHER_S = 0.5
 _TRIAL_WAIT_S = 3.0  # per request
@@ -50,7 +49,7 @@ _START_TIMEOUT_S = 60.0
 class DeploymentService(NodeService):
     """Runs the deployments of the node with *credentials* on *agent*. Thread-safe.
 
-    *peers* returns the nodes that it is connected to.
+    *peers* returns the nodes that it is connected to, and *send* reaches them.
     """
 
     def __init__(
@@ -58,6 +57,7 @@ class DeploymentService(NodeService):
         agent: Agent,
         credentials: Credentials,
         peers: Callable[[], Sequence[Addressee]],
+        send: Send[Addressee],
         probe: VideoProbe,
     ) -> None:
         self._agent = agent
@@ -75,7 +75,14 @@ class DeploymentService(NodeService):
 
         has_runtime = agent.node.model_manager.has_runtime
         self._exchange = PeerExchange(
-            credentials, peers, self._store, self._programs, registry, has_runtime, self._stopping
+            credentials,
+            peers,
+            send,
+            self._store,
+            self._programs,
+            registry,
+            has_runtime,
+            self._stopping,
         )
         self._cameras = NodeCameras(credentials.node_id, agent, probe, self._exchange)
         self._installer = ReleaseInstaller(
@@ -89,7 +96,7 @@ class DeploymentService(NodeService):
         )
 
         self._lock = threading.Lock()
-        self._new_peers: dict[str, Addressee] = {}
+        self._new_peers: set[str] = set()
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
         self._reselect_at = -math.inf
         self._prune_at = -math.inf
@@ -118,11 +125,11 @@ class DeploymentService(NodeService):
         self._loop.start()
 
     def peer_joined(self, peer: Addressee) -> None:
-        """Schedules asking *peer* for its records. Never blocks."""
-        with self._lock:
-            if len(self._new_peers) < _MAX_NEW_PEERS:
-                self._new_peers[peer.node_id] = peer
-        self._loop.wake()
+        """Schedules asking *peer* for its records, if it is one of the first. Never blocks."""
+        if len(self._exchange.peers()) <= _FEW_PEERS:
+            with self._lock:
+                self._new_peers.add(peer.node_id)
+            self._loop.wake()
 
     def reload(self) -> None:
         """Schedules evaluating the queries again, because the cameras may have changed."""
@@ -147,14 +154,16 @@ class DeploymentService(NodeService):
             self._prune_models()
 
     def _pull_records(self) -> None:
-        """Asks a few random peers, and those that have just connected, for later records."""
+        """Asks its gossip partners for later records, and the peers that may have some."""
         with self._lock:
-            new_peers, self._new_peers = self._new_peers, {}
-        peers = self._exchange.peers()
-        sample = random.sample(peers, min(_FANOUT, len(peers)))
+            names, self._new_peers = self._new_peers, set()
+        while self._exchange.peers_ahead:
+            names.add(self._exchange.peers_ahead.pop())
+
+        peers = {peer.node_id: peer for peer in self._exchange.peers()}
+        names.update(gossip_partners(peers))
         if not self._store.problem:
-            peers_by_id = {peer.node_id: peer for peer in sample} | new_peers
-            self._exchange.pull(list(peers_by_id.values()))
+            self._exchange.pull([peers[name] for name in names & peers.keys()])
 
     def _reconcile_applications(self) -> None:
         should_reselect = loop_time() >= self._reselect_at

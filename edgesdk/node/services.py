@@ -126,7 +126,9 @@ class NodeServices(NodeHost):
             services += [
                 peer_cameras,
                 ClientServer(node, member),
-                DeploymentService(agent, member.credentials, member.peers, self.source.probe),
+                DeploymentService(
+                    agent, member.credentials, member.peers, member.request, self.source.probe
+                ),
             ]
         if member is not None and node.config.history is not None:
             services += self._create_count_services(member)

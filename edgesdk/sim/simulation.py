@@ -77,7 +77,8 @@ _ACK_DELAY_NS = 40_000_000
 """TCP's delayed acknowledgement timeout."""
 RESULT_BYTES = 600
 """The size of a group's results."""
-# The transport's ping intervals: for a silent peer, and for one without messages for IDLE_NS.
+# The ping intervals for a silent peer, and for one without messages for _IDLE_NS. The transport's
+# depend on the number of peers; see its timeout_factor.
 _PING_NS = 5 * SECOND
 _IDLE_PING_NS = 60 * SECOND
 _IDLE_NS = 30 * SECOND

@@ -5,6 +5,9 @@ It knows no transport, so that any package can declare a request. ``verbs.py`` i
 
 from __future__ import annotations
 
+import hashlib
+import os
+import random
 import threading
 import time
 from collections import deque
@@ -32,6 +35,10 @@ LONG_REQUEST_S = 70.0
 
 _MAX_THREADS = 32
 _MAX_ATTEMPTS = 3
+
+_PARTNER_COUNT = 2
+_PARTNER_PERIOD_S = 1800.0
+_PARTNER_PHASE = random.SystemRandom().random()  # nodes must not change their partners together
 
 
 class NodeTooOld(PeerError):
@@ -100,6 +107,17 @@ class NodeRequest(Generic[Body, Reply]):
     ) -> Replies[Target, Reply]:
         """Asks all *nodes* concurrently."""
         return fan_out(lambda node: self.ask(send, node, body), nodes)
+
+
+def gossip_partners(names: Iterable[str]) -> list[str]:
+    """Returns two of *names* at random, for requests that need not go to every peer.
+
+    All callers get the same ones for half an hour, so that they share two connections.
+    """
+    period = int(time.monotonic() / _PARTNER_PERIOD_S + _PARTNER_PHASE)
+    salt = f"{os.getpid()} {_PARTNER_PHASE} {period} "
+    ranked = sorted(names, key=lambda name: hashlib.sha256((salt + name).encode()).digest())
+    return ranked[:_PARTNER_COUNT]
 
 
 def fan_out(call: Callable[[Target], Reply], nodes: Iterable[Target]) -> Replies[Target, Reply]:

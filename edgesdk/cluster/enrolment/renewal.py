@@ -35,12 +35,13 @@ from edgesdk.cluster.pki.credentials import (
     write_whole,
 )
 from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
-from edgesdk.cluster.transport.connection import HANDSHAKE_SECONDS, RENEWAL, Address, explained
+from edgesdk.cluster.transport.connection import RENEWAL, Address, explained
 from edgesdk.cluster.transport.tls import anonymous_client_context, read_message, write_message
 from edgesdk.errors import BundleError, Cause, EdgeError, PeerError
 
 log = logging.getLogger(__name__)
 
+_CONNECT_SECONDS = 3.0
 _DER = serialization.Encoding.DER
 _ECDSA = ec.ECDSA(hashes.SHA256())
 _MAX_MESSAGE = 0xFFFF
@@ -141,7 +142,7 @@ def request_renewal(credentials: Credentials, address: Address) -> datetime:
     Returns the time of that clock. Raises PeerError if the node there is unreachable, has no CA or
     refuses, and BundleError if a file cannot be written; both leave the bundle as it was.
     """
-    with explained(address), socket.create_connection(address, HANDSHAKE_SECONDS) as tcp_socket:
+    with explained(address), socket.create_connection(address, _CONNECT_SECONDS) as tcp_socket:
         tcp_socket.sendall(RENEWAL)
         with anonymous_client_context().wrap_socket(tcp_socket) as connection:
             try:

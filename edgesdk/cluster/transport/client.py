@@ -18,7 +18,12 @@ from typing import Protocol
 
 from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.transport.call import CallFailure, GroupCall, Reason, Reply
-from edgesdk.cluster.transport.connection import RECORD_BYTES, Address, SecureConnection
+from edgesdk.cluster.transport.connection import (
+    IDLE_SECONDS,
+    RECORD_BYTES,
+    Address,
+    SecureConnection,
+)
 from edgesdk.cluster.transport.framing import take_answer
 from edgesdk.cluster.transport.group_format import (
     MAX_GROUP_BYTES,
@@ -33,9 +38,12 @@ from edgesdk.errors import MalformedMessage, PeerError
 # A peer that takes one call at a time allows a node eight connections; requests need some of them.
 _SERIAL_CONNECTIONS = 6
 _MAX_QUEUED_BYTES = 24 << 20
-_IDLE_SECONDS = 60.0
+# Connections to this many peers stay open even when idle, for the first group of a load spike.
+_IDLE_CONNECTIONS = 4
+_MAX_PREPARING = 4
+_PREPARE_RETRY_NS = 5_000_000_000
 _M_ARENA_MAX = -8  # malloc.h
-_DIAL_SECONDS = 1.0
+_CONNECT_SECONDS = 1.0
 # After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
 # per period.
 _RETRY_NS = 100_000_000
@@ -94,7 +102,7 @@ class CallClient:
     """Sends frame groups to peers. Thread-safe.
 
     loop: reads the answers, and must call :meth:`expire` regularly.
-    connect: opens a connection to a peer, or raises PeerError.
+    connect: opens a connection to a peer that accepts it within some seconds, or raises PeerError.
     send_cancel: sends the peer a cancel message for a token. Returns False if it could not.
     """
 
@@ -169,8 +177,16 @@ class CallClient:
         with self._lock:
             peer = self._calls_to(addressee)
             is_unconnected = not (self._closed or peer.links or peer.dialling)
-            if is_unconnected and time.monotonic_ns() >= peer.retry_ns:
+            has_failed = peer.retry_ns and time.monotonic_ns() < peer.retry_ns + _PREPARE_RETRY_NS
+            if is_unconnected and not has_failed:
                 self._dial(peer)
+
+    def may_prepare(self, *, is_busy: bool) -> bool:
+        """Returns whether to :meth:`prepare` another peer now. An idle node needs only a few."""
+        with self._lock:
+            dialling = sum(peer.dialling for peer in self._peers.values())
+            connected = len(set(self._links.values()))
+        return dialling < _MAX_PREPARING and (is_busy or connected + dialling < _IDLE_CONNECTIONS)
 
     def connected(self) -> list[str]:
         with self._lock:
@@ -202,9 +218,11 @@ class CallClient:
         expired: list[GroupCall] = []
         with self._lock:
             for peer in self._peers.values():
+                if not peer.waiting:
+                    continue
                 expired += [call for call in peer.waiting if call.deadline_ns <= now_ns]
                 peer.waiting = deque(call for call in peer.waiting if call.deadline_ns > now_ns)
-            for link in self._links:
+            for position, link in enumerate(self._links):
                 late_calls = [
                     call for call in link.calls.values() if call.deadline_ns + _GRACE_NS <= now_ns
                 ]
@@ -212,8 +230,10 @@ class CallClient:
                 # A peer answers every call by its deadline. If it does not, TCP may be backing off
                 # after an outage, from which a new connection recovers sooner.
                 is_stuck = any(link.last_received_ns < call.deadline_ns for call in late_calls)
-                unused_seconds = now_ns / 1e9 - link.stream.connection.used
-                if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
+                connection = link.stream.connection
+                is_kept = position < _IDLE_CONNECTIONS and connection.hello.keeps_idle
+                is_unused = not link.calls and now_ns / 1e9 - connection.used > IDLE_SECONDS
+                if is_stuck or connection.has_expired or (is_unused and not is_kept):
                     link.abort()
         for call in expired:
             call.expire()
@@ -318,7 +338,7 @@ class CallClient:
     def _open(self, peer: _PeerCalls) -> None:
         """Opens a connection. If that fails, so do the waiting calls, and new ones for a while."""
         try:
-            connection = self._connect(peer, time.monotonic() + _DIAL_SECONDS)
+            connection = self._connect(peer, _CONNECT_SECONDS)
         except PeerError as error:
             reason: Reason = "certificate"
             if error.cause == "identity":

@@ -36,7 +36,10 @@ PING, PONG, BYE, CANCEL, REVOCATIONS, DUPLICATE = range(0x80, 0x86)
 RENEWAL = b"R"
 """Precedes the TLS handshake of a certificate renewal. No TLS record starts with this byte."""
 
-HANDSHAKE_SECONDS = 3.0
+HANDSHAKE_SECONDS = 15.0
+"""Generous, because a second attempt would cost a slow link or a busy CPU the same again."""
+IDLE_SECONDS = 60.0
+"""How long a client leaves a call connection unused, unless the server ``keeps_idle`` ones."""
 MAX_MESSAGE = 4096
 """The maximum size of a message, in bytes."""
 RECORD_BYTES = 16384
@@ -54,6 +57,7 @@ _LENGTH = struct.Struct("!H")
 # How long a refused peer may take to read the reason before the socket is closed under it.
 _LINGER_SECONDS = 0.25
 _RECV_BYTES = 1 << 16
+_KEEPALIVE_OPTIONS = {socket.TCP_KEEPIDLE: 120, socket.TCP_KEEPINTVL: 20, socket.TCP_KEEPCNT: 6}
 
 _U63 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _Text = Annotated[str, msgspec.Meta(max_length=64)]
@@ -67,6 +71,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     revocations: the number of the sender's revocation list.
     port: the sender's listening port, or 0.
     calls: how many frame groups may be in flight to the sender on one connection.
+    keeps_idle: whether the sender leaves it to a node to close its unused call connections.
     """
 
     protocol: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
@@ -77,6 +82,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     site: _Text = ""
     version: _Text = ""
     calls: Annotated[int, msgspec.Meta(ge=1)] = 1
+    keeps_idle: bool = False
 
 
 _hellos = msgspec.msgpack.Decoder(Hello)
@@ -104,7 +110,7 @@ class SecureConnection:
     TimeoutError.
     """
 
-    __slots__ = ("address", "certificate", "hello", "sock", "subject", "used")
+    __slots__ = ("_expires_s", "address", "certificate", "hello", "sock", "subject", "used")
 
     def __init__(
         self, sock: ssl.SSLSocket, address: Address, credentials: Credentials, hello: Hello
@@ -115,6 +121,12 @@ class SecureConnection:
         self.subject, self.certificate = authenticated(sock, credentials)
         self.hello = hello
         self.used = time.monotonic()  # the time of the last read or write
+        self._expires_s = min(self.certificate.not_valid_after_utc, credentials.expires).timestamp()
+
+    @property
+    def has_expired(self) -> bool:
+        """Returns whether the certificate with which either end connected has expired since."""
+        return time.time() > self._expires_s
 
     @classmethod
     def connect(
@@ -126,10 +138,14 @@ class SecureConnection:
         deadline: float,
         expected: str | None = None,
         source: Address | None = None,
+        handshake_s: float = 0.0,
     ) -> SecureConnection:
         """Connects to the member that listens at *address*.
 
-        expected: the node id that must answer there. Raises PeerError, which names the cause.
+        expected: the node id that must answer there.
+        handshake_s: the least time for the handshake once TCP has connected, even past *deadline*.
+
+        Raises PeerError, which names the cause.
         """
         with explained(address):
             try:
@@ -145,6 +161,7 @@ class SecureConnection:
                     "TCP",
                     cause="unreachable",
                 ) from None
+        deadline = max(deadline, time.monotonic() + handshake_s)
         return cls.greet(contexts, tcp_socket, address, hello, deadline=deadline, expected=expected)
 
     @classmethod
@@ -184,7 +201,7 @@ class SecureConnection:
     def accept(
         cls, contexts: TlsContexts, sock: ssl.SSLSocket, address: Address, hello: Hello
     ) -> SecureConnection:
-        """Performs the server handshake within 3 seconds, and closes *sock* on failure.
+        """Performs the server handshake, and closes *sock* on failure.
 
         *address* is where the client connects from. A certificate with the role ``client`` gets no
         hello, because it uses another protocol. Raises PeerError, which names the cause.
@@ -221,6 +238,12 @@ class SecureConnection:
         self._set_timeout(deadline)
         self.sock.sendall(data)
         self.used = time.monotonic()
+
+    def keep_alive(self) -> None:
+        """Lets TCP find a dead end of an unused connection, and keep it open in firewalls."""
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE_OPTIONS.items():
+            self.sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
     def abort(self) -> None:
         """Breaks the connection from any thread. The thread that uses it then closes it."""

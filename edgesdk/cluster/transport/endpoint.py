@@ -1,7 +1,7 @@
 """The cluster transport: all traffic between nodes uses one TCP port with mutual TLS 1.3.
 
 Balancer messages use one persistent connection per peer (``peers.py``). All frame groups for a peer
-share a second one (``client.py``), and requests open their own (``requests.py``); ``server.py``
+share a second one (``client.py``), and requests take theirs from ``request_pool.py``; ``server.py``
 serves both. ``connection.py`` defines the hello exchange, and ``framing.py`` the framing.
 """
 
@@ -25,6 +25,7 @@ from edgesdk.cluster.transport.call import CallFailure, GroupCall, Reply
 from edgesdk.cluster.transport.client import Addressee, CallClient
 from edgesdk.cluster.transport.connection import (
     CALLS,
+    HANDSHAKE_SECONDS,
     MAX_MESSAGE,
     MESSAGES,
     PROTOCOL,
@@ -37,10 +38,12 @@ from edgesdk.cluster.transport.listener import Listener
 from edgesdk.cluster.transport.loop import SocketLoop
 from edgesdk.cluster.transport.peer_state import Peer, TransportLimits
 from edgesdk.cluster.transport.peers import PeerLinks
+from edgesdk.cluster.transport.request_pool import RequestPool
 from edgesdk.cluster.transport.requests import NodeClient, request
 from edgesdk.cluster.transport.server import BOTH_ROLES, Caller, CallServer, Handler, IncomingGroup
-from edgesdk.cluster.transport.tls import TlsContexts
+from edgesdk.cluster.transport.tls import contexts_of
 from edgesdk.errors import ClusterError, MalformedMessage, PeerError
+from edgesdk.support.time_units import SECOND
 
 __all__ = [
     "BOTH_ROLES",
@@ -60,6 +63,9 @@ __all__ = [
 ]
 
 _log = logging.getLogger(__name__)
+
+_SELF_TEST_SECONDS = 10.0
+_POOL_CHECK_NS = 30 * SECOND
 
 
 def _ignore(*_: object) -> None:
@@ -116,13 +122,14 @@ class Transport:
         self._site = site
         self._version = version
         self._incarnation = secrets.randbits(62)
+        self._on_joined = joined
         self._on_left = on_left
         self.serve_client: Callable[[SecureConnection], object] = SecureConnection.close
         """Takes over each connection with the role ``client``, on that connection's thread."""
         self._closed = False
         self._fetching = False
 
-        contexts = self._contexts = TlsContexts(credentials)
+        contexts = self._contexts = contexts_of(credentials)
         self._listener = Listener(
             listen,
             contexts,
@@ -144,6 +151,8 @@ class Transport:
             {**built_in_handlers, **(handlers or {})}, arrived=arrived, is_reserved=is_reserved
         )
 
+        self._requests = RequestPool(self._connect)
+        self._pool_check_ns = 0
         loop = SocketLoop()
         self._client = CallClient(
             loop,
@@ -159,12 +168,12 @@ class Transport:
             source=self._source,
             limits=limits or TransportLimits(),
             received=received,
-            joined=joined,
+            joined=self._peer_joined,
             on_left=self._peer_left,
             timer=timer,
             cancelled=self._server.cancel,
             outdated=self._fetch_soon,
-            tick=self._client.expire,
+            tick=self._tick,
         )
 
         links = self._links
@@ -174,10 +183,11 @@ class Transport:
         self.wake = links.wake
         self.peers = links.peers
         self.failures = links.failures
-        self.redial = links.redial
         self.duplicates = links.duplicates.running
         self.deliver = client.deliver
         self.prepare = client.prepare
+        self.may_prepare = client.may_prepare
+        self.request = self._requests.request
         self.connected = client.connected
         self.connections = client.connections
         self.held = self._server.held
@@ -196,13 +206,20 @@ class Transport:
         """Calls this node's own port as a peer would, which takes about 10 ms.
 
         Raises ClusterError with the cause and the library versions, so that an unreachable node
-        does not merely appear to have no peers.
+        does not merely appear to have no peers. A timeout is only logged, because a busy CPU
+        causes one too.
         """
         host = "127.0.0.1" if self._source is None else self.address[0]
         address = host, self.address[1]
+        own = self.credentials
+        deadline = time.monotonic() + _SELF_TEST_SECONDS
         try:
-            request(self.credentials, address, "who", timeout=10, expected=self.credentials.node_id)
+            request(own, address, "who", timeout=_SELF_TEST_SECONDS, expected=own.node_id)
         except PeerError as error:
+            if error.cause in ("silent", "refused") and time.monotonic() >= deadline:
+                _log.warning("the TLS self-test has timed out; this machine may be overloaded")
+                return
+
             import cryptography
 
             raise ClusterError(
@@ -223,6 +240,7 @@ class Transport:
         self._listener.close()
         self._links.close()
         self._client.close()
+        self._requests.close()
         self._server.close()
 
     def meet(self, node_id: str, hosts: Sequence[str], port: int) -> None:
@@ -232,13 +250,16 @@ class Transport:
         """
         if all(peer.node_id != node_id for peer in self.peers()):
             for host in hosts:
-                self.reach(host, port)
+                self.reach(host, port, node=node_id)
 
-    def request(self, peer: Addressee, verb: str, body: Any = None, *, timeout: float) -> Any:
-        """Makes a request to *peer* and waits for its answer; see :class:`NodeClient`."""
-        return request(
-            self.credentials, peer.address, verb, body, timeout=timeout, expected=peer.node_id
-        )
+    def redial(self) -> None:
+        """Replaces the connections for messages and requests, after a new certificate."""
+        self._requests.forget()
+        self._links.redial()
+
+    def ask(self, peer: Addressee, verb: str, body: Any, timeout_s: float) -> Any:
+        """Makes a request, in the form that a ``NodeRequest`` needs."""
+        return self.request(peer, verb, body, timeout=timeout_s)
 
     def counters(self) -> Mapping[str, int]:
         """Returns cumulative counters.
@@ -262,18 +283,36 @@ class Transport:
         number = self.credentials.revocations.number
         port = self.address[1]
         return Hello(
-            PROTOCOL, kind, self._incarnation, number, port, self._site, self._version, MAX_CALLS
+            PROTOCOL,
+            kind,
+            self._incarnation,
+            number,
+            port,
+            self._site,
+            self._version,
+            MAX_CALLS,
+            keeps_idle=True,
         )
 
-    def _connect(self, addressee: Addressee, deadline: float) -> SecureConnection:
-        return SecureConnection.connect(
+    def _connect(self, addressee: Addressee, connect_s: float) -> SecureConnection:
+        connection = SecureConnection.connect(
             self._contexts,
             addressee.address,
             self._hello(CALLS),
-            deadline=deadline,
+            deadline=time.monotonic() + connect_s,
+            handshake_s=HANDSHAKE_SECONDS,
             expected=addressee.node_id,
             source=self._source,
         )
+        connection.keep_alive()
+        return connection
+
+    def _tick(self, now_ns: int) -> None:
+        self._client.expire(now_ns)
+        if now_ns >= self._pool_check_ns:
+            self._pool_check_ns = now_ns + _POOL_CHECK_NS
+            self._requests.expire()
+            self._server.disconnect(lambda connection: connection.has_expired)
 
     def _on_accepted(self, connection: SecureConnection) -> None:
         if connection.subject.role == "client":
@@ -283,7 +322,12 @@ class Transport:
         else:
             self._links.add(connection)
 
+    def _peer_joined(self, peer: Peer) -> None:
+        self._requests.forget(peer.node_id)  # whatever broke its link has broken those too
+        self._on_joined(peer)
+
     def _peer_left(self, peer: Peer, reason: str) -> None:
+        self._requests.forget(peer.node_id)
         self._client.forget(peer.node_id)
         self._on_left(peer, reason)
 
@@ -296,6 +340,7 @@ class Transport:
 
         self._server.disconnect(is_removed)
         self._client.disconnect(is_removed)
+        self._requests.forget()
         self._links.refresh()
 
     def _fetch_soon(self, peer: Peer) -> bool:

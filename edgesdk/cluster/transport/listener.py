@@ -45,7 +45,7 @@ class Listener:
     *refused* is called for each failed handshake. *renew*, if set, serves certificate renewals,
     whose clients count as unauthenticated throughout.
 
-    Unauthenticated clients have 3 s to start a handshake and 3 s to complete it. At most 64 are
+    Unauthenticated clients have 15 s to start a handshake and 15 s to finish it. At most 64 are
     served at once, and 16 per host. The oldest is evicted when a limit is reached, so idle
     connections lock nobody out. A host may start 20 handshakes per second, and all hosts together
     100, not counting each host's first. A host with an authenticated node has its own limit of 100.

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from edgesdk.cluster.transport.connection import Address, MessageLink
 from edgesdk.support.time_units import SECOND
 
 _UNHEARD_NS = 200_000_000
+_FEW_PEERS = 8
+# With this factor, the balancer's regular digests come before a ping is due.
+_LARGE_SITE_FACTOR = 2
+_PEERS_PER_IDLE_FACTOR = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +36,21 @@ class Peer:
 class TransportLimits:
     """Limits and timeouts for peer connections. Times are in nanoseconds.
 
-    A peer is pinged after *keepalive_ns* of silence and considered gone after *silence_ns*. Both
-    are twelve times as long if no message was exchanged with the peer for *idle_ns*.
+    A peer is pinged after *keepalive_ns* of silence and considered gone after *silence_ns*. It is
+    idle if no message was exchanged with it for *idle_ns*.
     """
 
     max_peers: int = 256
     keepalive_ns: int = 5 * SECOND
     silence_ns: int = 12 * SECOND
     idle_ns: int = 30 * SECOND
+
+
+def timeout_factor(peer_count: int, *, is_idle: bool) -> float:
+    """Returns by how much the timeouts are longer, so that pings do not grow with the site."""
+    if is_idle:
+        return max(_LARGE_SITE_FACTOR, peer_count / _PEERS_PER_IDLE_FACTOR)
+    return _LARGE_SITE_FACTOR if peer_count > _FEW_PEERS else 1
 
 
 @dataclass(eq=False, slots=True)
@@ -56,6 +67,8 @@ class PeerState:
     broken_ns: int = 0  # when its last link broke
     until_ns: int = 0  # reconnect deadline, after which it is considered gone
     dial_ns: int = 0  # earliest time to dial it again
+    timeout_factor: float = 1
+    addresses: set[Address] = field(default_factory=set)  # all at which it was met
 
     def is_unheard(self, now: int) -> bool:
         """Returns whether the peer has been silent since the last message sent to it."""

@@ -25,7 +25,6 @@ from edgesdk.cluster.transport.connection import (
     BYE,
     CANCEL,
     DUPLICATE,
-    HANDSHAKE_SECONDS,
     MAX_MESSAGE,
     PING,
     PONG,
@@ -38,7 +37,7 @@ from edgesdk.cluster.transport.connection import (
 from edgesdk.cluster.transport.dialer import Dialer, DialFailure, resolve_host
 from edgesdk.cluster.transport.duplicates import Duplicate, DuplicateWatch
 from edgesdk.cluster.transport.loop import SocketLoop
-from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits
+from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits, timeout_factor
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import MalformedMessage, PeerError
 from edgesdk.support.time_units import MILLISECOND, SECOND
@@ -53,18 +52,20 @@ _BUSY_TICK_NS = 20 * MILLISECOND
 # Without traffic only keepalives are due, so the thread does not wake for each tick.
 _IDLE_TICK_NS = SECOND
 # A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
-# port still accepts connections, it is busy or connections are being reset, so it gets the
-# handshake timeout.
+# port still accepts connections, it is busy or connections are being reset, so it gets longer.
 _BROKEN_NS = 300 * MILLISECOND
 _REDIAL_NS = 10 * MILLISECOND
-_LISTENING_NS = int(HANDSHAKE_SECONDS * SECOND)
+_LISTENING_NS = 3 * SECOND
 # TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
+# On a congested link it would only add traffic. So it must connect within this time, and does not
+# replace a young one. Every peer of a dead node tries this, so each waits longer among many.
 _SECOND_DIAL_NS = 250 * MILLISECOND
+_YOUNG_LINK_NS = 2 * SECOND
+_PEERS_PER_SECOND_DIAL = 4
 _MIN_RETRANSMITS = 2  # before that second connection is dialled
 _SPARE_LINK_NS = 1 * SECOND  # how long older connections are kept beside a new one
 _EXPIRY_CHECK_NS = 30 * SECOND
 _LIST_FETCH_NS = 5 * SECOND  # between fetches of a revocation list from one peer
-_IDLE_TIMEOUT_FACTOR = 12
 _WORTH_REDIALLING = {"silent", "not listening", "restarted"}
 
 
@@ -155,7 +156,7 @@ class PeerLinks:
         else:
             host = connection.address[0]
             port = connection.hello.port
-            self._post(self._attach, connection, (host, port))
+            self._post(self._attach_incoming, connection, (host, port))
 
     def refused(self, address: Address, error: PeerError) -> None:
         self._post(partial(self._dialer.note, address, error, dialled=False))
@@ -167,7 +168,8 @@ class PeerLinks:
     def redial(self) -> None:
         """Opens a new connection to every peer, so that it sees this node's new certificate."""
         for peer in self.peers():
-            self._post(self._dialer.dial, peer.address)
+            self._post(self._dialer.schedule.replace, peer.address)
+        self._post(self._dial_soon)
 
     def counters(self) -> Mapping[str, int]:
         """Returns cumulative message and byte counts, and the number of peers."""
@@ -177,11 +179,19 @@ class PeerLinks:
         totals["peers"] = len(self._peers)
         return totals
 
-    def reach(self, host: str, port: int, *, forever: bool = False) -> None:
+    def reach(
+        self,
+        host: str,
+        port: int,
+        *,
+        forever: bool = False,
+        node: str = "",
+        remembered: bool = False,
+    ) -> None:
         """Keeps dialing this address: indefinitely for a seed, or for 15 minutes for a hint.
 
         Host names are resolved on a separate thread. A seed's name is resolved again every 30 s
-        because its address may change.
+        because its address may change. *node* and *remembered* are as for ``DialSchedule.add``.
         """
         try:
             address = (str(ipaddress.ip_address(host)), port)
@@ -192,7 +202,7 @@ class PeerLinks:
             )
             threading.Thread(target=resolve, daemon=True).start()
         else:
-            self._post(self._add_address, address, forever)
+            self._post(self._add_address, address, forever, node, remembered)
 
     def send(self, number: int, data: bytes) -> bool:
         """Sends *data* to a peer without blocking. Returns False if the peer is unreachable.
@@ -290,14 +300,25 @@ class PeerLinks:
         self._peers.clear()
         self._loop.close()
 
-    def _add_address(self, address: Address, forever: bool = False) -> None:
-        if forever or not (self._dialer.is_busy(address) or address in self._connected_addresses()):
+    def _add_address(
+        self, address: Address, forever: bool = False, node: str = "", remembered: bool = False
+    ) -> None:
+        if address not in self._dialer.own:
             now = time.monotonic_ns()
-            self._dialer.schedule.add(address, now, forever=forever)
-            self._next_tick_ns = min(self._next_tick_ns, now)
+            schedule = self._dialer.schedule
+            schedule.add(address, now, forever=forever, node=node, remembered=remembered)
+            self._dial_soon()
 
-    def _connected_addresses(self) -> set[Address]:
-        return {state.peer.address for state in self._peers.values()}
+    def _dial_soon(self) -> None:
+        self._next_tick_ns = min(self._next_tick_ns, time.monotonic_ns())
+
+    def _connected(self) -> set[Address | str]:
+        """Returns the names and addresses of the peers."""
+        connected: set[Address | str] = set()
+        for state in self._peers.values():
+            connected.add(state.peer.node_id)
+            connected.update(state.addresses)
+        return connected
 
     def _on_port_open(self, address: Address) -> None:
         """Extends the reconnect deadline of a peer whose port still accepts connections."""
@@ -308,6 +329,7 @@ class PeerLinks:
     def _record_dial_failure(self, address: Address, error: PeerError) -> bool:
         """Records a failed attempt to dial *address*, and returns whether it was the first."""
         is_first = self._dialer.note(address, error, dialled=True)
+        self._dial_soon()
         now = time.monotonic_ns()
         for state in list(self._peers.values()):
             if state.peer.address == address and not state.links:
@@ -318,12 +340,19 @@ class PeerLinks:
                     self._next_tick_ns = min(self._next_tick_ns, state.dial_ns)
         return is_first
 
+    def _attach_incoming(self, connection: SecureConnection, address: Address) -> None:
+        peer_count = len(self._peers)
+        self._attach(connection, address)
+        if len(self._peers) > peer_count:
+            self._dialer.schedule.arrived(time.monotonic_ns())
+
     def _attach(self, connection: SecureConnection, address: Address) -> None:
         """Adds a new *connection*, whose node listens at *address*, to the state of its peer."""
         now = time.monotonic_ns()
         subject = connection.subject
         hello = connection.hello
         link = MessageLink(connection, now)
+        self._dial_soon()
         if subject.number == self._credentials.number:
             self._met_itself(link, address)
             return
@@ -370,12 +399,16 @@ class PeerLinks:
     def _add_link(self, link: MessageLink, peer: Peer, state: PeerState | None, now: int) -> None:
         """Makes *link* the newest link of *peer*, whose *state* is None if it is new."""
         hello = link.connection.hello
+        address = peer.address
         is_news = state is None
         if state is None:
             self._make_room()
             state = self._peers[peer.number] = PeerState(peer, [], now, now, hello.revocations)
         elif state.links:
             peer = replace(peer, address=state.peer.address)
+        elif address not in state.addresses:  # it has moved
+            state.addresses.clear()
+        state.addresses.add(address)
 
         # Announce a peer that is back after a silence, so that it gets offers immediately.
         is_news = is_news or peer != state.peer or state.is_unheard(now)
@@ -480,7 +513,7 @@ class PeerLinks:
             state.until_ns = now + _BROKEN_NS
             state.dial_ns = now + _REDIAL_NS
             self._next_tick_ns = min(self._next_tick_ns, state.dial_ns)
-            self._dialer.dial(state.peer.address)
+            self._dialer.dial(state.peer.address, now)
 
     def _close(self, link: MessageLink) -> None:
         self.duplicates.forget(link)
@@ -503,7 +536,9 @@ class PeerLinks:
             for link in self.duplicates.links_of(state.peer.number):
                 self._close(link)
         if reason in _WORTH_REDIALLING:
-            self._dialer.schedule.add(state.peer.address, time.monotonic_ns())
+            self._dialer.schedule.add(
+                state.peer.address, time.monotonic_ns(), node=state.peer.node_id
+            )
         self._call_guarded(self._on_left, state.peer, reason)
 
     def _refresh(self) -> None:
@@ -534,7 +569,7 @@ class PeerLinks:
         for link in self.duplicates.poll(now):
             self._close(link)
         self._on_tick(now)
-        self._dialer.dial_due(now, self._connected_addresses())
+        self._dialer.dial_due(now, self._connected(), len(self._peers))
         self._check_revocation_lists()
 
         if now >= self._next_expiry_check_ns:
@@ -562,26 +597,36 @@ class PeerLinks:
                 self._leave(state, "silent")
             elif now >= state.dial_ns:
                 state.dial_ns = now + _SECOND_DIAL_NS
-                self._dialer.dial(state.peer.address)
+                self._dialer.dial(state.peer.address, now)
             return True
 
         limits = self._limits
-        timeout_factor = _IDLE_TIMEOUT_FACTOR if now - state.used_ns > limits.idle_ns else 1
         quiet_ns = now - state.last_received_ns
-        keepalive_ns = limits.keepalive_ns * timeout_factor
-        if quiet_ns > limits.silence_ns * timeout_factor:
+        # A timeout that became shorter during a silence could end before any ping.
+        if quiet_ns <= limits.keepalive_ns:
+            is_idle = now - state.used_ns > limits.idle_ns
+            state.timeout_factor = timeout_factor(len(self._peers), is_idle=is_idle)
+        if quiet_ns > limits.silence_ns * state.timeout_factor:
             self._leave(state, "silent")
             return False
 
-        if quiet_ns > keepalive_ns and now - state.pinged_ns > keepalive_ns // 4:
+        keepalive_ns = limits.keepalive_ns * state.timeout_factor
+        if quiet_ns > keepalive_ns and now - state.pinged_ns > keepalive_ns / 4:
             state.pinged_ns = now
             self._write(state, bytes([PING]))
-        may_dial = state.is_unheard(now) and now >= state.dial_ns
-        if may_dial and state.links[-1].retransmits() >= _MIN_RETRANSMITS:
-            state.dial_ns = now + _SECOND_DIAL_NS
-            self._dialer.dial(state.peer.address)
+        if now >= state.dial_ns and state.is_unheard(now):
+            self._bypass_stuck_link(state, now)
         self._close_spare_links(state, now)
         return False
+
+    def _bypass_stuck_link(self, state: PeerState, now: int) -> None:
+        """Dials a second connection if TCP keeps retransmitting on the first."""
+        link = state.links[-1]
+        interval_ns = _SECOND_DIAL_NS * max(1, len(self._peers) // _PEERS_PER_SECOND_DIAL)
+        state.dial_ns = now + interval_ns
+        is_stuck = now - link.opened_ns > _YOUNG_LINK_NS and link.retransmits() >= _MIN_RETRANSMITS
+        if is_stuck and self._dialer.schedule.has_free_slot(now):
+            self._dialer.dial(state.peer.address, now, _SECOND_DIAL_NS / SECOND)
 
     def _close_spare_links(self, state: PeerState, now: int) -> None:
         """Closes all links but the newest. Of two nodes, the one with the higher number does so."""

@@ -18,9 +18,15 @@ from edgesdk.cluster.transport.connection import (
     SecureConnection,
     explained,
 )
-from edgesdk.cluster.transport.framing import NO_TOKEN, CallHeader, pack_frame, read_answer
+from edgesdk.cluster.transport.framing import (
+    NO_TOKEN,
+    AnswerHeader,
+    CallHeader,
+    pack_frame,
+    read_answer,
+)
 from edgesdk.cluster.transport.pacing import BulkPacer, queueing_delay
-from edgesdk.cluster.transport.tls import TlsContexts
+from edgesdk.cluster.transport.tls import contexts_of
 from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
 from edgesdk.support.node_requests import UNKNOWN_VERB, Send
 
@@ -29,6 +35,35 @@ LIVE_TRAFFIC_VERB = "live_traffic"
 _LIVE_TRAFFIC_INTERVAL_S = 1.0
 
 _Client = TypeVar("_Client", bound="NodeClient")
+
+
+def send_request(connection: SecureConnection, verb: str, body: Any, timeout: float) -> int:
+    """Writes a request within *timeout* seconds, and returns its size. Raises PeerError."""
+    deadline = time.monotonic() + timeout
+    data = msgspec.msgpack.encode(body)
+    with explained(connection.address):
+        for piece in pack_frame(int(timeout * 1e9), NO_TOKEN, CallHeader(verb), [data]):
+            connection.write(piece, deadline)
+    return len(data)
+
+
+def receive_answer(connection: SecureConnection, deadline: float) -> tuple[AnswerHeader, bytes]:
+    """Reads an answer's header and payload. After a PeerError, the connection is unusable."""
+    with explained(connection.address):
+        _, header, payload = read_answer(connection, NO_TOKEN, MAX_ANSWER_BYTES, deadline)
+    return header, payload
+
+
+def answer_of(connection: SecureConnection, header: AnswerHeader, payload: bytes) -> Any:
+    """Decodes an answer, or raises the node's refusal as a PeerError."""
+    with explained(connection.address):
+        if header.reason:
+            cause: Cause = "role" if header.reason == "role" else "refused"
+            raise PeerError(header.message, cause=cause)
+        try:
+            return msgspec.msgpack.decode(payload)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise MalformedMessage(f"malformed response: {error}") from None
 
 
 class NodeClient:
@@ -50,7 +85,7 @@ class NodeClient:
         self._timeout = timeout
         self._last_payload_bytes = 0  # of a request and its answer
         self._connection = SecureConnection.connect(
-            TlsContexts(credentials),
+            contexts_of(credentials),
             address,
             Hello(PROTOCOL, CALLS, 0, credentials.revocations.number, 0),
             deadline=time.monotonic() + timeout,
@@ -67,22 +102,11 @@ class NodeClient:
 
     def request(self, verb: str, body: Any = None) -> Any:
         """Returns the node's response as msgpack-compatible values."""
-        connection = self._connection
         deadline = time.monotonic() + self._timeout
-        data = msgspec.msgpack.encode(body)
-        with explained(connection.address):
-            time_left_ns = int(self._timeout * 1e9)
-            for piece in pack_frame(time_left_ns, NO_TOKEN, CallHeader(verb), [data]):
-                connection.write(piece, deadline)
-            _, header, answer = read_answer(connection, NO_TOKEN, MAX_ANSWER_BYTES, deadline)
-            self._last_payload_bytes = len(data) + len(answer)
-            if header.reason:
-                cause: Cause = "role" if header.reason == "role" else "refused"
-                raise PeerError(header.message, cause=cause)
-            try:
-                return msgspec.msgpack.decode(answer)
-            except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-                raise MalformedMessage(f"malformed response: {error}") from None
+        sent_bytes = send_request(self._connection, verb, body, self._timeout)
+        header, payload = receive_answer(self._connection, deadline)
+        self._last_payload_bytes = sent_bytes + len(payload)
+        return answer_of(self._connection, header, payload)
 
     def close(self) -> None:
         self._connection.close()

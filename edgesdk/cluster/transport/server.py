@@ -16,7 +16,7 @@ import numpy as np
 
 from edgesdk.balance.interface import fits_buffer
 from edgesdk.cluster.pki.credentials import Role
-from edgesdk.cluster.transport.connection import Address, SecureConnection
+from edgesdk.cluster.transport.connection import IDLE_SECONDS, Address, SecureConnection
 from edgesdk.cluster.transport.framing import NO_TOKEN, AnswerHeader, pack_frame, read_call
 from edgesdk.cluster.transport.group_format import MAX_REPLY_BYTES, GroupHeader, split
 from edgesdk.cluster.transport.stream import ServedStream
@@ -33,7 +33,7 @@ _MAX_HELD_BYTES = 32 << 20
 _MAX_UNREAD_BYTES = 24 << 20  # of answers; a caller that leaves more unread is disconnected
 _NEVER_NS = 1 << 62
 _MAX_TIME_LEFT_NS = 60_000_000_000
-_IDLE_SECONDS = 120.0  # twice the clients' idle timeout
+_KEPT_IDLE_SECONDS = 7 * 86_400.0
 _HEADER_SECONDS = 3.0
 _ANSWER_SECONDS = 10.0
 # The number of early cancellations to keep: a cancel message can overtake a large group.
@@ -205,6 +205,7 @@ class CallServer:
             connection.close()
             return
         try:
+            connection.keep_alive()
             if self._register(connection):
                 while self._serve_one(session):
                     pass
@@ -279,10 +280,9 @@ class CallServer:
 
     def _serve_one(self, session: _Session) -> bool:
         """Reads and handles one call. Returns False if the connection has ended."""
-        incoming = read_call(
-            session.stream, idle_seconds=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS
-        )
-        if incoming is None:
+        idle_s = _KEPT_IDLE_SECONDS if session.connection.hello.keeps_idle else 2 * IDLE_SECONDS
+        incoming = read_call(session.stream, idle_seconds=idle_s, header_seconds=_HEADER_SECONDS)
+        if incoming is None or session.connection.has_expired:
             return False
         time_left_us, token, call, payload_size = incoming
         if call.group is None:

@@ -6,6 +6,7 @@ import ssl
 import threading
 from collections.abc import Callable
 from datetime import datetime, timezone
+from functools import lru_cache
 from typing import ParamSpec, TypeVar
 
 from cryptography import x509
@@ -49,6 +50,12 @@ class TlsContexts:
                 self._contexts = client_context(self.credentials), server_context(self.credentials)
                 self._built_for = current
             return self._contexts
+
+
+@lru_cache(maxsize=2)  # a process has a node's credentials, an administrator's, or both
+def contexts_of(credentials: Credentials) -> TlsContexts:
+    """Returns shared contexts, because creating them costs more than a handshake."""
+    return TlsContexts(credentials)
 
 
 def server_context(credentials: Credentials) -> ssl.SSLContext:

@@ -17,6 +17,7 @@ import pytest
 
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport import dialer, endpoint
 from edgesdk.cluster.transport.connection import (
     CALLS,
     MESSAGES,
@@ -363,6 +364,14 @@ def test_a_node_that_cannot_connect_to_itself_gives_the_reason(cluster, start_no
         start_node(old).transport.test_itself()
 
 
+def test_a_node_that_is_too_busy_for_its_self_test_goes_on(cluster, monkeypatch, caplog):
+    monkeypatch.setattr(endpoint, "_SELF_TEST_SECONDS", 0.1)
+    unstarted = endpoint.Transport(cluster.credentials(1), ("127.0.0.1", 0))
+    with contextlib.closing(unstarted):
+        unstarted.test_itself()
+    assert "self-test has timed out" in caplog.text
+
+
 def test_a_port_in_use_is_reported_and_a_closed_one_is_free_at_once(cluster, start_node):
     one = start_node(cluster.credentials(1))
     with pytest.raises(ClusterError, match=f"cannot listen on TCP 127.0.0.1:{one.address[1]}"):
@@ -389,7 +398,8 @@ def test_a_timer_that_is_late_by_a_moment_is_not_late(cluster, start_node):
 
 
 @pytest.mark.slow
-def test_a_dial_to_a_mute_host_ends(cluster, start_node):
+def test_a_dial_to_a_mute_host_ends(cluster, start_node, monkeypatch):
+    monkeypatch.setattr(dialer, "HANDSHAKE_SECONDS", 0.5)
     one = start_node(cluster.credentials(1))
     with socket.create_server(("127.0.0.1", 0)) as mute:
         one.transport.reach(*mute.getsockname())
