@@ -50,6 +50,7 @@ _LAST_SEND_S = 2.0
 _LATE_US = 120_000_000  # results of an hour are still written after its end
 _COMPARE_S = 6 * 3600.0  # repairs what a full disk or a power cut has lost
 _RETRY_S = 10.0
+_MAX_REFUSED_S = 600.0
 _QUIET_FAILURES = 3  # a peer that restarts causes fewer
 _LISTING_S = 10.0
 _DAY_US = DAY // MICROSECOND
@@ -109,6 +110,7 @@ class CountExchange(NodeService):
         self._compared = threading.Condition()
         self._due_s: dict[_Pair, float] = {}  # has the pairs that were compared since they met
         self._failures: dict[_Pair, int] = {}
+        self._refused_s: dict[_Pair, float] = {}  # since when the peer has not had the camera
         self._meetings = 0
         self._fetcher = BackgroundLoop(
             "comparison of counts", self._compare_due, self._comparison_s, retry_s=_RETRY_S
@@ -177,7 +179,11 @@ class CountExchange(NodeService):
         unshared = {name for name, camera in self._node.spec.cameras.items() if not camera.nodes}
         marks = {camera: mark for camera, (_, mark) in self._marks.copy().items()}
         name = self._member.credentials.node_id
-        return copy_partners(name, self._node.pipeline_manager.shared, unshared, marks)
+        shared = {}
+        for camera, nodes in self._node.pipeline_manager.shared.items():
+            if name in nodes or camera in marks or camera in self._running:  # others have no counts
+                shared[camera] = nodes
+        return copy_partners(name, shared, unshared, marks)
 
     def _pairs(self) -> dict[_Pair, CopyPartners]:
         """Returns the connected peers that hold counts of each camera."""
@@ -382,8 +388,10 @@ class CountExchange(NodeService):
         except NodeTooOld:
             self._is_current[peer] = False
             return _COMPARE_S
-        if listing is None:  # it may be about to receive the camera's entry
-            return _RETRY_S
+        if listing is None:  # it may be about to receive the camera's entry, or have no history
+            refused_s = loop_time() - self._refused_s.setdefault((peer, name), loop_time())
+            return min(max(_RETRY_S, refused_s), _MAX_REFUSED_S)
+        self._refused_s.pop((peer, name), None)
         self._is_current[peer] = True
 
         self._store(camera, listing.copy)
