@@ -248,8 +248,10 @@ def remove(
     if config is not None:
         from edgesdk.node.site.setup import reload_agent, unlist_nodes
 
-        if cameras := unlist_nodes(config, [name]):
+        cameras = unlist_nodes(config, [name])
+        if cameras or entry.role == "node":  # it may have been only a spare
             reload_agent(config)
+        if cameras:
             lines.append(f"It is no longer listed for {', '.join(cameras)}.")
     if entry.role == "node":
         lines.append("It still has the passwords of any cameras that it shared; change them.")

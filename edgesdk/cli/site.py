@@ -15,11 +15,13 @@ from edgesdk.node.diagnostics.gpu import gpu_advice
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
 from edgesdk.node.site.invitation import open_invitation
+from edgesdk.node.site.node_lists import NODES_PER_CAMERA
 from edgesdk.node.site.rejoin import rejoin
 from edgesdk.node.site.setup import (
     cameras_to_share,
     create_cluster,
     join_site,
+    lists_to_choose,
     reload_agent,
     why_local,
 )
@@ -32,22 +34,32 @@ def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool)
     host = checked_token_host(address)
     config = create_cluster(file)
     cameras = cameras_to_share(config) if shares_cameras else []
+    present = lists_to_choose(config, cameras)
     token = open_invitation(
         file, cameras, host, Path(config.effective_authority or "") / "invite.log"
     )
 
-    if cameras:
+    if present.lists:
         broker = " and of the MQTT broker" if config.effective_home_assistant else ""
-        print(f"This invitation shares {', '.join(cameras)}.")
+        print(f"This invitation shares {', '.join(present.lists)}.")
+        if len(present.machines) >= NODES_PER_CAMERA:
+            print(
+                f"Each will list {NODES_PER_CAMERA} machines as its nodes; the others are spares."
+            )
         print(f"The other machine receives the passwords of these cameras{broker}.")
         if config.notifications:
             print("It also receives the URLs of their notifications.")
         print("To share none, ignore this token, and run the command again with --no-cameras.")
-    else:
+    elif not cameras:
         print("This invitation shares no cameras and no passwords.")
     for name, camera in config.cameras.items():
         if shares_cameras and name not in cameras:
             print(f"{name} is not shared: {why_local(camera) or 'it has no nodes key'}.")
+        elif name in cameras and name not in present.lists:
+            print(
+                f"{name} keeps its nodes ({', '.join(camera.nodes)}). The other machine receives "
+                "it and its passwords only if you list it there."
+            )
     print("\nRun this on the other machine within 10 minutes:\n")
     print(f"edgesdk join {token} --config node.toml")
     if not reload_agent(file):

@@ -90,7 +90,9 @@ class SharedRecordings:
         periods = self._node.host.owner_periods()
         former_nodes = [period.node for period in periods if period.camera == camera]
         listed_nodes = self._node.pipeline_manager.shared.get(camera, ())
-        return list(dict.fromkeys((self._name, *listed_nodes, *former_nodes)))
+        view = self._node.host.shared_cameras().get(camera)
+        spares = () if view is None else view.spares  # they may have run it before this node joined
+        return list(dict.fromkeys((self._name, *listed_nodes, *former_nodes, *spares)))
 
     def _missing(
         self, camera: str, absent: Container[str], body: OperationBody

@@ -122,7 +122,10 @@ class WatchEditor(NodeService):
 
         config = self._agent.node.config
         camera = config.cameras.get(peer_request.camera)
-        if camera is None or caller not in camera.nodes or config.effective_authority is None:
+        entries = self._source.entries
+        spares = () if entries is None else entries.spares.get(peer_request.camera, ())
+        has_entry = camera is not None and caller in (*camera.nodes, *spares)
+        if not has_entry or config.effective_authority is None:
             raise UsageError(f"this node does not share such a camera with {caller or 'you'}")
         if peer_request.edit is None:
             return self._own_settings(peer_request.camera)

@@ -74,12 +74,14 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
 class SharedCameraView(msgspec.Struct, frozen=True):
     """Names the node that runs a shared camera. *problem* explains why none does.
 
-    One node *is_reporter* of the camera's state to others: its owner, if it has one.
+    One node *is_reporter* of the camera's state to others: its owner, if it has one. Its *spares*
+    are not listed, but may have run it.
     """
 
     owner: str = ""
     problem: str = ""
     is_reporter: bool = False
+    spares: tuple[str, ...] = ()
 
 
 class ListedNodeView(msgspec.Struct, frozen=True):

@@ -20,7 +20,7 @@ from edgesdk.runtime.accounting.totals import Total
 
 _PREFIX = bytes((CLAIMS_KIND, VERSION))
 # What a message has left after its other fields, at their longest.
-_ITEM_BYTES = SIZE_MAX - 80
+_ITEM_BYTES = SIZE_MAX - 90
 
 _Count = Annotated[int, Meta(ge=0, lt=1 << 53)]
 _Faults = Annotated[int, Meta(ge=0, lt=1 << 30)]
@@ -88,6 +88,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         is_leaving: The node is stopping, and takes no camera.
         problems: The notified problems of shared cameras and of their nodes.
         is_loading: It is applying an edit, which may have to wait for a model's files.
+        valid_ms: How long its claims hold for a peer that cannot run their cameras, and is
+            therefore told only of changes. It is 0 up to release 0.8.
     """
 
     sequence: _Count = 0
@@ -100,6 +102,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     problems: list[ProblemEntry] = []
     clock: ClockReading | None = None
     is_loading: bool = False
+    valid_ms: _Count = 0
 
 
 _Item = Claim | Total | ProblemEntry

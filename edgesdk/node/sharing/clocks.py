@@ -53,7 +53,8 @@ class ClockComparison:
                 zones[node] = reading
 
         faults = 0
-        if not _agree(own, _most_trusted(readings)):
+        is_disputed = not all(_agree(own, reading) for reading in readings.values())
+        if is_disputed and not _agree(own, _most_trusted(readings)):
             faults |= Fault.CLOCK
         zone_node = min(zones, key=lambda node: (not zones[node].is_editor, node))
         if zones[zone_node].utc_offset_s != own.utc_offset_s:

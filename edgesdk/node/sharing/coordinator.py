@@ -36,6 +36,8 @@ _REST_NS = 300 * SECOND  # after a move or a failed one, a camera is not spread 
 # That is longer than an offer stands, so several busy nodes do not all count on one idle node.
 _ONE_GIVER_NS = 5 * SECOND
 _OFFER_AGAIN_NS = 5 * SECOND
+# Longer than three listed nodes take to try a camera, or to meet after a power cut.
+_STAND_IN_NS = 30 * SECOND
 _MAX_CLAIMS = 4096
 
 
@@ -53,13 +55,20 @@ class _Peer:
     heard_ns: int
     claims: dict[str, PeerClaim] = field(default_factory=dict)
 
+    def claim_on(self, camera: str, now_ns: int, *, is_repeated: bool) -> PeerClaim | None:
+        """Returns its unexpired claim. One that *is_repeated* to this node expires soon."""
+        claim = self.claims.get(camera)
+        valid_ns = EXPIRY_NS if is_repeated else self.latest.valid_ms * MILLISECOND or EXPIRY_NS
+        return claim if claim is not None and now_ns - claim.heard_ns < valid_ns else None
+
 
 class Coordinator:
     """Decides which shared cameras *node* opens, runs and hands over. Not thread-safe.
 
     Attributes:
         cameras: The listed nodes of each camera that this node could run.
-        roles: Its role for each of those that list it.
+        spares: The nodes that may stand in while no listed one runs a camera, the preferred first.
+        roles: Its role for each camera that lists it, or for which it stands in.
         duplicates: The cameras that it has yielded to another owner, with that one's name and the
             time since when both ran it. Its user removes them.
     """
@@ -67,6 +76,7 @@ class Coordinator:
     def __init__(self, node: str, now_ns: int) -> None:
         self.node = node
         self.cameras: Mapping[str, tuple[str, ...]] = {}
+        self.spares: Mapping[str, tuple[str, ...]] = {}
         self.roles: dict[str, CameraRole] = {}
         self.duplicates: list[tuple[str, str, int]] = []
         self.is_leaving = False
@@ -74,6 +84,7 @@ class Coordinator:
         self._faults: dict[str, CameraFaults] = {}
         self._ratios = CostRatios()
         self._rests_until_ns: dict[str, int] = {}
+        self._ownerless_ns: dict[str, int] = {}
         self._stepped_ns = now_ns
         self._spread_ns = now_ns
         self._giver = ""
@@ -91,6 +102,9 @@ class Coordinator:
                 was_local = camera in open_cameras and camera not in self.cameras
                 state = ClaimState.RUNNING if was_local else ClaimState.STANDBY
                 roles[camera] = self.roles.get(camera) or CameraRole(state, now_ns)
+            elif camera in self.roles and self.node in self.spares.get(camera, ()):
+                roles[camera] = self.roles[camera]  # until a listed node runs the camera
+                self._rests_until_ns.pop(camera, None)
         self.cameras = cameras
         self.roles = roles
         self._faults = {camera: self._faults.get(camera) or CameraFaults() for camera in roles}
@@ -125,6 +139,13 @@ class Coordinator:
                 self._ratios.note(claim.camera, node, claim.cost, now_ns)
         return has_changed
 
+    def is_new_partner(self, node: str, announcement: Announcement, now_ns: int) -> bool:
+        """Returns whether *node* begins to claim one of this node's cameras with *announcement*."""
+        for claim in announcement.claims:
+            if claim.camera in self.roles and not self._claims_of([node], claim.camera, now_ns):
+                return True
+        return False
+
     def forget(self, node: str) -> None:
         """Drops the claims of *node*, which has left or was revoked."""
         self._peers.pop(node, None)
@@ -139,8 +160,17 @@ class Coordinator:
         return None if peer is None else peer.latest
 
     def lists(self, camera: str, node: str) -> bool:
-        """Returns whether this node's entry of *camera* lists *node*."""
-        return node in self.cameras.get(camera, ())
+        """Returns whether this node's entry of *camera* lists *node*, if only as a spare."""
+        nodes = self.cameras.get(camera)
+        return nodes is not None and (node in nodes or node in self.spares.get(camera, ()))
+
+    def could_run(self, camera: str, node: str, now_ns: int) -> bool:
+        """Returns whether the peer *node* is listed for *camera*, or acts as if it were: it may
+        stand in, or have another list."""
+        if node in self.cameras.get(camera, ()):
+            return True
+        peer = self._peers.get(node)
+        return peer is not None and peer.claim_on(camera, now_ns, is_repeated=True) is not None
 
     def runs(self, camera: str) -> bool:
         return camera in self.roles and self.roles[camera].state is ClaimState.RUNNING
@@ -150,12 +180,20 @@ class Coordinator:
         self.roles = dict.fromkeys(self.roles, CameraRole(ClaimState.STANDBY, now_ns))
 
     def claims_on(self, camera: str, now_ns: int) -> dict[str, PeerClaim]:
-        """Returns the unexpired claims of the listed peers, by name."""
+        """Returns the unexpired claims of the listed peers by name, and those of the spares unless
+        a listed node runs the camera."""
+        listed = self.cameras.get(camera, ())
+        claims = self._claims_of(listed, camera, now_ns)
+        spares = self.spares.get(camera)
+        if spares and not (self.runs(camera) and self.node in listed) and not owners_among(claims):
+            claims |= self._claims_of(spares, camera, now_ns)
+        return claims
+
+    def _claims_of(self, nodes: Collection[str], camera: str, now_ns: int) -> dict[str, PeerClaim]:
         claims = {}
-        for node in self.cameras.get(camera, ()):
+        for node in nodes:
             peer = self._peers.get(node)
-            claim = None if peer is None else peer.claims.get(camera)
-            if claim is not None and now_ns - claim.heard_ns < EXPIRY_NS:
+            if peer and (claim := peer.claim_on(camera, now_ns, is_repeated=camera in self.roles)):
                 claims[node] = claim
         return claims
 
@@ -177,6 +215,9 @@ class Coordinator:
         self._allow_for_delay(now_ns)
         if now_ns >= self._giver_until_ns:
             self._giver = ""
+        for camera, nodes in self.cameras.items():
+            if self.node not in nodes and self.lists(camera, self.node):
+                self._stand_in(camera, now_ns)
 
         for camera, role in self.roles.items():
             claims = self.claims_on(camera, now_ns)
@@ -292,6 +333,8 @@ class Coordinator:
         owners = owners_among(claims)
         if self.runs(camera):
             return SharedCameraView(self.node, is_reporter=True)
+        if owners and camera not in self.roles:  # the claim of a dead owner lasts longer here
+            return SharedCameraView(max(owners, key=lambda node: owners[node].heard_ns))
         if owners:
             return SharedCameraView(min(owners, key=lambda node: owners[node].since_ns))
 
@@ -307,8 +350,8 @@ class Coordinator:
         """Returns why nobody runs each camera that only this node's peers share."""
         states: dict[str, dict[str, ClaimState]] = {}
         for node, peer in self._peers.items():
-            for camera, claim in peer.claims.items():
-                if camera not in self.cameras and now_ns - claim.heard_ns < EXPIRY_NS:
+            for camera in sorted(peer.claims.keys() - self.cameras.keys()):
+                if claim := peer.claim_on(camera, now_ns, is_repeated=False):
                     states.setdefault(camera, {})[node] = claim.state
 
         problems = {}
@@ -317,6 +360,34 @@ class Coordinator:
             if ClaimState.UNREACHABLE in claimed and ClaimState.RUNNING not in claimed:
                 problems[camera] = _nobody_runs(sorted(by_node), by_node)
         return problems
+
+    def _stand_in(self, camera: str, now_ns: int) -> None:
+        """Gives this spare a role while the listed nodes are off, or cannot run *camera*."""
+        listed = self.cameras[camera]
+        owners = owners_among(self.claims_on(camera, now_ns))
+        if self.runs(camera) and owners.keys().isdisjoint(listed):
+            self._offer_to_listed(camera, now_ns)
+        elif owners:
+            self.roles.pop(camera, None)
+            self._faults.pop(camera, None)
+            self._ownerless_ns.pop(camera, None)
+        elif now_ns - self._ownerless_ns.setdefault(camera, now_ns) > _STAND_IN_NS:
+            able = {node for node, peer in self._peers.items() if peer.latest.valid_ms}
+            first = next(node for node in self.spares[camera] if node in able or node == self.node)
+            if first == self.node and camera not in self.roles:
+                self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
+                self._faults[camera] = CameraFaults()
+
+    def _offer_to_listed(self, camera: str, now_ns: int) -> None:
+        role = self.roles[camera]
+        due_ns = max(role.offered_ns + _OFFER_AGAIN_NS, self._rests_until_ns.get(camera, 0))
+        takers = {}
+        for node, claim in self._takers(camera, ClaimState.STANDBY, now_ns).items():
+            is_as_fit = claim.faults | claim.past_faults <= self._faults[camera].present
+            if is_as_fit and node in self.cameras[camera]:
+                takers[node] = claim
+        if takers and not role.successor and now_ns >= due_ns:
+            self._offer(camera, _fittest(camera, takers), now_ns)
 
     def _judge(
         self, camera: str, fitness: Fitness, claims: Mapping[str, PeerClaim], now_ns: int
@@ -346,7 +417,7 @@ class Coordinator:
     def _is_listening(self, camera: str, claims: Collection[str], now_ns: int) -> bool:
         """Returns whether the node has been a standby too briefly to know that nobody runs it."""
         role = self.roles[camera]
-        has_heard_all = len(claims) == len(self.cameras[camera]) - 1
+        has_heard_all = all(node in claims or node == self.node for node in self.cameras[camera])
         return now_ns - role.since_ns < (_MIN_LISTEN_NS if has_heard_all else _MAX_LISTEN_NS)
 
     def _note_giver(self, claims: Mapping[str, PeerClaim], now_ns: int) -> None:

@@ -1,6 +1,7 @@
 """Copies the score heads of shared cameras between their nodes, ahead of any failover.
 
-Two nodes merge a camera's heads when they meet, after a reload, and when either's file changes.
+Two nodes merge a camera's heads when they meet or begin to share it, and when either's file
+changes. A spare takes part only once it has heads, as after learning from its own recordings.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class HeadExchange(NodeService):
         self._entries = entries
         self._state = state_directory(node.config.node)
         self._partners: dict[str, set[str]] = {}  # by camera
+        self._spares_with_heads: dict[str, set[str]] = {}  # by camera
         self._progress: dict[str, _PeerProgress] = {}  # by peer
         self._loop = BackgroundLoop(
             "copying of score heads",
@@ -75,7 +77,10 @@ class HeadExchange(NodeService):
 
     def reload(self) -> None:
         self._partners = self._find_partners()
-        self._progress = {}
+        for peer, progress in self._progress.copy().items():
+            stamps = progress.stamps.copy().items()
+            kept = {name: stamp for name, stamp in stamps if peer in self._partners.get(name, ())}
+            self._progress[peer] = _PeerProgress(kept)
         self._loop.wake()
 
     def close(self) -> None:
@@ -108,16 +113,22 @@ class HeadExchange(NodeService):
             holders = set(camera.nodes)
             if name in edited_cameras or editor == own_name:
                 holders.add(editor)
-            if own_name in holders and len(holders) > 1:
+            is_spare = own_name in self._entries.spares.get(name, ())
+            if is_spare or (own_name in holders and len(holders) > 1):
                 partners[name] = holders - {own_name}
         return partners
 
     def _exchange_changed(self) -> None:
         connected = {peer.node_id for peer in self._member.peers()}
         due: dict[str, list[str]] = {}
+        is_editor = self._node.config.effective_authority is not None
         for camera, partners in self._partners.items():
             stamp = heads_stamp(self._state, camera)
-            for peer in partners & connected:
+            spares = self._entries.spares.get(camera, ())
+            if self._entries.node in spares and not is_editor and not stamp:
+                continue
+            followers = self._spares_with_heads.get(camera, set()).intersection(spares)
+            for peer in (partners | followers) & connected:
                 progress = self._progress.setdefault(peer, _PeerProgress())
                 if progress.stamps.get(camera) != stamp and loop_time() >= progress.retry_at_s:
                     due.setdefault(peer, []).append(camera)
@@ -155,9 +166,12 @@ class HeadExchange(NodeService):
     def _answer(self, call: tuple[str, Any]) -> bytes | None:
         caller, body = call
         request = read_body(body, _Request, MalformedMessage, "malformed request for score heads")
-        if caller not in self._partners.get(request.camera, ()):
+        camera = request.camera
+        if camera in self._partners and caller in self._entries.spares.get(camera, ()):
+            self._spares_with_heads.setdefault(camera, set()).add(caller)
+        elif caller not in self._partners.get(camera, ()):
             return None
-        return self._merge(request.camera, request.heads)
+        return self._merge(camera, request.heads)
 
     def _merge(self, camera: str, heads: bytes) -> bytes:
         try:

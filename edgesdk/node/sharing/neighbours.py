@@ -1,6 +1,6 @@
 """Keeps a node connected to the nodes with which it shares cameras.
 
-The balancer connects to a few peers only, and gives up on an address after some minutes.
+Its attempts also show whether an absent one has moved to another cluster.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.errors import EdgeError
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld
@@ -21,15 +20,20 @@ _ANY_SHARING_REQUEST = NodeRequest[None, Any]("cameras.index", Any, timeout_s=5.
 
 
 class NeighbourDialer(BackgroundLoop):
-    """Dials the nodes that *names* returns, at their last address and where peers see them.
+    """Dials the nodes that *names* returns, at their last address.
 
-    Wake it when the names or the peers have changed.
+    Wake it when the names have changed. *last_announcement* returns that of a peer, if any.
 
     Attributes:
         too_old: Those of the connected nodes whose release does not share cameras.
     """
 
-    def __init__(self, member: Member, names: Callable[[], Collection[str]]) -> None:
+    def __init__(
+        self,
+        member: Member,
+        names: Callable[[], Collection[str]],
+        last_announcement: Callable[[str], object],
+    ) -> None:
         super().__init__(
             "neighbour connections",
             self._visit,
@@ -37,6 +41,7 @@ class NeighbourDialer(BackgroundLoop):
         )
         self._member = member
         self._names = names
+        self._last_announcement = last_announcement
         self._is_too_old: dict[tuple[str, int], bool] = {}  # by name and incarnation
         self.too_old: Collection[str] = ()
 
@@ -51,7 +56,7 @@ class NeighbourDialer(BackgroundLoop):
             key = peer.node_id, peer.incarnation
             if key in self._is_too_old:
                 is_too_old[key] = self._is_too_old[key]
-            elif peer.node_id in names:
+            elif peer.node_id in names and self._last_announcement(peer.node_id) is None:
                 is_too_old[key] = self._lacks_sharing(peer.node_id)
         self._is_too_old = is_too_old
         self.too_old = {name for (name, _), is_old in is_too_old.items() if is_old}
@@ -66,16 +71,6 @@ class NeighbourDialer(BackgroundLoop):
     def _dial_absent_nodes(self) -> None:
         member = self._member
         connected = {member.credentials.node_id, *(peer.node_id for peer in member.peers())}
-        absent = set(self._names()) - connected
-        if not absent:
-            return
-
-        for node in absent:
+        for node in set(self._names()) - connected:
             for address in member.addresses_of(node, member.last_address(node)):
                 member.transport.reach(*address)
-        peer_lists, _ = member.peer_requests.ask_all(CONNECTED_PEERS, None)
-        addresses = {
-            node: (host, port) for peers in peer_lists.values() for node, host, port in peers
-        }
-        for node in absent & addresses.keys():
-            member.transport.reach(*addresses[node])

@@ -101,9 +101,12 @@ def _problems(
         reason = absence(node)
         return [reason.value], _LOADING_NS if reason is Absence.LOADING else _STANDBY_NS
 
+    if not claim.faults and not claim.past_faults:
+        return [], 0
+
     # An owner whose analysis fails is a problem of the camera, and is reported as that.
     faults = claim.faults & ~int(Fault.ANALYSIS) if node == owner else claim.faults
-    sentences = [sentence for fault, sentence in _FAULTS.items() if faults & fault]
+    sentences = [sentence for fault, sentence in _FAULTS.items() if faults & int(fault)]
     if node == owner:
         return sentences, _OWNER_NS
 

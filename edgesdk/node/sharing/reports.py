@@ -8,7 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from edgesdk.node.sharing.coordinator import Coordinator
+from msgspec.structs import replace
+
+from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, Coordinator
 from edgesdk.node.sharing.node_problems import Absence, NodeProblems
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.sharing.split_site import SplitSite
@@ -34,6 +36,7 @@ class SharingReports:
         self.nodes: Mapping[str, ListedNodeView] = {}
         self.warnings: tuple[str, ...] = ()
         self._member = member
+        self._judged_ns = 0
         self._problems = NodeProblems()
         self._split_site = SplitSite(member, state)
 
@@ -43,8 +46,12 @@ class SharingReports:
         """*too_old* has the peers whose release does not share cameras."""
         views = {}
         for camera in coordinator.cameras:
-            views[camera] = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
+            view = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
+            views[camera] = replace(view, spares=coordinator.spares.get(camera, ()))
         self._note_owners(coordinator, views, now_ns)
+        if views and views == self.cameras and now_ns - self._judged_ns < ANNOUNCE_NS:
+            return  # the problems of nodes must last much longer than this
+        self._judged_ns = now_ns
 
         problems = {camera: view.problem for camera, view in views.items() if view.problem}
         problems |= coordinator.others_without_owner(now_ns)

@@ -15,6 +15,7 @@ from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
+from edgesdk.node.sharing.announcer import Announcer
 from edgesdk.node.sharing.claims import (
     Announcement,
     Claim,
@@ -24,7 +25,7 @@ from edgesdk.node.sharing.claims import (
     unpack_announcement,
 )
 from edgesdk.node.sharing.clocks import ClockComparison, read_clock, uptime_ms
-from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, LEASE_NS, STEP_NS, Coordinator
+from edgesdk.node.sharing.coordinator import LEASE_NS, STEP_NS, Coordinator
 from edgesdk.node.sharing.costs import CostMeter
 from edgesdk.node.sharing.fitness import Fitness
 from edgesdk.node.sharing.handover import HANDOVER, CameraHandover, export_camera, import_camera
@@ -83,14 +84,15 @@ class CameraSharing(NodeService):
         self._clocks = ClockComparison(member.credentials.node_id)
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
-        self._dialer = NeighbourDialer(member, self._listed_nodes)
+        self._listed_nodes: set[str] = set()
+        self._dialer = NeighbourDialer(
+            member, lambda: self._listed_nodes, self._coordinator.last_announcement
+        )
         self.reports = SharingReports(member, state_directory(node.config.node))
 
         self._in_handover: set[str] = set()
         self._owners_progress: dict[TotalName, tuple[int, int]] = {}
-        self._announced: dict[str, tuple[ClaimState, str]] = {}
-        self._announced_ns = 0
-        self._must_answer = False
+        self._announcer = Announcer(self._coordinator)
         self._sequences = itertools.count()
         self._has_left = threading.Event()
         # No back-off: the leases of the running cameras would expire.
@@ -103,7 +105,7 @@ class CameraSharing(NodeService):
         )
 
         self._pipelines.shares_cameras = True
-        edits.on_revision = self._announce_soon
+        edits.on_revision = self._loop.wake
         member.message_handlers[CLAIMS_KIND] = self._receive
 
     @property
@@ -126,7 +128,7 @@ class CameraSharing(NodeService):
         if self._loop.is_running:
             with self._lock:
                 self._coordinator.is_leaving = True
-            self._announce_soon()
+            self._loop.wake()
             self._has_left.wait(_LEAVE_S)
             self.reports.owner_log.save()
         self._loop.stop()
@@ -137,8 +139,9 @@ class CameraSharing(NodeService):
         return {HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True)}
 
     def peer_joined(self, peer: Peer) -> None:
-        self._announce_soon()
-        self._dialer.wake()
+        with self._lock:
+            self._announcer.start_over(peer.node_id)
+        self._loop.wake()
 
     def peer_left(self, peer: Peer) -> None:
         with self._lock:
@@ -149,22 +152,17 @@ class CameraSharing(NodeService):
         if self._pipelines.shared and not self._coordinator.cameras:
             self._loop.wake()
 
-    def _announce_soon(self) -> None:
-        self._announced_ns = 0
-        self._loop.wake()
-
-    def _listed_nodes(self) -> set[str]:
-        return {node for nodes in self._coordinator.cameras.values() for node in nodes}
-
     def _receive(self, peer: Peer, message: bytes) -> None:
         """Takes a peer's claims, on the transport's thread. Raises MessageError."""
         announcement = unpack_announcement(message)
         coordinator = self._coordinator
         with self._lock:
             now_ns = loop_time_ns()
-            # Even without cameras, so that a peer that lists this node knows that it has started.
-            self._must_answer |= coordinator.last_announcement(peer.node_id) is None
-            if coordinator.receive(peer.node_id, announcement, now_ns) or self._must_answer:
+            # Even a node without cameras answers, so that a peer knows that it has started.
+            is_new = coordinator.last_announcement(peer.node_id) is None
+            if is_new or coordinator.is_new_partner(peer.node_id, announcement, now_ns):
+                self._announcer.start_over(peer.node_id)
+            if coordinator.receive(peer.node_id, announcement, now_ns) or is_new:
                 self._loop.wake()
             for claim in announcement.claims:
                 if coordinator.lists(claim.camera, peer.node_id):
@@ -176,7 +174,7 @@ class CameraSharing(NodeService):
                     self._pipelines.totals.merge(total, is_current=is_owner)
                     if is_owner and self._pipelines.totals.get(total.name) is not None:
                         self._owners_progress[total.name] = total.progress
-            if announcement.clock is not None and peer.node_id in self._listed_nodes():
+            if announcement.clock is not None and peer.node_id in self._listed_nodes:
                 self._clocks.note(peer.node_id, announcement.clock, uptime_ms())
             for entry in announcement.problems:
                 if self._may_report(peer.node_id, entry):
@@ -185,7 +183,7 @@ class CameraSharing(NodeService):
 
     def _may_report(self, node: str, entry: ProblemEntry) -> bool:
         if entry.subject.startswith(NODE_PREFIX):
-            return node in self._listed_nodes()
+            return any(self._coordinator.lists(name, node) for name in self._coordinator.cameras)
         return self._coordinator.lists(entry.subject, node)
 
     def _clock(self) -> ClockReading:
@@ -204,7 +202,7 @@ class CameraSharing(NodeService):
 
     def _step_interval_s(self) -> float | None:
         if not self._coordinator.cameras:
-            return _IDLE_STEP_S if self._edits.revision or self.reports.warnings else None
+            return _IDLE_STEP_S if self._edits.has_entries or self.reports.warnings else None
         states = {role.state for role in list(self._coordinator.roles.values())}
         return _OPENING_STEP_S if ClaimState.OPENING in states else _STEP_S
 
@@ -212,7 +210,10 @@ class CameraSharing(NodeService):
         """*now_ns* is on the loops' clock, and *frame_clock_ns* on that of frames and CPU time."""
         coordinator = self._coordinator
         cameras = self._pipelines.shared
-        if cameras != coordinator.cameras:
+        spares = self._edits.spares
+        if cameras != coordinator.cameras or spares != coordinator.spares:
+            coordinator.spares = spares
+            self._listed_nodes = {node for nodes in cameras.values() for node in nodes}
             coordinator.configure(cameras, self._pipelines.open_cameras, now_ns)
             self._dialer.wake()
         is_revoked = bool(cameras) and self._member.is_revoked
@@ -258,37 +259,25 @@ class CameraSharing(NodeService):
         self._switcher.request(is_open)
 
     def _announce(self, now_ns: int) -> None:
-        """Sends all claims to all peers if that is due, and otherwise those that have changed."""
-        is_due = now_ns - self._announced_ns >= ANNOUNCE_NS - STEP_NS // 2
-        must_answer = self._must_answer
-        self._must_answer = False
         measured = self._meter.measured
         claims = self._coordinator.own_claims(measured, now_ns)
-        announced_before = self._announced
-        self._announced = {claim.camera: (claim.state, claim.successor) for claim in claims}
-        if is_due:
-            self._announced_ns = now_ns
-        else:
-            claims = [
-                c for c in claims if announced_before.get(c.camera) != self._announced[c.camera]
-            ]
-        if not claims and not must_answer and not (is_due and self._edits.revision):
-            return
-
         announcement = Announcement(
             load=self._coordinator.load_to_announce(measured, now_ns),
             cores=measured.cores,
             revision=self._edits.revision,
             is_leaving=self._coordinator.is_leaving,
             claims=[self._with_incarnation(claim) for claim in claims],
-            totals=self._totals_to_announce() if is_due else [],
-            problems=self._problems_to_announce() if is_due else [],
+            totals=self._totals_to_announce(),
+            problems=self._problems_to_announce(),
             clock=self._clock(),
             is_loading=self._edits.is_applying,
         )
-        for message in pack_announcement(announcement, self._sequences):
-            for peer in self._member.peers():
-                self._member.transport.send(peer.number, message)
+        numbers = {peer.node_id: peer.number for peer in self._member.peers()}
+        takes_part = bool(self._coordinator.cameras) or self._edits.has_entries
+        parts = self._announcer.parts(announcement, numbers, now_ns, takes_part=takes_part)
+        for peer, part in parts.items():
+            for message in pack_announcement(part, self._sequences):
+                self._member.transport.send(numbers[peer], message)
 
     def _with_incarnation(self, claim: Claim) -> Claim:
         own = self._node.result_store.incarnations.get(claim.camera, 0)
@@ -297,11 +286,14 @@ class CameraSharing(NodeService):
 
     def _totals_to_announce(self) -> list[Total]:
         """Returns the totals of the running cameras, and those that are ahead of their owner's."""
+        coordinator = self._coordinator
         totals = []
         for total in self._pipelines.totals.totals():
             camera = total.name.camera
             is_ahead = total.progress > self._owners_progress.get(total.name, (-1, 0))
-            if self._coordinator.runs(camera) or (camera in self._coordinator.roles and is_ahead):
+            if coordinator.runs(camera) or (
+                is_ahead and coordinator.lists(camera, coordinator.node)
+            ):
                 totals.append(total)
         return totals
 

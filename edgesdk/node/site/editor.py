@@ -20,6 +20,7 @@ from edgesdk.node.site.entries import (
     digest_of,
     encode_entry,
 )
+from edgesdk.node.site.node_lists import spares_of
 from edgesdk.support.listen import is_loopback_url
 
 MAX_PROGRAM_BYTES = 4 << 20
@@ -41,6 +42,7 @@ def build_entries(
     for app in dict.fromkeys(app for app, _ in shared_pairs):
         apps[app], programs[app] = portable_application(app, config.apps[app])
 
+    spares = spares_of(config)
     cameras = {}
     blobs: dict[str, bytes] = {}
     for name, camera in shared.items():
@@ -61,7 +63,9 @@ def build_entries(
         encoded = encode_entry(entry)
         zip_files = {digest_of(programs[app]): programs[app] for app in app_names if programs[app]}
         blobs |= {digest_of(encoded): encoded, **zip_files}
-        cameras[name] = IndexedCamera(camera.nodes, digest_of(encoded), tuple(zip_files))
+        cameras[name] = IndexedCamera(
+            camera.nodes, digest_of(encoded), tuple(zip_files), spares[name]
+        )
     return cameras, blobs
 
 

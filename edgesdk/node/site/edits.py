@@ -22,6 +22,7 @@ from edgesdk.node.site.entries import (
     with_applications_held_back,
 )
 from edgesdk.node.site.entry_store import EntryStore, revisions_of
+from edgesdk.node.site.node_lists import spares_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
@@ -72,6 +73,7 @@ class SharedEdits(NodeService):
         self.revision = 0 if store.latest is None else store.latest.signed.index().revision
         self.on_revision: Callable[[], object] = lambda: None
         self._peer_revisions: dict[str, int] = {}
+        self._own_spares: tuple[object, Mapping[str, tuple[str, ...]]] = None, {}
         self._problem = ""
         self.is_applying = False
         self._loop = BackgroundLoop(
@@ -82,10 +84,32 @@ class SharedEdits(NodeService):
     def warnings(self) -> list[str]:
         return [*self._store.warnings, *filter(None, [self._problem])]
 
+    @property
+    def has_entries(self) -> bool:
+        latest = self._store.latest
+        return latest is not None and bool(latest.blobs)
+
+    @property
+    def spares(self) -> Mapping[str, tuple[str, ...]]:
+        """Returns the spares of each camera. The editor needs them before it has signed them, or
+        it would close a camera whose list it has just left."""
+        config = self._agent.node.config
+        if self._authority is None:
+            return self._store.spares
+        known_config, spares = self._own_spares
+        if known_config is not config:
+            spares = self._store.spares
+            if not self._store.follows_entries(config):
+                with suppress(EdgeError):  # the signing reports it
+                    spares = spares_of(config)
+            self._own_spares = config, spares
+        return spares
+
     def start(self) -> None:
         self._loop.start()
 
     def reload(self) -> None:
+        self._own_spares = None, {}
         if not self._loop.is_current:
             self._loop.wake()
 
@@ -116,9 +140,16 @@ class SharedEdits(NodeService):
         """Returns whether to fetch a peer's *revision*. An editor's own may be the later one, and
         yet lack its edits."""
         if self._authority is None:
-            return revision > self.revision
+            return revision > self.revision or (revision == self.revision and self._lacks_entries())
         is_outdated = self._store.has_unseen_revision and revision <= self.revision
         return not is_outdated and not self._store.has_seen(revision)
+
+    def _lacks_entries(self) -> bool:
+        """Returns whether release 0.8, which knows no spares, has fetched too few entries."""
+        latest = self._store.latest
+        if latest is None:
+            return False
+        return not latest.signed.index().digests_for(self._store.node) <= latest.blobs.keys()
 
     def _latest(self) -> SharedRevision:
         if self._store.latest is None:
@@ -233,7 +264,8 @@ class SharedEdits(NodeService):
         index = signed.index()
         if index.cluster != credentials.fingerprint or not self._is_wanted(index.revision):
             raise MalformedMessage(f"{node} has sent an outdated camera index")
-        if self._authority is None and not index.follows(self.revision):
+        is_continuation = index.revision == self.revision or index.follows(self.revision)
+        if self._authority is None and not is_continuation:
             raise UsageError(
                 f"{index.editor} has made it without the edits that this node has; see the "
                 "warning there"

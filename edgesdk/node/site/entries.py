@@ -1,7 +1,8 @@
 """Defines the configuration of shared cameras as it travels between nodes. Pure.
 
 The node with the cluster's authority, the *editor*, signs a :class:`CameraIndex` that any node may
-read. It names each camera's entry and programs by SHA-256, and only listed nodes get those.
+read. It names each camera's entry and programs by SHA-256, and only its nodes and spares get
+those.
 """
 
 from __future__ import annotations
@@ -55,11 +56,21 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IndexedCamera(msgspec.Struct, frozen=True):
-    """Names the *nodes* of a camera, its *entry*, and the zip files of its *programs*."""
+    """Names the *nodes* of a camera, its *entry*, and the zip files of its *programs*.
+
+    Its *spares* have the entry too. They show and edit the camera, serve what they have recorded of
+    it, and run it only while none of its nodes does.
+    """
 
     nodes: tuple[Name, ...]
     entry: Digest
     programs: tuple[Digest, ...] = ()
+    spares: tuple[Name, ...] = ()
+
+    @property
+    def holders(self) -> tuple[str, ...]:
+        """Returns the nodes that get the entry."""
+        return *self.nodes, *self.spares
 
 
 class SiteSettings(msgspec.Struct, frozen=True):
@@ -99,7 +110,7 @@ class CameraIndex(msgspec.Struct, frozen=True, kw_only=True):
         """Returns the entries and programs that *node* needs, which are all that it may have."""
         digests = set()
         for camera in self.cameras.values():
-            if node in camera.nodes:
+            if node in camera.holders:
                 digests |= {camera.entry, *camera.programs}
         return digests
 
@@ -150,9 +161,9 @@ def with_applications_held_back(
     held_back: dict[str, IndexedCamera | None] = {}
     for name, indexed in new.signed.index().cameras.items():
         previous = running.get(name)
-        if node not in indexed.nodes:
+        if node not in indexed.holders:
             continue
-        if previous is None or node not in previous.nodes:
+        if previous is None or previous.entry not in old_blobs:
             held_back[name] = None
         elif (
             decode_entry(old_blobs, previous.entry).apps != decode_entry(blobs, indexed.entry).apps

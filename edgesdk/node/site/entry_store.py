@@ -71,6 +71,7 @@ class EntryStore:
         self.warnings: list[str] = []
         self.faults: Mapping[str, int] = {}
         self._taken_site = ""
+        self._spares: tuple[SharedRevision | None, dict[str, tuple[str, ...]]] = None, {}
         self._read_takeover()
 
     @property
@@ -86,6 +87,17 @@ class EntryStore:
     def site_id(self) -> str:
         site = None if self.latest is None else self.latest.signed.index().site
         return self._taken_site or (self.cluster if site is None else site.id)
+
+    @property
+    def spares(self) -> Mapping[str, tuple[str, ...]]:
+        """Returns the spares of each camera in the applied revision."""
+        applied = self.applied
+        revision, spares = self._spares
+        if applied is not revision:
+            cameras = {} if applied is None else applied.signed.index().cameras
+            spares = {name: camera.spares for name, camera in cameras.items()}
+            self._spares = applied, spares
+        return spares
 
     def has_seen(self, revision: int) -> bool:
         return is_among(revision, self.seen)

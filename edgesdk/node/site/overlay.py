@@ -35,7 +35,7 @@ def merge_entries(
     *,
     warns_of_edits: bool = True,
 ) -> MergedConfig:
-    """Returns *own* with the cameras of *revision* that list *node*, and with their applications.
+    """Returns *own* with the cameras of *revision* that *node* holds, and their applications.
 
     A camera whose entry cannot be used here is left out. *install* makes the program behind an
     address available, and returns its local address.
@@ -46,7 +46,9 @@ def merge_entries(
     for name in sorted(index.cameras, key=lambda name: name not in revision.held_back):
         indexed = index.cameras[name]
         try:
-            if node in indexed.nodes:
+            if node in indexed.nodes or (
+                node in indexed.spares and indexed.entry in revision.blobs
+            ):
                 _add_entry(merger, name, revision)
             elif name in own.cameras and own.cameras[name].nodes:
                 merger.cameras[name] = replace(own.cameras[name], nodes=indexed.nodes)

@@ -17,6 +17,7 @@ from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.config import Config, load_config, state_directory
 from edgesdk.config.editing import set_values
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.node.site.node_lists import spares_of
 from edgesdk.node.site.overlay import BUILT_IN
 from edgesdk.node.site.setup import check_owner, is_connected, site_folder
 from edgesdk.node.site.takeover import back_up
@@ -77,6 +78,7 @@ def rejoin(file: Path, token: JoinToken) -> Rejoined:
 def _successor(config: Config, credentials: Credentials, token: JoinToken) -> str | None:
     """Returns the listed node that has issued *token*, if it no longer accepts this node."""
     listed = {node for camera in config.cameras.values() for node in camera.nodes}
+    listed.update(*spares_of(config).values())
     roster = Roster(state_directory(config.node), credentials)
     cluster = token.fingerprint.hex()
     is_same_cluster = credentials.fingerprint.startswith(cluster)
@@ -108,7 +110,8 @@ def _is_removed(credentials: Credentials, peer: tuple[str, int]) -> bool:
 def _without_shared_settings(config: Config, editor: str) -> dict[tuple[str, ...], Any]:
     """Returns the edits that remove what *editor* has taken over. A rule that stayed would override
     the editor's, and a camera would outlive its deletion there."""
-    taken = [name for name, camera in config.cameras.items() if editor in camera.nodes]
+    spares = spares_of(config)
+    taken = [name for name in spares if editor in (*config.cameras[name].nodes, *spares[name])]
     changes: dict[tuple[str, ...], Any] = {("cameras", name): None for name in taken}
 
     def narrow(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.entry_store import open_entry_store
+from edgesdk.node.site.node_lists import ChosenLists, even_lists, read_chosen, save_chosen
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.files import write_atomically
 from edgesdk.support.listen import is_loopback_url
@@ -157,35 +158,87 @@ def why_local(camera: CameraConfig) -> str:
     return ""
 
 
+def lists_to_choose(config: Config, cameras: Collection[str], newcomer: str = "") -> ChosenLists:
+    """Returns the present lists of those *cameras* whose nodes the owner has not chosen.
+
+    *newcomer* is the node that has just joined. Raises EdgeError.
+    """
+    chosen = read_chosen(config) or _full_lists(config, newcomer)
+    lists = {}
+    for name, camera in config.cameras.items():
+        if name in cameras and (name in chosen.lists or not camera.nodes):
+            lists[name] = list(camera.nodes)
+    return ChosenLists(machines=chosen.machines, lists=lists)
+
+
+def _full_lists(config: Config, newcomer: str) -> ChosenLists:
+    """Returns the lists that name all nodes in the order of their joining. Invitations up to
+    release 0.8 wrote those, and kept no record."""
+    if config.effective_authority is None:  # nothing tells who has joined
+        ignored = {newcomer}
+        joined = [node for camera in config.cameras.values() for node in camera.nodes]
+    else:
+        authority = Authority(config.effective_authority)
+        ignored = {newcomer, *authority.removed_names()}
+        latest = {name: entries[-1] for name, entries in authority.registry.members.items()}
+        joined = [name for name, entry in latest.items() if entry.role == "node"]
+        joined.sort(key=lambda name: latest[name].number)
+    machines = [node for node in dict.fromkeys(joined) if node not in ignored]
+
+    lists = {}
+    for name, camera in config.cameras.items():
+        nodes = [node for node in camera.nodes if node not in ignored]
+        if nodes == machines and camera.frames == "cluster":
+            lists[name] = nodes
+    return ChosenLists(machines=machines if lists else [], lists=lists)
+
+
 def share_cameras(file: Path, cameras: Sequence[str], inviter: str, node: str) -> None:
-    """Lists *node* for those *cameras* that *file* still has, and makes its agent reload. Raises
-    EdgeError."""
-
-    def add_node(document: tomlkit.TOMLDocument) -> None:
-        tables = document.get("cameras", {})
-        for name in cameras:
-            if name not in tables:
-                continue
-            if not tables[name].get("nodes"):
-                tables[name]["nodes"] = [inviter, node]
-            elif node not in tables[name]["nodes"]:
-                tables[name]["nodes"].append(node)
-
-    edit_config(file, add_node)
+    """Gives *node* its share of those *cameras* that *file* still has, except where the owner has
+    chosen the nodes, and makes its agent reload. Raises EdgeError."""
+    config = load_config(file, warns=False)
+    present = lists_to_choose(config, cameras, node)
+    chosen = even_lists(present.lists, list(dict.fromkeys([inviter, *present.machines, node])))
+    if chosen.lists:
+        edit_config(file, partial(_set_lists, chosen.lists))
+        save_chosen(config, chosen)
     reload_agent(file)
 
 
 def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
-    """Takes *nodes* out of the cameras of *file*, except a camera's last one. Returns the cameras
-    that this has changed. Raises EdgeError."""
+    """Takes *nodes* out of the cameras of *file*, except a camera's last one. Spares take their
+    places. Returns the cameras that they have left. Raises EdgeError."""
+    config = load_config(file, warns=False)
     remaining = {}
-    for name, camera in load_config(file, warns=False).cameras.items():
+    for name, camera in config.cameras.items():
         others = [node for node in camera.nodes if node not in nodes]
         if 0 < len(others) < len(camera.nodes):
             remaining[name] = others
-    if remaining:
-        set_values(file, {("cameras", name, "nodes"): names for name, names in remaining.items()})
+
+    present = read_chosen(config) or ChosenLists()
+    machines = [node for node in present.machines if node not in nodes]
+    if 0 < len(machines) < len(present.machines):
+        chosen = even_lists(present.lists, machines)
+        edit_config(file, partial(_set_lists, remaining | chosen.lists))
+        save_chosen(config, chosen)
+    elif remaining:
+        edit_config(file, partial(_set_lists, remaining))
     return list(remaining)
+
+
+def _set_lists(lists: Mapping[str, list[str]], document: tomlkit.TOMLDocument) -> None:
+    tables = document.get("cameras", {})
+    for name, nodes in lists.items():
+        if name not in tables:
+            continue
+        if not tables[name].get("nodes"):
+            tables[name]["nodes"] = nodes
+            continue
+
+        listed = tables[name]["nodes"]  # it may have comments
+        for node in set(listed).difference(nodes):
+            listed.remove(node)
+        listed.extend([node for node in nodes if node not in listed])
 
 
 def _add_cluster_table(keys: dict[str, Any], document: tomlkit.TOMLDocument) -> None:

@@ -19,8 +19,9 @@ from edgesdk.config.reading import without_defaults
 from edgesdk.config.time_zones import machine_time_zone, rule_of
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.editor import portable_application
-from edgesdk.node.site.entries import CameraEntry, SharedRevision, decode_entry
+from edgesdk.node.site.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
 from edgesdk.node.site.entry_store import EntryStore, open_entry_store
+from edgesdk.node.site.node_lists import ChosenLists, chosen_file, save_chosen
 from edgesdk.node.site.overlay import merge_entries
 from edgesdk.node.site.setup import check_owner, is_connected, site_folder
 from edgesdk.runtime.programs import unpack_program, version_of_address
@@ -73,13 +74,28 @@ def take_over(file: Path, *, is_partial: bool = False) -> Takeover:
         tables = _changed_tables(own, merged)
         file.chmod(0o600)  # it is about to hold passwords
         set_values(file, _site_keys(own, merged, cluster_keys) | tables)
+        _adopt_lists(load_config(file, warns=False), store.node, None if is_new_cluster else index)
         store.note_takeover(fingerprint)
     except OSError as error:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
 
-    nodes = {node for camera in index.cameras.values() for node in camera.nodes}
+    nodes = {node for camera in index.cameras.values() for node in camera.holders}
     left_behind = sorted(nodes - {store.node, index.editor}) if is_new_cluster else None
     return Takeover([".".join(path) for path in tables], backup, warnings, left_behind)
+
+
+def _adopt_lists(config: Config, node: str, index: CameraIndex | None) -> None:
+    """Lets invitations go on choosing the lists that have spares in *index*."""
+    machines = [node]
+    lists = {}
+    for name, camera in () if index is None else index.cameras.items():
+        if camera.spares:
+            machines += [holder for holder in camera.holders if holder not in machines]
+            lists[name] = list(camera.nodes)
+    if lists:
+        save_chosen(config, ChosenLists(machines=machines, lists=lists))
+    else:  # full lists are recognised without a record
+        chosen_file(config).unlink(missing_ok=True)
 
 
 def _entries_to_take(file: Path, own: Config) -> tuple[EntryStore, SharedRevision]:
@@ -101,7 +117,7 @@ def _entries_to_take(file: Path, own: Config) -> tuple[EntryStore, SharedRevisio
 def _readable_entries(revision: SharedRevision, node: str) -> dict[str, CameraEntry]:
     entries = {}
     for name, indexed in revision.signed.index().cameras.items():
-        if node in indexed.nodes:
+        if node in indexed.holders:
             with suppress(EdgeError):  # the merge reports it
                 entries[name] = decode_entry(revision.blobs, indexed.entry)
     return entries

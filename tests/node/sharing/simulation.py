@@ -4,8 +4,11 @@ import heapq
 import itertools
 import random
 
+from msgspec.structs import replace
+
+from edgesdk.node.sharing.announcer import Announcer
 from edgesdk.node.sharing.claims import Announcement, ClaimState
-from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, STEP_NS, Coordinator, MeasuredCosts
+from edgesdk.node.sharing.coordinator import STEP_NS, Coordinator, MeasuredCosts
 from edgesdk.node.sharing.fitness import Fault, Fitness
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -14,17 +17,19 @@ DETECTION_NS = 8 * SECOND
 
 
 class SimulatedNode:
-    def __init__(self, name, cameras, now_ns):
+    def __init__(self, name, cameras, spares, now_ns):
         self.name = name
         self.coordinator = Coordinator(name, now_ns)
+        self.coordinator.spares = spares
         self.coordinator.configure(cameras, (), now_ns)
         self.streams_from_ns = {}
         self.failing_from_ns = {}
         self.frozen_until_ns = 0
-        self.announced = {}
-        self.announced_ns = -ANNOUNCE_NS
+        self.announcer = Announcer(self.coordinator)
         self.sequences = itertools.count()
-        self.neighbours = {node for nodes in cameras.values() for node in nodes} - {name}
+        self.neighbours = {node for c in cameras for node in (*cameras[c], *spares.get(c, ()))} - {
+            name
+        }
 
 
 class SimulatedSite:
@@ -39,6 +44,7 @@ class SimulatedSite:
 
     def __init__(self, cameras, seed=0, max_delay_s=0.05):
         self.cameras = cameras
+        self.spares = {}
         self.random = random.Random(seed)
         self.max_delay_s = max_delay_s
         self.now_ns = 1000 * SECOND
@@ -56,8 +62,13 @@ class SimulatedSite:
     def start(self, *names):
         for name in names:
             self.kill(name)
-            own = {camera: nodes for camera, nodes in self.cameras.items() if name in nodes}
-            self.nodes[name] = SimulatedNode(name, own, self.now_ns)
+            own = {c: nodes for c, nodes in self.cameras.items() if name in self.holders(c)}
+            self.nodes[name] = SimulatedNode(name, own, self.spares, self.now_ns)
+            for node in self.nodes.values():
+                node.announcer.start_over(name)
+
+    def holders(self, camera):
+        return *self.cameras[camera], *self.spares.get(camera, ())
 
     def kill(self, name, *, is_noticed=True):
         """Ends a node. Unless it *is_noticed*, as after a power cut, its claims have to expire."""
@@ -73,7 +84,7 @@ class SimulatedSite:
 
     def owners(self, camera):
         """Returns the nodes that report results of *camera*."""
-        nodes = (self.nodes.get(name) for name in self.cameras[camera])
+        nodes = (self.nodes.get(name) for name in self.holders(camera))
         return [
             node.name
             for node in nodes
@@ -147,6 +158,8 @@ class SimulatedSite:
         for camera, successor in coordinator.due_handovers(self.now_ns).items():
             self._hand_over(node, camera, self.nodes.get(successor))
 
+        for camera in node.streams_from_ns.keys() - coordinator.roles.keys():
+            del node.streams_from_ns[camera]
         for camera, role in coordinator.roles.items():
             if not role.state.is_open:
                 node.streams_from_ns.pop(camera, None)
@@ -170,24 +183,14 @@ class SimulatedSite:
         node.coordinator.handover_ended(camera, self.now_ns, has_succeeded=has_succeeded)
 
     def _announce(self, node, measured):
-        roles = node.coordinator.roles
-        states = {camera: (role.state, role.successor) for camera, role in roles.items()}
-        if states == node.announced and self.now_ns - node.announced_ns < ANNOUNCE_NS:
-            return
-        node.announced, node.announced_ns = states, self.now_ns
-        claims = node.coordinator.own_claims(measured, self.now_ns)
-        sequence = next(node.sequences)
-        claims_for = {receiver: [] for receiver in (node.name, *node.neighbours)}
-        for claim in claims:
-            for receiver in self.cameras[claim.camera]:
-                claims_for[receiver].append(claim)
-        for receiver in sorted(node.neighbours):
-            announcement = Announcement(
-                sequence,
-                node.coordinator.load_to_announce(measured, self.now_ns),
-                is_leaving=node.coordinator.is_leaving,
-                claims=claims_for[receiver],
-            )
+        whole = Announcement(
+            load=node.coordinator.load_to_announce(measured, self.now_ns),
+            is_leaving=node.coordinator.is_leaving,
+            claims=node.coordinator.own_claims(measured, self.now_ns),
+        )
+        parts = node.announcer.parts(whole, sorted(node.neighbours), self.now_ns, takes_part=True)
+        for receiver, part in parts.items():
+            announcement = replace(part, sequence=next(node.sequences))
             arrival_ns = self.now_ns + int(self.random.uniform(0, self.max_delay_s) * SECOND)
             message = arrival_ns, next(self._numbers), node.name, receiver, announcement
             heapq.heappush(self._in_transit, message)

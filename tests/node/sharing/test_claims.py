@@ -45,6 +45,7 @@ def test_fields_of_a_later_release_are_ignored():
         [],
         None,
         False,
+        0,
         "new",
     ]
     announcement = unpack_announcement(b"\x08\x13" + msgspec.msgpack.encode(later))

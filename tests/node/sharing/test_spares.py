@@ -1,0 +1,119 @@
+"""A spare knows who runs a camera, and runs it only while no listed node does."""
+
+# ruff: noqa: F811 - pytest finds the imported fixtures by their names
+
+import httpx
+import pytest
+
+from edgesdk.config import load_config
+from edgesdk.history.camera_access import CameraAccess
+from edgesdk.node.site.node_lists import ChosenLists, save_chosen
+from edgesdk.node.site.takeover import take_over
+from tests.node.sharing.simulation import SimulatedSite
+from tests.node.sharing.test_head_exchange import stack, update
+from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.waiting import PATIENCE, wait_for
+
+
+@pytest.fixture(params=range(2))
+def site(request):
+    site = SimulatedSite({"door": tuple("abc")}, request.param)
+    site.spares = {"door": tuple("defg")}
+    site.start(*"abcdefg")
+    site.run(10)
+    return site
+
+
+def views(site):
+    return [node.coordinator.view("door", site.now_ns) for node in site.nodes.values()]
+
+
+def test_all_know_the_owner_also_after_its_predecessor_has_lost_power(site):
+    for _ in range(2):
+        (owner,) = site.owners("door")
+        assert owner in "abc"
+        for _ in range(35):
+            assert {view.owner for view in views(site)} == {owner}
+            site.run(1)
+        site.kill(owner, is_noticed=False)
+        assert site.run(8, "door") < 7
+
+
+@pytest.mark.parametrize("can_others_reach_it", [True, False])
+def test_an_owner_that_leaves_the_list_causes_no_gap(site, can_others_reach_it):
+    (owner,) = site.owners("door")
+    listed = tuple("abcd".replace(owner, ""))
+    site.cameras = {"door": listed}
+    site.spares["door"] = (owner, *"efg")
+    if not can_others_reach_it:
+        site.unreachable = {(node, "door") for node in listed}
+    for node in site.nodes.values():
+        node.coordinator.configure(site.cameras, (), site.now_ns)
+        assert site.run(1, "door") < 1
+    assert site.run(40, "door") < 1
+    (successor,) = site.owners("door")
+    assert (successor in listed) == can_others_reach_it
+
+
+def test_one_spare_stands_in_until_a_listed_node_returns(site):
+    for node in "abcd":
+        site.kill(node)
+    site.run(40)
+    assert site.owners("door") == ["e"]
+    site.start("b")
+    assert site.run(15, "door") < 1
+    assert {view.owner for view in views(site)} == {"b"}
+    assert not site.nodes["e"].coordinator.roles
+
+
+def test_a_spare_runs_a_camera_that_no_listed_node_reaches(site):
+    site.unreachable = {(node, "door") for node in "abc"}
+    site.run(50)
+    assert {view.owner for view in views(site)} == {"d"}
+
+
+def test_one_node_reports_a_dead_camera(site):
+    site.unreachable = {(node, "door") for node in site.nodes}
+    site.run(60)
+    assert all(view.problem for view in views(site))
+    assert sum(view.is_reporter for view in views(site)) == 1
+
+
+@pytest.mark.slow
+def test_spares_hand_over_show_edit_and_take_over(nodes):
+    def list_only(node):
+        nodes.write("a", nodes.door(nodes=[node]), is_editor=True)
+        chosen = ChosenLists(machines=list("abc"), lists={"door": [node]})
+        save_chosen(load_config(nodes.folder / "a.toml"), chosen)
+
+    list_only("a")
+    nodes.start("a")
+    for name in "bc":
+        nodes.write(name)
+        nodes.start(name)
+    nodes.wait_for_total("a", 1)
+    nodes.wait_for_owner("a", *"abc")
+    for name in "bc":
+        list_only(name)
+        nodes.running["a"].reload()
+        nodes.wait_for_owner(name, *"abc")
+        nodes.wait_for_total(name, 1)
+        assert nodes.outputs(name)[0]["objects"]["total"] == 1
+
+    spare = nodes.running["b"]
+    assert not CameraAccess(nodes.folder, spare.node).refusal("door", "c")
+    assert nodes.running["c"].node.host.shared_cameras()["door"].spares == ("a", "b")
+    wait_for(lambda: nodes.get("b", "/cluster/cameras").json()["cameras"], "the camera in Live")
+    revision = nodes.get("b", "/cameras/door/watch").json()["revision"]
+    edit = {"revision": revision, "params": {"lines": {"gate": [[0.5, 0], [0.5, 1]]}}}
+    httpx.put(f"{spare.url}/cameras/door/watch", json=edit, timeout=PATIENCE).raise_for_status()
+    wait_for(lambda: "gate" in nodes.view("c").watch[1].get("lines", ()), "the edit")
+
+    update(nodes.folder / "b", 1)
+    wait_for(lambda: stack(nodes.folder / "c") == [1], "the spare's update")
+    update(nodes.folder / "c", 2)
+    wait_for(lambda: stack(nodes.folder / "b") == [1, 2], "the owner's update")
+
+    spare.close()
+    assert take_over(nodes.folder / "b.toml").left_behind == ["c"]
+    assert load_config(nodes.folder / "b.toml").cameras["door"].nodes == ("b",)

@@ -1,0 +1,100 @@
+"""Invitations list three nodes per camera, and leave the owner's lists alone."""
+
+from collections import Counter
+
+import pytest
+
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.config import load_config
+from edgesdk.config.editing import set_values
+from edgesdk.errors import ConfigError
+from edgesdk.node.site.node_lists import chosen_file, even_lists, spares_of
+from edgesdk.node.site.setup import cameras_to_share, share_cameras, unlist_nodes
+
+
+@pytest.mark.parametrize("camera_count", [1, 2, 8, 33])
+def test_lists_stay_even_and_only_the_new_machine_enters_one(camera_count):
+    lists = {f"c{number}": ["n0"] for number in range(camera_count)}
+    machines = ["n0"]
+    for number in range(1, 40):
+        machines.append(f"n{number}")
+        before = lists
+        lists = even_lists(before, machines).lists
+        for camera, nodes in lists.items():
+            assert len(set(nodes)) == len(nodes) == min(3, len(machines))
+            assert set(nodes) <= {*before[camera], machines[-1]}
+        listings = Counter(node for nodes in lists.values() for node in nodes)
+        assert max(listings.values()) - min(listings[node] for node in machines) <= 1
+
+
+class Site:
+    def __init__(self, folder, members, **lists):
+        self.authority = Authority.create(folder / "ca")
+        for name in members:
+            self.authority.add(name)
+        self.file = folder / "node.toml"
+        self.file.write_text('[node]\nstate = "s"\n[cluster]\nbundle = "b"\nauthority = "ca"\n')
+        self.write(**lists)
+
+    def write(self, **lists):
+        for name, nodes in lists.items():
+            table = {"uri": f"rtsp://{name}/"} | ({"nodes": list(nodes)} if nodes else {})
+            set_values(self.file, {("cameras", name): table})
+
+    def invite(self, names):
+        for name in names:
+            self.authority.add(name)
+            share_cameras(self.file, cameras_to_share(load_config(self.file)), "a", name)
+
+    def remove(self, name):
+        self.authority.remove(name)
+        unlist_nodes(self.file, [name])
+
+    def holders(self, camera):
+        config = load_config(self.file)
+        return "".join(config.cameras[camera].nodes), "".join(spares_of(config)[camera])
+
+
+def test_a_list_that_the_owner_has_changed_stays_and_has_no_spares(tmp_path):
+    site = Site(tmp_path, "a", door="", yard="", shed="")
+    site.invite("bcd")
+    site.write(shed="abcd", door="ab")
+    site.invite("e")
+    assert site.holders("shed") == ("abcd", "")
+    assert site.holders("door") == ("ab", "")
+
+
+def test_the_full_lists_of_earlier_releases_are_shortened(tmp_path):
+    site = Site(tmp_path, "acbd", door="acbd", yard="acbd", shed="ac")
+    site.invite("e")
+    assert site.holders("shed") == ("ac", "")
+    assert [len(names) for names in site.holders("door")] == [3, 2]
+    assert set(site.holders("door")[0] + site.holders("yard")[0]) == set("abcde")
+
+
+def test_a_spare_replaces_a_removed_node_and_a_removed_spare_gets_no_entry(tmp_path):
+    site = Site(tmp_path, "a", door="")
+    site.invite("bcde")
+    site.remove("b")
+    assert site.holders("door") == ("acd", "e")
+    site.remove("e")
+    assert site.holders("door") == ("acd", "")
+
+
+def test_a_replacement_gets_an_added_camera_and_no_pinned_one(tmp_path):
+    site = Site(tmp_path, "a", door="")
+    site.invite("b")
+    site.write(yard="ab", shed="a")
+    site.remove("b")
+    site.invite("c")
+    assert [site.holders(name)[0] for name in ("door", "yard", "shed")] == ["ac", "ac", "a"]
+
+
+def test_a_newer_record_is_not_replaced(tmp_path):
+    site = Site(tmp_path, "a", door="")
+    site.invite("b")
+    record = chosen_file(load_config(site.file))
+    record.write_text('{"schema": 2}')
+    with pytest.raises(ConfigError):
+        site.invite("c")
+    assert record.read_text() == '{"schema": 2}'
