@@ -86,7 +86,10 @@ def test_an_alarm_outlasts_an_outage_and_restarts(
     for _ in range(2):
         retry_after(rule, *pauses_s)
         rule = restarted(rule, url.format(gateway.address), tmp_path)
+    # A reset that overtakes connect() is a refusal, so the first silence may come at any attempt.
+    # After this restart, it counts as an outage either way.
     rule.retry()
+    rule = restarted(rule, url.format(gateway.address), tmp_path)
 
     monkeypatch.setattr(probe, "_HOLD_S", 0.01)
     assert_arrives_at_once(rule, gateway)
