@@ -38,8 +38,8 @@ log = logging.getLogger(__name__)
 _PULL_INTERVAL_S = 15.0  # of asking peers for their records
 _RESELECT_INTERVAL_S = 30.0  # of evaluating the releases' camera queries
 _PRUNE_INTERVAL_S = 3600.0  # of deleting unused models
-# A node with more peers than this has heard enough, and asks no newcomer.
-_FEW_PEERS = 3
+# A node with more peers than this has heard enough to wait for its next round.
+_FEW_PEERS = 2
 # Peers connect in bursts; a pause lets one round cover them.
 _GATHER_S = 0.5
 _TRIAL_WAIT_S = 3.0  # per request
@@ -96,7 +96,6 @@ class DeploymentService(NodeService):
         )
 
         self._lock = threading.Lock()
-        self._new_peers: set[str] = set()
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
         self._reselect_at = -math.inf
         self._prune_at = -math.inf
@@ -125,10 +124,8 @@ class DeploymentService(NodeService):
         self._loop.start()
 
     def peer_joined(self, peer: Addressee) -> None:
-        """Schedules asking *peer* for its records, if it is one of the first. Never blocks."""
+        """Schedules asking for records, if *peer* is one of the first. Never blocks."""
         if len(self._exchange.peers()) <= _FEW_PEERS:
-            with self._lock:
-                self._new_peers.add(peer.node_id)
             self._loop.wake()
 
     def reload(self) -> None:
@@ -154,14 +151,12 @@ class DeploymentService(NodeService):
             self._prune_models()
 
     def _pull_records(self) -> None:
-        """Asks its gossip partners for later records, and the peers that may have some."""
-        with self._lock:
-            names, self._new_peers = self._new_peers, set()
+        """Asks its gossip partners for later records, and the peers that are ahead."""
+        peers = {peer.node_id: peer for peer in self._exchange.peers()}
+        names = set(gossip_partners(peers))
         while self._exchange.peers_ahead:
             names.add(self._exchange.peers_ahead.pop())
 
-        peers = {peer.node_id: peer for peer in self._exchange.peers()}
-        names.update(gossip_partners(peers))
         if not self._store.problem:
             self._exchange.pull([peers[name] for name in names & peers.keys()])
 

@@ -44,6 +44,7 @@ _MAX_PREPARING = 4
 _PREPARE_RETRY_NS = 5_000_000_000
 _M_ARENA_MAX = -8  # malloc.h
 _CONNECT_SECONDS = 1.0
+_PREPARE_CONNECT_SECONDS = 4.0
 # After a failed dial, calls fail with the same cause for this long, so a dead peer costs one dial
 # per period.
 _RETRY_NS = 100_000_000
@@ -186,7 +187,9 @@ class CallClient:
         with self._lock:
             dialling = sum(peer.dialling for peer in self._peers.values())
             connected = len(set(self._links.values()))
-        return dialling < _MAX_PREPARING and (is_busy or connected + dialling < _IDLE_CONNECTIONS)
+        if is_busy:
+            return dialling < _MAX_PREPARING
+        return not dialling and connected < _IDLE_CONNECTIONS
 
     def connected(self) -> list[str]:
         with self._lock:
@@ -337,8 +340,9 @@ class CallClient:
 
     def _open(self, peer: _PeerCalls) -> None:
         """Opens a connection. If that fails, so do the waiting calls, and new ones for a while."""
+        connect_s = _CONNECT_SECONDS if peer.waiting else _PREPARE_CONNECT_SECONDS
         try:
-            connection = self._connect(peer, _CONNECT_SECONDS)
+            connection = self._connect(peer, connect_s)
         except PeerError as error:
             reason: Reason = "certificate"
             if error.cause == "identity":

@@ -46,6 +46,7 @@ _GONE_BACKOFF_NS = 60 * SECOND
 _OUTAGE_NS = 2 * SECOND
 _HINT_LIFETIME_NS = 15 * 60 * SECOND
 _MAX_HINTS = 1024
+_LONG_AGO_NS = -(1 << 62)
 
 # Causes that need an administrator's action, so retrying soon is pointless.
 _HOPELESS_CAUSES: frozenset[Cause] = frozenset(
@@ -99,8 +100,9 @@ class DialSchedule:
         self._entries: dict[Address, _Entry] = {}
         self._dials: dict[Address, _Dial] = {}
         self._replacements: deque[Address] = deque(maxlen=_MAX_HINTS)
-        self._outage_ended_ns = -_OUTAGE_NS
-        self._arrival_ns: int | None = None
+        self._outage_ended_ns = _LONG_AGO_NS
+        self._arrival_ns = _LONG_AGO_NS
+        self._own_turn_ns = _LONG_AGO_NS  # when it last dialled a discovered node first
         self._handshake_ns = _FAST_HANDSHAKE_NS  # the duration of the last successful one
         self._absent_retry_ns = 0  # when the last one began
         self._next_ns: int | None = None
@@ -188,9 +190,11 @@ class DialSchedule:
         return sorted(waiting, key=lambda item: _order(item[1]))
 
     def _due_ns(self, entry: _Entry, peer_count: int) -> int:
-        if entry.is_deferred and self._arrival_ns is not None:
-            wait_ns = max(_ARRIVALS_END_NS, _PATIENCE * self._handshake_ns)
-            return max(entry.due_ns, self._arrival_ns + wait_ns)
+        if entry.is_deferred:
+            # The other end is probably as far with its own turns as this one.
+            active_ns = max(self._arrival_ns, self._own_turn_ns)
+            quiet_ns = active_ns + _PATIENCE * self._handshake_ns
+            return max(entry.due_ns, self._arrival_ns + _ARRIVALS_END_NS, quiet_ns)
         if entry.is_absent:
             return max(entry.due_ns, self._absent_retry_ns + _ABSENT_INTERVAL_NS * (peer_count + 1))
         return entry.due_ns
@@ -198,6 +202,8 @@ class DialSchedule:
     def _count_attempt(self, entry: _Entry, now_ns: int) -> None:
         if entry.is_absent:
             self._absent_retry_ns = now_ns
+        if entry.node and not (entry.attempts or entry.is_deferred or entry.is_remembered):
+            self._own_turn_ns = now_ns
         if entry.is_remembered:
             entry.attempts = max(entry.attempts, _ABSENT_ATTEMPTS)
 

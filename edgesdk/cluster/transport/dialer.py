@@ -21,7 +21,7 @@ from edgesdk.cluster.transport.dial_schedule import DialSchedule
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import PeerError
 
-_CONNECT_SECONDS = 2.0  # TCP repeats a lost first packet after a second
+_CONNECT_SECONDS = 4.0  # TCP repeats a lost first packet after one second, and after three
 _MAX_FAILURES = 256
 _RESOLVE_SECONDS = 30.0
 
