@@ -34,6 +34,9 @@ _MAX_WINDOW = 2.0 * MAX_REGIONS
 _SHRINK_FACTOR = 0.7
 _GROWTH_FACTOR = 1.02
 _GROWTH_INCREMENT = 0.05
+# A still scene gives the window no frames to grow with, so a miss during a busy start would limit
+# the next event. Frames of one image waste no work by missing, so this pause forgives their misses.
+_PAUSE_NS = 3 * SECOND
 
 # A camera's turn in a search takes up to this much of a device's time. The turns of all cameras
 # together get a share of it.
@@ -111,6 +114,8 @@ class RegionControl:
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
         self._window = _MAX_WINDOW
+        self._window_after_pause = _MAX_WINDOW
+        self._last_frame_ns = 0
         self._last_image_count = 0  # of the previous frame
         self._has_warned = False
 
@@ -125,6 +130,10 @@ class RegionControl:
         Unless *exact*, the modes ``motion`` and ``auto`` use fewer and larger regions if the window
         is too small for one frame.
         """
+        if info.capture_mono_ns - self._last_frame_ns > _PAUSE_NS:
+            self._window = max(self._window, self._window_after_pause)
+        self._last_frame_ns = info.capture_mono_ns
+
         ignores_window = exact or self.planner.mode == "tiles"
         max_images = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window))
 
@@ -186,6 +195,8 @@ class RegionControl:
         self._window = max(1.0, min(self._window, _SHRINK_FACTOR * frame.load))
 
         image_count = frame.plan.image_count
+        if image_count > 1:
+            self._window_after_pause = self._window
         was_alone = frame.load == image_count
         if was_alone and image_count > 1 and not self._has_warned:
             self._has_warned = True

@@ -151,3 +151,14 @@ def test_a_tracker_knows_each_frames_model_also_from_stored_detections():
         assert node.inferences == inferences
         present = [outputs["output"]["now"] for *_, outputs in node.outputs("app")]
         assert present == [0] * 7 + [1] * 8
+
+
+@pytest.mark.parametrize(("pause_ns", "in_flight"), [(MILLISECOND, 1), (5 * SECOND, 6)])
+def test_a_missed_deadline_does_not_limit_the_frames_after_a_pause(pause_ns, in_flight):
+    node = node_with_frame(unloaded=["best", "better"], regions="auto")
+    node.answer(dropped="deadline")
+
+    tick(node, START_NS + pause_ns)
+    for _ in range(6):
+        node.frame(PEOPLE)
+    assert len(node.pending) == in_flight
