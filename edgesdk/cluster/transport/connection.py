@@ -40,6 +40,8 @@ HANDSHAKE_SECONDS = 15.0
 """Generous, because a second attempt would cost a slow link or a busy CPU the same again."""
 IDLE_SECONDS = 60.0
 """How long a client leaves a call connection unused, unless the server ``keeps_idle`` ones."""
+STUCK_RETRANSMITS = 2
+"""After this many retransmissions of one segment, a connection counts as stuck."""
 MAX_MESSAGE = 4096
 """The maximum size of a message, in bytes."""
 RECORD_BYTES = 16384
@@ -239,6 +241,19 @@ class SecureConnection:
         self.sock.sendall(data)
         self.used = time.monotonic()
 
+    def retransmits(self) -> int:
+        """Returns how often TCP has retransmitted the oldest unacknowledged segment."""
+        try:
+            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
+            return info[2]  # tcpi_retransmits
+        except OSError:
+            return 0
+
+    def reset(self) -> None:
+        """Closes the connection, and discards what TCP has not delivered yet."""
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.close()
+
     def keep_alive(self) -> None:
         """Lets TCP find a dead end of an unused connection, and keep it open in firewalls."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -342,14 +357,6 @@ class MessageLink:
                     return messages, True
                 self._split_messages(self._received + data, messages)
         return messages, False
-
-    def retransmits(self) -> int:
-        """Returns how often TCP has retransmitted the oldest unacknowledged segment."""
-        try:
-            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
-            return info[2]  # tcpi_retransmits
-        except OSError:
-            return 0
 
     def close(self) -> None:
         with self._lock:

@@ -125,6 +125,7 @@ class DialSchedule:
             self._entries[address] = entry
         elif not remembered:
             entry.due_ns = min(entry.due_ns, now_ns + max(entry.wait_ns, _DEFERRAL_NS))
+            entry.node = node or entry.node  # the lease may have passed to another node
 
         if forever or entry.until_ns is None:
             entry.until_ns = None

@@ -29,6 +29,7 @@ from edgesdk.cluster.transport.connection import (
     PING,
     PONG,
     REVOCATIONS,
+    STUCK_RETRANSMITS,
     Address,
     Hello,
     MessageLink,
@@ -62,7 +63,6 @@ _LISTENING_NS = 3 * SECOND
 _SECOND_DIAL_NS = 250 * MILLISECOND
 _YOUNG_LINK_NS = 2 * SECOND
 _PEERS_PER_SECOND_DIAL = 4
-_MIN_RETRANSMITS = 2  # before that second connection is dialled
 _SPARE_LINK_NS = 1 * SECOND  # how long older connections are kept beside a new one
 _EXPIRY_CHECK_NS = 30 * SECOND
 _LIST_FETCH_NS = 5 * SECOND  # between fetches of a revocation list from one peer
@@ -536,9 +536,9 @@ class PeerLinks:
             for link in self.duplicates.links_of(state.peer.number):
                 self._close(link)
         if reason in _WORTH_REDIALLING:
-            self._dialer.schedule.add(
-                state.peer.address, time.monotonic_ns(), node=state.peer.node_id
-            )
+            # If it has restarted at another address, another node may have its former lease.
+            node = "" if reason == "restarted" else state.peer.node_id
+            self._dialer.schedule.add(state.peer.address, time.monotonic_ns(), node=node)
         self._call_guarded(self._on_left, state.peer, reason)
 
     def _refresh(self) -> None:
@@ -624,7 +624,8 @@ class PeerLinks:
         link = state.links[-1]
         interval_ns = _SECOND_DIAL_NS * max(1, len(self._peers) // _PEERS_PER_SECOND_DIAL)
         state.dial_ns = now + interval_ns
-        is_stuck = now - link.opened_ns > _YOUNG_LINK_NS and link.retransmits() >= _MIN_RETRANSMITS
+        is_young = now - link.opened_ns <= _YOUNG_LINK_NS
+        is_stuck = not is_young and link.connection.retransmits() >= STUCK_RETRANSMITS
         if is_stuck and self._dialer.schedule.has_free_slot(now):
             self._dialer.dial(state.peer.address, now, _SECOND_DIAL_NS / SECOND)
 

@@ -17,6 +17,7 @@ from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.connection import (
     HANDSHAKE_SECONDS,
     IDLE_SECONDS,
+    STUCK_RETRANSMITS,
     Address,
     SecureConnection,
     explained,
@@ -26,6 +27,8 @@ from edgesdk.errors import PeerError
 
 _MAX_IDLE_PER_PEER = 3  # of the eight connections that a peer allows
 _LONG_IDLE_SECONDS = 900.0
+# TCP gets this share of the time left, so that a dead peer is "unreachable" rather than "silent".
+_CONNECT_SHARE = 0.9
 
 
 @dataclass(eq=False, slots=True)
@@ -63,6 +66,12 @@ class RequestPool:
             connection.close()
             raise
 
+        if answer is None and connection.retransmits() >= STUCK_RETRANSMITS:
+            connection.reset()  # or the peer would run the request when the network returns
+            with explained(peer.address):
+                raise PeerError(
+                    "no response: the machine is off or not on this network", cause="unreachable"
+                )
         if answer is None:
             _start(self._discard_answer, connections, connection)
             with explained(peer.address):
@@ -96,17 +105,20 @@ class RequestPool:
                 _close_unusable(connections.idle)
                 if connections.idle:
                     return connections, connections.idle.pop()
-                if time.monotonic() >= deadline:
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
                     with explained(peer.address):
                         raise TimeoutError
 
-                if not connections.is_dialling:
+                # Another request's dial may fail only because it had less time.
+                is_own_dial = not connections.is_dialling
+                if is_own_dial:
                     connections.is_dialling = True
-                    _start(self._dial, connections, timeout)
+                    _start(self._dial, connections, _CONNECT_SHARE * remaining_s)
                 earlier_failure = connections.failure
                 self._changed.wait(deadline - time.monotonic())
                 failure = connections.failure
-                if failure is not None and failure is not earlier_failure:
+                if is_own_dial and failure is not None and failure is not earlier_failure:
                     raise PeerError(str(failure), cause=failure.cause)
         raise PeerError("this node is closing", cause="unreachable")
 

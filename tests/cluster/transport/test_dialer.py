@@ -117,3 +117,10 @@ def test_a_node_among_many_seldom_retries_absent_ones():
 def test_the_other_addresses_of_a_connected_node_are_not_dialled():
     schedule = schedule_of(3, node="garage")
     assert schedule.due(SECOND, {"garage"}) == []
+
+
+def test_a_reused_address_is_dialled_although_its_former_node_is_connected():
+    schedule = DialSchedule(random.Random(1), "attic")
+    schedule.add(HERE, 0, node="garage")
+    schedule.add(HERE, 0, node="porch")
+    assert schedule.due(SECOND, {"garage", THERE}) == [HERE]

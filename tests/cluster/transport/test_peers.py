@@ -404,3 +404,16 @@ def test_a_dial_to_a_mute_host_ends(cluster, start_node, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as mute:
         one.transport.reach(*mute.getsockname())
         assert cause(one, mute.getsockname()) == "silent"
+
+
+def test_the_former_address_of_a_restarted_peer_is_dialled(cluster, start_node):
+    """After a power cut, another node may have got its lease."""
+    first = start_node(cluster.credentials(1))
+    moved = start_node(cluster.credentials(2))
+    moved.transport.reach(*first.address)
+    first.wait(first.names)
+    moved.transport._listener.close()
+    moved.transport._links._write = lambda state, data: True  # a mock of the silence
+
+    start_node(cluster.credentials(2)).transport.reach(*first.address)
+    first.wait(lambda: moved.address in {failure.address for failure in first.transport.failures()})

@@ -9,6 +9,7 @@ import pytest
 
 from edgesdk.cluster.transport import connection
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, NodeClient
+from edgesdk.cluster.transport.request_pool import RequestPool
 from edgesdk.errors import PeerError
 from tests.waiting import PATIENCE, wait_for
 
@@ -71,6 +72,39 @@ def test_a_late_answer_costs_no_connection_and_reaches_no_other_request(pair):
     pair.release.set()
     wait_for(pair.idle, "the late answer")
     assert pair.ask() == port
+
+
+def test_a_request_that_tcp_cannot_deliver_is_withdrawn(pair, monkeypatch):
+    def mock_retransmits(self):
+        return connection.STUCK_RETRANSMITS
+
+    pair.ask()
+    (used,) = pair.idle()
+    monkeypatch.setattr(connection.SecureConnection, "retransmits", mock_retransmits)
+    with pytest.raises(PeerError) as raised:
+        pair.ask("slow", timeout=0.2)
+    pair.release.set()
+    assert (raised.value.cause, used.sock.fileno()) == ("unreachable", -1)
+
+
+def test_a_request_outlives_the_failed_dial_of_another(pair):
+    timeouts = []
+
+    def mock_connect(peer, timeout):
+        timeouts.append(timeout)
+        if len(timeouts) > 1:
+            return pair.client.transport._connect(peer, timeout)
+        wait_for(lambda: len(pool._changed._waiters) == 2, "both requests")
+        raise PeerError("no response", cause="unreachable")
+
+    pool = RequestPool(mock_connect)
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(pool.request, pair.server, "port", timeout=PATIENCE)
+        wait_for(lambda: timeouts, "the first dial")
+        assert pool.request(pair.server, "port", timeout=PATIENCE)
+    pool.close()
+    assert first.exception().cause == "unreachable"
+    assert timeouts[0] < PATIENCE
 
 
 def test_a_connection_that_the_peer_has_closed_is_not_used(pair):
