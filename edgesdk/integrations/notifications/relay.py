@@ -39,7 +39,7 @@ class Relay:
 
         Raises OutcomeUnknown after one peer through which a recipient may have received it.
         """
-        for peer in sorted(_nodes_of(self._node, notification.rule)):
+        for peer in _nodes_of(self._node, notification.rule):
             if self._last_ids.get(peer) == notification.id:
                 continue
             outcome = self._offer(peer, notification)
@@ -91,11 +91,15 @@ def send_for_peer(node: Node, caller: str, body: Any) -> Outcome:
             return "unanswered" if isinstance(error, OutcomeUnknown) else "failed"
 
 
-def _nodes_of(node: Node, rule_name: str) -> set[str]:
-    """Returns the nodes of the shared cameras that a rule covers."""
+def _nodes_of(node: Node, rule_name: str) -> list[str]:
+    """Returns the nodes of the shared cameras that a rule covers, and then their spares."""
     rule = node.config.notifications.get(rule_name)
+    views = node.host.shared_cameras()
     names: set[str] = set()
+    spares: set[str] = set()
     for camera, listed in node.pipeline_manager.shared.items():
         if rule is not None and rule.covers(camera):
             names.update(listed)
-    return names
+            if camera in views:
+                spares.update(views[camera].spares)
+    return sorted(names) + sorted(spares - names)
