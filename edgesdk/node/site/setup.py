@@ -172,17 +172,19 @@ def lists_to_choose(config: Config, cameras: Collection[str], newcomer: str = ""
 
 
 def _full_lists(config: Config, newcomer: str) -> ChosenLists:
-    """Returns the lists that name all nodes in the order of their joining. Invitations up to
-    release 0.8 wrote those, and kept no record."""
+    """Returns the lists that name all nodes with shared cameras in the order of their joining.
+    Invitations up to release 0.8 wrote those, and kept no record."""
+    listed = [node for camera in config.cameras.values() for node in camera.nodes]
     if config.effective_authority is None:  # nothing tells who has joined
         ignored = {newcomer}
-        joined = [node for camera in config.cameras.values() for node in camera.nodes]
+        joined = listed
     else:
         authority = Authority(config.effective_authority)
         ignored = {newcomer, *authority.removed_names()}
         latest = {name: entries[-1] for name, entries in authority.registry.members.items()}
         joined = [name for name, entry in latest.items() if entry.role == "node"]
         joined.sort(key=lambda name: latest[name].number)
+        ignored.update(set(joined[1:]).difference(listed))  # invited with --no-cameras
     machines = [node for node in dict.fromkeys(joined) if node not in ignored]
 
     lists = {}

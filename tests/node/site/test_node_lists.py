@@ -72,6 +72,13 @@ def test_the_full_lists_of_earlier_releases_are_shortened(tmp_path):
     assert set(site.holders("door")[0] + site.holders("yard")[0]) == set("abcde")
 
 
+def test_lists_of_earlier_releases_need_not_name_a_machine_without_cameras(tmp_path):
+    site = Site(tmp_path, "abc", door="ac", shed="a")
+    site.invite("de")
+    assert site.holders("door") == ("acd", "e")
+    assert site.holders("shed") == ("a", "")
+
+
 def test_a_spare_replaces_a_removed_node_and_a_removed_spare_gets_no_entry(tmp_path):
     site = Site(tmp_path, "a", door="")
     site.invite("bcde")
