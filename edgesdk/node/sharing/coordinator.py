@@ -38,6 +38,7 @@ _ONE_GIVER_NS = 5 * SECOND
 _OFFER_AGAIN_NS = 5 * SECOND
 # Longer than three listed nodes take to try a camera, or to meet after a power cut.
 _STAND_IN_NS = 30 * SECOND
+_SPARE_TURN_NS = 15 * SECOND  # longer than a spare takes to listen and to try a camera
 _MAX_CLAIMS = 4096
 
 
@@ -344,7 +345,8 @@ class Coordinator:
         if states and ClaimState.UNREACHABLE not in states.values():
             return SharedCameraView()
         problem = _nobody_runs(self.cameras[camera], states)
-        return SharedCameraView(problem=problem, is_reporter=min(states, default="") == self.node)
+        is_reporter = self._first_of(camera, states) == self.node
+        return SharedCameraView(problem=problem, is_reporter=is_reporter)
 
     def others_without_owner(self, now_ns: int) -> dict[str, str]:
         """Returns why nobody runs each camera that only this node's peers share."""
@@ -361,22 +363,48 @@ class Coordinator:
                 problems[camera] = _nobody_runs(sorted(by_node), by_node)
         return problems
 
+    def _first_of(self, camera: str, nodes: Container[str]) -> str:
+        """Returns the one of *nodes* that answers for *camera* while nobody runs it."""
+        in_order = *sorted(self.cameras[camera]), *self.spares.get(camera, ())
+        return next((node for node in in_order if node in nodes), "")
+
     def _stand_in(self, camera: str, now_ns: int) -> None:
         """Gives this spare a role while the listed nodes are off, or cannot run *camera*."""
-        listed = self.cameras[camera]
-        owners = owners_among(self.claims_on(camera, now_ns))
-        if self.runs(camera) and owners.keys().isdisjoint(listed):
+        claims = self.claims_on(camera, now_ns)
+        owners = owners_among(claims)
+        role = self.roles.get(camera)
+        if self.runs(camera) and owners.keys().isdisjoint(self.cameras[camera]):
             self._offer_to_listed(camera, now_ns)
         elif owners:
-            self.roles.pop(camera, None)
-            self._faults.pop(camera, None)
-            self._ownerless_ns.pop(camera, None)
-        elif now_ns - self._ownerless_ns.setdefault(camera, now_ns) > _STAND_IN_NS:
-            able = {node for node, peer in self._peers.items() if peer.latest.valid_ms}
-            first = next(node for node in self.spares[camera] if node in able or node == self.node)
-            if first == self.node and camera not in self.roles:
+            self._drop_role(camera)
+            self._rests_until_ns.pop(camera, None)
+        elif role is None:
+            if self._is_own_turn(camera, claims, now_ns):
                 self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
                 self._faults[camera] = CameraFaults()
+                self._rests_until_ns.pop(camera, None)
+        elif role.state is ClaimState.UNREACHABLE and self._is_preceded(camera, claims):
+            # If it kept trying, it would get the cameras of the whole site when they return.
+            self._drop_role(camera)
+            self._rests_until_ns[camera] = now_ns + _REST_NS
+
+    def _drop_role(self, camera: str) -> None:
+        self.roles.pop(camera, None)
+        self._faults.pop(camera, None)
+        self._ownerless_ns.pop(camera, None)
+
+    def _is_preceded(self, camera: str, claims: Collection[str]) -> bool:
+        return self._first_of(camera, {self.node, *claims}) != self.node
+
+    def _is_own_turn(self, camera: str, claims: Collection[str], now_ns: int) -> bool:
+        """Returns whether this spare should now try *camera*, which nobody runs."""
+        if now_ns < self._rests_until_ns.get(camera, 0) and self._is_preceded(camera, claims):
+            return False
+        able = {node for node, peer in self._peers.items() if peer.latest.valid_ms}
+        spares = self.spares[camera]
+        turn = len(able.intersection(spares[: spares.index(self.node)]))
+        waited_ns = now_ns - self._ownerless_ns.setdefault(camera, now_ns)
+        return waited_ns > _STAND_IN_NS + turn * _SPARE_TURN_NS
 
     def _offer_to_listed(self, camera: str, now_ns: int) -> None:
         role = self.roles[camera]

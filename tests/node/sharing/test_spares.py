@@ -79,6 +79,40 @@ def test_one_node_reports_a_dead_camera(site):
     assert sum(view.is_reporter for view in views(site)) == 1
 
 
+def test_a_later_spare_runs_a_camera_that_only_it_reaches(site):
+    site.unreachable = {(node, "door") for node in "abcd"}
+    site.run(70)
+    assert site.owners("door") == ["e"]
+
+
+def test_a_camera_that_is_off_keeps_its_reporter_and_returns_to_a_listed_node():
+    site = SimulatedSite({"door": tuple("bcd")})
+    site.spares = {"door": ("a",)}
+    site.unreachable = {(node, "door") for node in "abcd"}
+    site.start(*"abcd")
+    site.run(20)
+    for _ in range(40):
+        site.run(1)
+        assert not views(site)[0].is_reporter
+    site.unreachable.remove(("a", "door"))  # it would be the first to reconnect
+    site.run(2)
+    site.unreachable.clear()
+    site.run(15)
+    (owner,) = site.owners("door")
+    assert owner in "bcd"
+
+
+def test_one_spare_keeps_trying_a_dead_camera_whose_nodes_are_off(site):
+    site.unreachable = {(node, "door") for node in site.nodes}
+    for node in "abcdg":
+        site.kill(node)
+    site.run(45)
+    site.start("d")
+    site.run(55)
+    assert [name for name, node in site.nodes.items() if node.coordinator.roles] == ["d"]
+    assert sum(view.is_reporter for view in views(site)) == 1
+
+
 @pytest.mark.slow
 def test_spares_hand_over_show_edit_and_take_over(nodes):
     def list_only(node):
