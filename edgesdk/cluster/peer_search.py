@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ipaddress
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from edgesdk.cluster.roster import Roster
-from edgesdk.cluster.transport.endpoint import Transport
 from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.errors import EdgeError
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.node_requests import gossip_partners
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.transport.endpoint import Transport
 
 _INTERVAL_S = 60.0
 _GATHER_S = 1.0

@@ -11,8 +11,8 @@ from msgspec import to_builtins
 from edgesdk.cluster.addresses import address_for_others, parse_address
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
-from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer
-from edgesdk.cluster.transport.server import Caller
+from edgesdk.cluster.transport.peer_state import Peer
+from edgesdk.cluster.transport.server import BOTH_ROLES, Caller, Handler
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
 

@@ -14,24 +14,32 @@ import random
 from collections import deque
 from collections.abc import Container
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from edgesdk.cluster.transport.connection import Address
 from edgesdk.errors import Cause
 from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.time_units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.transport.connection import Address
 
 SLOTS = 3
 # Unless the last handshake was faster than this, one that is under way takes all slots.
 _FAST_HANDSHAKE_NS = SECOND
 # A dial gives up its slot after this long, and continues, so that dead and frozen nodes block
-# nobody. Each further handshake that is under way adds as much again.
+# nobody.
 _CONNECTING_SLOT_NS = 250 * MILLISECOND
-_HANDSHAKE_SLOT_NS = 2 * SECOND
+_HANDSHAKE_SLOT_NS = SECOND
+# A frozen node's kernel connects at once. A longer wait shows a queue on the link or for the CPU,
+# so the slot then lasts longer for each handshake that is under way.
+_QUEUED_CONNECT_NS = 50 * MILLISECOND
+_QUEUED_SLOT_NS = 5 * SECOND
 _PATIENCE = 3  # times the last handshake, for a slot and for the other end's dial
 
 # The end that does not dial first waits this long, and for as long as new peers keep dialling it.
 _DEFERRAL_NS = 300 * MILLISECOND
 _ARRIVALS_END_NS = SECOND
+_LONGEST_DEFERRAL_NS = 2 * SECOND  # for each peer, and for this node
 
 _FIRST_BACKOFF_NS = 200 * MILLISECOND
 _LONGEST_BACKOFF_NS = 8 * SECOND
@@ -84,6 +92,7 @@ class _Entry:
 
 @dataclass(slots=True)
 class _Dial:
+    began_ns: int
     slot_until_ns: int
     opened_ns: int | None = None
 
@@ -103,7 +112,9 @@ class DialSchedule:
         self._outage_ended_ns = _LONG_AGO_NS
         self._arrival_ns = _LONG_AGO_NS
         self._own_turn_ns = _LONG_AGO_NS  # when it last dialled a discovered node first
-        self._handshake_ns = _FAST_HANDSHAKE_NS  # the duration of the last successful one
+        # Both follow the duration of the last successful handshake.
+        self._is_slow = True
+        self._patience_ns = _HANDSHAKE_SLOT_NS
         self._absent_retry_ns = 0  # when the last one began
         self._next_ns: int | None = None
 
@@ -194,7 +205,7 @@ class DialSchedule:
         if entry.is_deferred:
             # The other end is probably as far with its own turns as this one.
             active_ns = max(self._arrival_ns, self._own_turn_ns)
-            quiet_ns = active_ns + _PATIENCE * self._handshake_ns
+            quiet_ns = active_ns + min(self._patience_ns, _LONGEST_DEFERRAL_NS * (peer_count + 1))
             return max(entry.due_ns, self._arrival_ns + _ARRIVALS_END_NS, quiet_ns)
         if entry.is_absent:
             return max(entry.due_ns, self._absent_retry_ns + _ABSENT_INTERVAL_NS * (peer_count + 1))
@@ -215,8 +226,7 @@ class DialSchedule:
 
     def has_free_slot(self, now_ns: int) -> bool:
         dials = [dial for dial in self._dials.values() if dial.slot_until_ns > now_ns]
-        is_slow = self._handshake_ns >= _FAST_HANDSHAKE_NS
-        if is_slow and any(dial.opened_ns is not None for dial in dials):
+        if self._is_slow and any(dial.opened_ns is not None for dial in dials):
             return False
         return len(dials) < SLOTS
 
@@ -224,14 +234,18 @@ class DialSchedule:
         """Records a dial, even without a free slot. Returns False if one is already under way."""
         if address in self._dials:
             return False
-        self._dials[address] = _Dial(now_ns + _CONNECTING_SLOT_NS)
+        self._dials[address] = _Dial(now_ns, now_ns + _CONNECTING_SLOT_NS)
         return True
 
     def opened(self, address: Address, now_ns: int) -> None:
         """Notes that *address* has accepted the TCP connection, so that the handshake begins."""
-        handshakes = sum(dial.opened_ns is not None for dial in self._dials.values())
-        slot_ns = max(_HANDSHAKE_SLOT_NS, _PATIENCE * self._handshake_ns) * (1 + handshakes)
-        self._dials[address] = _Dial(now_ns + slot_ns, now_ns)
+        dial = self._dials[address]
+        dial.opened_ns = now_ns
+        slot_ns = _HANDSHAKE_SLOT_NS
+        if now_ns - dial.began_ns > _QUEUED_CONNECT_NS:
+            handshakes = sum(other.opened_ns is not None for other in self._dials.values())
+            slot_ns = _QUEUED_SLOT_NS * handshakes
+        dial.slot_until_ns = now_ns + max(slot_ns, self._patience_ns)
 
     def ended(self, address: Address, now_ns: int, cause: Cause | None = None) -> None:
         """Ends a dial, which has failed if there is a *cause*.
@@ -240,7 +254,9 @@ class DialSchedule:
         """
         dial = self._dials.pop(address)
         if cause is None and dial.opened_ns is not None:
-            self._handshake_ns = now_ns - dial.opened_ns
+            handshake_ns = now_ns - dial.opened_ns
+            self._is_slow = handshake_ns >= _FAST_HANDSHAKE_NS
+            self._patience_ns = _PATIENCE * handshake_ns
         entry = self._entries.get(address)
         if entry is None or cause is None:
             return

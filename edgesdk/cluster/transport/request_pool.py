@@ -11,9 +11,8 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.connection import (
     HANDSHAKE_SECONDS,
     IDLE_SECONDS,
@@ -24,6 +23,9 @@ from edgesdk.cluster.transport.connection import (
 )
 from edgesdk.cluster.transport.requests import answer_of, receive_answer, send_request
 from edgesdk.errors import PeerError
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.transport.client import Addressee
 
 _MAX_IDLE_PER_PEER = 3  # of the eight connections that a peer allows
 _LONG_IDLE_SECONDS = 900.0

@@ -3,6 +3,8 @@
 import random
 from itertools import pairwise
 
+import pytest
+
 from edgesdk.cluster.transport.dial_schedule import SLOTS, DialSchedule, dials_first
 
 SECOND = 1_000_000_000
@@ -86,12 +88,13 @@ def test_one_end_of_a_pair_dials_first_and_the_other_only_if_it_does_not():
     assert sorted(first_tries) == [0, 0.3]
 
 
-def test_slow_handshakes_are_not_repeated_and_hold_up_new_ones():
+@pytest.mark.parametrize(("connect_ns", "next_s"), [(0, 1), (SECOND // 10, 15.1)])
+def test_handshakes_hold_up_others_for_long_only_on_a_congested_link(connect_ns, next_s):
     schedule = schedule_of(20)
     for address in schedule.due(0):
-        schedule.opened(address, 0)
+        schedule.opened(address, connect_ns)
         assert not schedule.begin(address, 0)
-    assert tries(schedule, 4) == []
+    assert tries(schedule, 16)[0][0] == next_s
 
 
 def test_dead_addresses_do_not_hold_up_a_live_one():

@@ -11,6 +11,8 @@ from edgesdk.cluster.transport.connection import HANDSHAKE_SECONDS
 from edgesdk.cluster.transport.dial_schedule import DialSchedule
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
+ROUTER_QUEUE_NS = 100 * MILLISECOND
+
 
 class MockSite:
     """Each handshake occupies the link for *handshake_ns*, in turn, even if it then times out.
@@ -66,7 +68,8 @@ class MockSite:
             self._at(self.now + 2 * SECOND, self._end, name, other, "silent")
             return
         self.counts["handshakes"] += 1
-        self.schedules[name].opened(other, self.now)
+        queue_ns = min(max(0, self._link_free_ns - self.now), ROUTER_QUEUE_NS)
+        self._at(self.now + queue_ns, self.schedules[name].opened, other, self.now + queue_ns)
         self._link_free_ns = max(self._link_free_ns, self.now) + self._handshake_ns
         timeout_ns = self.now + int(HANDSHAKE_SECONDS * SECOND)
         cause = "silent" if self._link_free_ns > timeout_ns else None
