@@ -34,7 +34,7 @@ _HANDSHAKE_SLOT_NS = SECOND
 # so the slot then lasts longer for each handshake that is under way.
 _QUEUED_CONNECT_NS = 50 * MILLISECOND
 _QUEUED_SLOT_NS = 5 * SECOND
-_PATIENCE = 3  # times the last handshake, for a slot and for the other end's dial
+_WAIT_FACTOR = 3  # times the last handshake, for a slot and for the other end's dial
 
 # The end that does not dial first waits this long, and for as long as new peers keep dialling it.
 _DEFERRAL_NS = 300 * MILLISECOND
@@ -114,7 +114,7 @@ class DialSchedule:
         self._own_turn_ns = _LONG_AGO_NS  # when it last dialled a discovered node first
         # Both follow the duration of the last successful handshake.
         self._is_slow = True
-        self._patience_ns = _HANDSHAKE_SLOT_NS
+        self._handshake_wait_ns = _HANDSHAKE_SLOT_NS
         self._absent_retry_ns = 0  # when the last one began
         self._next_ns: int | None = None
 
@@ -205,7 +205,9 @@ class DialSchedule:
         if entry.is_deferred:
             # The other end is probably as far with its own turns as this one.
             active_ns = max(self._arrival_ns, self._own_turn_ns)
-            quiet_ns = active_ns + min(self._patience_ns, _LONGEST_DEFERRAL_NS * (peer_count + 1))
+            quiet_ns = active_ns + min(
+                self._handshake_wait_ns, _LONGEST_DEFERRAL_NS * (peer_count + 1)
+            )
             return max(entry.due_ns, self._arrival_ns + _ARRIVALS_END_NS, quiet_ns)
         if entry.is_absent:
             return max(entry.due_ns, self._absent_retry_ns + _ABSENT_INTERVAL_NS * (peer_count + 1))
@@ -245,7 +247,7 @@ class DialSchedule:
         if now_ns - dial.began_ns > _QUEUED_CONNECT_NS:
             handshakes = sum(other.opened_ns is not None for other in self._dials.values())
             slot_ns = _QUEUED_SLOT_NS * handshakes
-        dial.slot_until_ns = now_ns + max(slot_ns, self._patience_ns)
+        dial.slot_until_ns = now_ns + max(slot_ns, self._handshake_wait_ns)
 
     def ended(self, address: Address, now_ns: int, cause: Cause | None = None) -> None:
         """Ends a dial, which has failed if there is a *cause*.
@@ -256,7 +258,7 @@ class DialSchedule:
         if cause is None and dial.opened_ns is not None:
             handshake_ns = now_ns - dial.opened_ns
             self._is_slow = handshake_ns >= _FAST_HANDSHAKE_NS
-            self._patience_ns = _PATIENCE * handshake_ns
+            self._handshake_wait_ns = _WAIT_FACTOR * handshake_ns
         entry = self._entries.get(address)
         if entry is None or cause is None:
             return

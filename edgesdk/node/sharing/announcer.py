@@ -23,13 +23,13 @@ class Announcer:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._told: dict[str, dict[Hashable, object]] = {}  # by peer, in the order of their turns
+        self._sent: dict[str, dict[Hashable, object]] = {}  # by peer, in the order of their turns
         self._repeated_ns = 0
         self._summary: object = None
 
     def start_over(self, peer: str) -> None:
         """Makes *peer* get everything again, at once."""
-        self._told.pop(peer, None)
+        self._sent.pop(peer, None)
 
     def parts(
         self, whole: Announcement, peers: Collection[str], now_ns: int, *, takes_part: bool
@@ -40,13 +40,13 @@ class Announcer:
         """
         if not takes_part:
             peers = [peer for peer in peers if self._coordinator.last_announcement(peer)]
-        for peer in self._told.keys() - peers:
-            del self._told[peer]
+        for peer in self._sent.keys() - peers:
+            del self._sent[peer]
 
         is_due = takes_part and now_ns - self._repeated_ns >= ANNOUNCE_NS - STEP_NS // 2
         if is_due:
             self._repeated_ns = now_ns
-            self.start_over(next(iter(self._told), ""))
+            self.start_over(next(iter(self._sent), ""))
         states = [(claim.camera, claim.state, claim.successor) for claim in whole.claims]
         summary = whole.revision, whole.is_loading, whole.is_leaving, states
         has_changed = summary != self._summary
@@ -56,7 +56,7 @@ class Announcer:
         whole = replace(whole, valid_ms=valid_ns // MILLISECOND)
         parts = {}
         for peer in peers:
-            may_need_part = is_due or has_changed or peer not in self._told
+            may_need_part = is_due or has_changed or peer not in self._sent
             if may_need_part and (part := self._part(whole, peer, now_ns, is_due)):
                 parts[peer] = part
         return parts
@@ -65,16 +65,16 @@ class Announcer:
         self, whole: Announcement, peer: str, now_ns: int, is_due: bool
     ) -> Announcement | None:
         coordinator = self._coordinator
-        told = self._told.setdefault(peer, {})
-        heard = coordinator.last_announcement(peer)
+        sent = self._sent.setdefault(peer, {})
+        latest = coordinator.last_announcement(peer)
         # A peer that has not answered may not listen yet. Up to release 0.8, all claims expire.
-        if is_due and (heard is None or not heard.valid_ms):
-            told.clear()
-        is_first = not told
+        if is_due and (latest is None or not latest.valid_ms):
+            sent.clear()
+        is_first = not sent
 
         def is_news(key: Hashable, value: object) -> bool:
-            previous = told.get(key)
-            told[key] = value
+            previous = sent.get(key)
+            sent[key] = value
             return value != previous
 
         claims = []
@@ -84,7 +84,7 @@ class Announcer:
             if is_news(claim.camera, state) or is_repeated:
                 claims.append(claim)
 
-        is_editor = heard is not None and heard.clock is not None and heard.clock.is_editor
+        is_editor = latest is not None and latest.clock is not None and latest.clock.is_editor
         totals = []
         for total in whole.totals:
             camera = total.name.camera
@@ -102,7 +102,9 @@ class Announcer:
 
         # The editor tells all of an edit. Another node's status travels with its claims, if any.
         has_new_status = is_news(None, (whole.revision, whole.is_loading))
-        tells_all = not coordinator.cameras or (whole.clock is not None and whole.clock.is_editor)
-        if is_first or claims or totals or problems or (has_new_status and tells_all):
+        broadcasts_status = not coordinator.cameras or (
+            whole.clock is not None and whole.clock.is_editor
+        )
+        if is_first or claims or totals or problems or (has_new_status and broadcasts_status):
             return replace(whole, claims=claims, totals=totals, problems=problems)
         return None
