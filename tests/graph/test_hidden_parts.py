@@ -72,6 +72,15 @@ def test_a_person_who_sits_down_stays_in_place(bottom):
     assert {value.fields["now"] for value in values[2:]} == {1}
 
 
+@pytest.mark.parametrize("seated_top", [300, 360], ids=["sitting", "crouching"])
+def test_a_person_who_ducks_sideways_behind_a_desk_stays_on_the_floor(seated_top):
+    beside = 440, 200, 560, 560
+    behind = 600, seated_top, 720, 450
+    keyframes = (0, beside), (2, beside), (2.8, behind), (8, behind)
+    values = play(zone_at(400, 520, 800, 600), glide("person", *keyframes))
+    assert {value.fields["now"] for value in values[2:]} == {1}
+
+
 def test_a_car_that_stops_partly_behind_a_wall_does_not_reach_the_line():
     lefts = [*range(100, 540, 40), 530, 550, *[560] * 15]
     script = [[("car", (left, 300, min(left + 360, 760), 450))] for left in lefts]

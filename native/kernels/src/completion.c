@@ -20,6 +20,7 @@
 /* Heights per second. */
 #define SUDDEN_LOSS 0.42 /* whatever begins to recede shrinks more slowly */
 #define WALKING_SPEED 0.2
+#define DUCKING_SPEED 0.35 /* sideways; sitting back on a bed is slower */
 #define DEPTH_SPEED 0.1
 
 /* An obstacle does not follow the object, so a cut that travels along is a change of shape. */
@@ -143,9 +144,12 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
         return 0;
     }
 
-    /* An obstacle leaves the top in place, unlike sitting back on a bed or dropping into a pool. */
+    /* An obstacle leaves the top in place, unlike sitting back on a bed or dropping into a pool.
+     * Someone in plain view can duck behind one only by stepping sideways. */
     double fall = box[TOP] - (extent->ground - extent->size[VERTICAL]);
-    if (!is_wide(extent) && fall > SITTING_FALL * hidden) {
+    double step = fabs(common_move(last, box, HORIZONTAL)) / extent->size[VERTICAL];
+    bool may_duck = step > DUCKING_SPEED * track->unseen_seconds;
+    if (!is_wide(extent) && !may_duck && fall > SITTING_FALL * hidden) {
         return 0;
     }
 
