@@ -54,6 +54,11 @@ _RECORDS_PER_READ = 64
 # 52 bytes of headers (IPv4, and TCP with timestamps).
 _TCP_INFO = struct.Struct("=128x Q II 56x Q")
 _SEGMENT_BYTES = 52
+# Options of linux/tcp.h that Python does not name, and the range of the second.
+_TCP_THIN_LINEAR_TIMEOUTS = 16
+_TCP_RTO_MAX_MS = 44
+_MIN_RTO_LIMIT_MS = 1000
+_MAX_RTO_LIMIT_MS = 120_000
 _LENGTH = struct.Struct("!H")
 
 # How long a refused peer may take to read the reason before the socket is closed under it.
@@ -259,6 +264,14 @@ class SecureConnection:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE_OPTIONS.items():
             self.sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+    def limit_backoff(self, interval_s: float) -> None:
+        """Asks TCP to retransmit about every *interval_s* at the latest, so that after a silence
+        this connection recovers as soon as a new one would. TCP gives up after 15 intervals."""
+        interval_ms = min(max(round(interval_s * 1000), _MIN_RTO_LIMIT_MS), _MAX_RTO_LIMIT_MS)
+        with suppress(OSError):  # the second option needs Linux 6.15, and BBR ignores the first
+            self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_THIN_LINEAR_TIMEOUTS, 1)
+            self.sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, interval_ms)
 
     def abort(self) -> None:
         """Breaks the connection from any thread. The thread that uses it then closes it."""

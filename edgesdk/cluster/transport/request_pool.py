@@ -31,6 +31,7 @@ _MAX_IDLE_PER_PEER = 3  # of the eight connections that a peer allows
 _LONG_IDLE_SECONDS = 900.0
 # TCP gets this share of the time left, so that a dead peer is "unreachable" rather than "silent".
 _CONNECT_SHARE = 0.9
+_MIN_TRANSMISSIONS = 8  # of a lost request, within its timeout
 
 
 @dataclass(eq=False, slots=True)
@@ -61,6 +62,7 @@ class RequestPool:
         connections, connection = self._take(peer, timeout)
         deadline = time.monotonic() + timeout
         try:
+            connection.limit_backoff(timeout / _MIN_TRANSMISSIONS)
             send_request(connection, verb, body, timeout)
             has_answer = _is_readable(connection, deadline - time.monotonic())
             answer = receive_answer(connection, deadline) if has_answer else None

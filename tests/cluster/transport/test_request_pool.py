@@ -1,5 +1,6 @@
 """A node's requests reuse their connections, but none that is stale or no longer authorised."""
 
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -53,6 +54,16 @@ def test_requests_share_a_connection_even_after_a_refusal(pair):
     with pytest.raises(PeerError, match="unknown"):
         pair.ask(verb="other")
     assert pair.ask() == port
+
+
+def test_a_lost_request_is_retransmitted_several_times_within_its_timeout(pair):
+    pair.ask(timeout=80)
+    sock = pair.idle()[0].sock
+    try:
+        limit_ms = sock.getsockopt(socket.IPPROTO_TCP, connection._TCP_RTO_MAX_MS)
+    except OSError:
+        pytest.skip("this kernel cannot limit the retransmission timeout")
+    assert limit_ms == 10_000
 
 
 def test_a_slow_request_delays_no_other(pair):
