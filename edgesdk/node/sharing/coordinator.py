@@ -160,6 +160,10 @@ class Coordinator:
         peer = self._peers.get(node)
         return None if peer is None else peer.latest
 
+    def peers_without_spares(self) -> list[str]:
+        """Returns the peers whose release cannot be a spare."""
+        return [node for node, peer in self._peers.items() if not peer.latest.valid_ms]
+
     def lists(self, camera: str, node: str) -> bool:
         """Returns whether this node's entry of *camera* lists *node*, if only as a spare."""
         nodes = self.cameras.get(camera)
@@ -400,7 +404,7 @@ class Coordinator:
         """Returns whether this spare should now try *camera*, which nobody runs."""
         if now_ns < self._rests_until_ns.get(camera, 0) and self._is_preceded(camera, claims):
             return False
-        able = {node for node, peer in self._peers.items() if peer.latest.valid_ms}
+        able = self._peers.keys() - self.peers_without_spares()
         spares = self.spares[camera]
         turn = len(able.intersection(spares[: spares.index(self.node)]))
         waited_ns = now_ns - self._ownerless_ns.setdefault(camera, now_ns)

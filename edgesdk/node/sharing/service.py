@@ -13,6 +13,7 @@ import msgspec
 
 from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
+from edgesdk.cluster.verbs import PEERS_WITHOUT_SPARES
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.node.sharing.announcer import Announcer
@@ -136,7 +137,14 @@ class CameraSharing(NodeService):
         self._dialer.stop()
 
     def verbs(self) -> Mapping[str, Verb]:
-        return {HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True)}
+        return {
+            HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True),
+            PEERS_WITHOUT_SPARES.verb: Verb(self._peers_without_spares, for_nodes=True),
+        }
+
+    def _peers_without_spares(self, body: Any) -> list[str]:
+        with self._lock:
+            return self._coordinator.peers_without_spares()
 
     def peer_joined(self, peer: Peer) -> None:
         with self._lock:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import tomlkit
 
@@ -17,17 +17,26 @@ from edgesdk.cluster.administration import ask_own_node
 from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
-from edgesdk.cluster.verbs import CONNECTED_PEERS
+from edgesdk.cluster.verbs import CONNECTED_PEERS, PEERS_WITHOUT_SPARES
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config, set_values
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.entry_store import open_entry_store
-from edgesdk.node.site.node_lists import ChosenLists, even_lists, read_chosen, save_chosen
+from edgesdk.node.site.node_lists import (
+    NODES_PER_CAMERA,
+    ChosenLists,
+    even_lists,
+    read_chosen,
+    save_chosen,
+)
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.files import write_atomically
 from edgesdk.support.listen import is_loopback_url
+from edgesdk.support.node_requests import NodeRequest
+
+T = TypeVar("T")
 
 _DEFAULT_LISTEN = ClusterConfig(bundle="").listen
 _PORT_STEP = 10  # the port after a node's own is for joining
@@ -75,12 +84,16 @@ def authority_of(config: Config, file: Path) -> Path:
 
 def is_connected(config: Config, node: str) -> bool:
     """Returns whether the node of *config* is running, and has the peer *node*."""
-    assert config.cluster is not None
-    cluster = config.cluster
-    with suppress(EdgeError):
-        reply = ask_own_node(cluster.bundle, cluster.listen, CONNECTED_PEERS.verb, None, _ASK_S)
-        return any(name == node for name, _, _ in CONNECTED_PEERS.read_reply(reply))
-    return False
+    return any(name == node for name, _, _ in _ask_for_peers(config, CONNECTED_PEERS))
+
+
+def _ask_for_peers(config: Config, request: NodeRequest[None, list[T]]) -> list[T]:
+    """Returns the answer of the node of *config*; nothing if it is not running."""
+    if (cluster := config.cluster) is not None:
+        with suppress(EdgeError):
+            reply = ask_own_node(cluster.bundle, cluster.listen, request.verb, None, _ASK_S)
+            return request.read_reply(reply)
+    return []
 
 
 def join_site(file: Path, token: JoinToken, new_text: str) -> None:
@@ -200,7 +213,7 @@ def share_cameras(file: Path, cameras: Sequence[str], inviter: str, node: str) -
     chosen the nodes, and makes its agent reload. Raises EdgeError."""
     config = load_config(file, warns=False)
     present = lists_to_choose(config, cameras, node)
-    chosen = even_lists(present.lists, list(dict.fromkeys([inviter, *present.machines, node])))
+    chosen = _choose(config, present, list(dict.fromkeys([inviter, *present.machines, node])))
     if chosen.lists:
         edit_config(file, partial(_set_lists, chosen.lists))
         save_chosen(config, chosen)
@@ -220,12 +233,22 @@ def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
     present = read_chosen(config) or ChosenLists()
     machines = [node for node in present.machines if node not in nodes]
     if 0 < len(machines) < len(present.machines):
-        chosen = even_lists(present.lists, machines)
+        chosen = _choose(config, present, machines)
         edit_config(file, partial(_set_lists, remaining | chosen.lists))
         save_chosen(config, chosen)
     elif remaining:
         edit_config(file, partial(_set_lists, remaining))
     return list(remaining)
+
+
+def _choose(config: Config, present: ChosenLists, machines: Sequence[str]) -> ChosenLists:
+    """Evens the lists, but takes no node off one if its recordings would then be out of reach."""
+    chosen = even_lists(present.lists, machines)
+    if len(machines) > NODES_PER_CAMERA:
+        staying = set(_ask_for_peers(config, PEERS_WITHOUT_SPARES)).intersection(machines)
+        for camera, nodes in chosen.lists.items():
+            nodes += sorted(staying.intersection(present.lists[camera]).difference(nodes))
+    return chosen
 
 
 def _set_lists(lists: Mapping[str, list[str]], document: tomlkit.TOMLDocument) -> None:
