@@ -103,6 +103,7 @@ class RequestPool:
 
     def _take(self, peer: Addressee, timeout: float) -> tuple[_PeerConnections, SecureConnection]:
         deadline = time.monotonic() + timeout
+        failure = None  # of the latest dial that has failed during this wait
         with self._changed:
             while not self._is_closed:
                 connections = self._connections_to(peer)
@@ -110,6 +111,8 @@ class RequestPool:
                 if connections.idle:
                     return connections, connections.idle.pop()
                 remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0 and failure is not None:
+                    raise PeerError(str(failure), cause=failure.cause)
                 if remaining_s <= 0:
                     with explained(peer.address):
                         raise TimeoutError
@@ -121,9 +124,10 @@ class RequestPool:
                     _start(self._dial, connections, _CONNECT_SHARE * remaining_s)
                 earlier_failure = connections.failure
                 self._changed.wait(deadline - time.monotonic())
-                failure = connections.failure
-                if is_own_dial and failure is not None and failure is not earlier_failure:
-                    raise PeerError(str(failure), cause=failure.cause)
+                if connections.failure is not earlier_failure:
+                    failure = connections.failure
+                    if is_own_dial:
+                        deadline = 0.0
         raise PeerError("this node is closing", cause="unreachable")
 
     def _connections_to(self, peer: Addressee) -> _PeerConnections:
