@@ -86,6 +86,7 @@ class Coordinator:
         self._ratios = CostRatios()
         self._rests_until_ns: dict[str, int] = {}
         self._ownerless_ns: dict[str, int] = {}
+        self._last_run_here: set[str] = set()  # of the cameras for which it stands in
         self._stepped_ns = now_ns
         self._spread_ns = now_ns
         self._giver = ""
@@ -378,6 +379,7 @@ class Coordinator:
         owners = owners_among(claims)
         role = self.roles.get(camera)
         if self.runs(camera) and owners.keys().isdisjoint(self.cameras[camera]):
+            self._last_run_here.add(camera)
             self._offer_to_listed(camera, now_ns)
         elif owners:
             self._drop_role(camera)
@@ -387,6 +389,8 @@ class Coordinator:
                 self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
                 self._faults[camera] = CameraFaults()
                 self._rests_until_ns.pop(camera, None)
+        elif camera in self._last_run_here:
+            return  # it may be the only node that reaches the camera
         elif role.state is ClaimState.UNREACHABLE and self._is_preceded(camera, claims):
             # If it kept trying, it would get the cameras of the whole site when they return.
             self._drop_role(camera)
@@ -396,6 +400,7 @@ class Coordinator:
         self.roles.pop(camera, None)
         self._faults.pop(camera, None)
         self._ownerless_ns.pop(camera, None)
+        self._last_run_here.discard(camera)
 
     def _is_preceded(self, camera: str, claims: Collection[str]) -> bool:
         return self._first_of(camera, {self.node, *claims}) != self.node

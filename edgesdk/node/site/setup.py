@@ -197,7 +197,8 @@ def _full_lists(config: Config, newcomer: str) -> ChosenLists:
         latest = {name: entries[-1] for name, entries in authority.registry.members.items()}
         joined = [name for name, entry in latest.items() if entry.role == "node"]
         joined.sort(key=lambda name: latest[name].number)
-        ignored.update(set(joined[1:]).difference(listed))  # invited with --no-cameras
+        if len(set(listed)) > 1:  # no invitation lists one machine alone
+            ignored.update(set(joined[1:]).difference(listed))  # invited with --no-cameras
     machines = [node for node in dict.fromkeys(joined) if node not in ignored]
 
     lists = {}

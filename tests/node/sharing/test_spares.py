@@ -72,6 +72,15 @@ def test_a_spare_runs_a_camera_that_no_listed_node_reaches(site):
     assert {view.owner for view in views(site)} == {"d"}
 
 
+def test_a_spare_that_ran_a_camera_last_resumes_it_after_its_reboot(site):
+    site.unreachable = {(node, "door") for node in site.nodes if node != "d"}
+    site.run(50)
+    site.unreachable.add(("d", "door"))
+    site.run(20)
+    site.unreachable.remove(("d", "door"))
+    assert site.run(10, "door") < 5
+
+
 def test_one_node_reports_a_dead_camera(site):
     site.unreachable = {(node, "door") for node in site.nodes}
     site.run(60)

@@ -84,6 +84,12 @@ def test_a_node_that_cannot_be_a_spare_stays_listed_until_it_is_upgraded(tmp_pat
     assert sorted(site.holders("door")[0] + site.holders("yard")[0]) == list("abcdef")
 
 
+def test_cameras_that_are_all_pinned_to_the_first_machine_stay_there(tmp_path):
+    site = Site(tmp_path, "abc", door="a", shed="a")
+    site.invite("de")
+    assert site.holders("door") == site.holders("shed") == ("a", "")
+
+
 def test_lists_of_earlier_releases_need_not_name_a_machine_without_cameras(tmp_path):
     site = Site(tmp_path, "abc", door="ac", shed="a")
     site.invite("de")
