@@ -65,7 +65,8 @@ def deploy(
     """Deploy an application to the cameras that the cluster's nodes have.
 
     Its models are pinned by digest, and sent to the nodes that lack them.
-    Nodes are updated one by one. At the first failure the rollout stops, with exit code 1.
+    One node is updated first, then the others in waves. A failure stops the rollout,
+    with exit code 1.
     Private keys, hidden files, virtual environments and node state are never uploaded.
     The application can read the keys and camera passwords of the nodes that run it.
 

@@ -25,7 +25,8 @@ class ClusterNodes:
     the address of the *own* node.
 
     ``absent`` maps each unreachable node to the reason. Offline nodes are known from the registry
-    next to the bundle and from the other nodes' rosters. Raises EdgeError if no node is found.
+    next to the bundle and from the other nodes' rosters. ``streams`` has each present node's
+    streams at the time of connecting. Raises EdgeError if no node is found.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class ClusterNodes:
         collector = status_collector(bundle, peers, own)
         status = collector.collect()
         self._addresses = {member.node: collector.address_of(member) for member in status.members}
+        self.streams = {member.node: member.streams for member in status.members}
         self.absent: dict[str, str] = {}
 
         expected: dict[int, str] = {}

@@ -11,6 +11,9 @@ from edgesdk.history.sql.query import CameraRow
 
 MAX_WATCH_S = 3600.0
 
+SUPERSEDED = "a later command has changed"
+"""Begins a node's refusal of a record that is not later than its own. Commands match this text."""
+
 
 class ApplicationStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Describes one application on one node.
@@ -144,6 +147,7 @@ class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
         exposed: A warning for each stored program that contains secrets.
         pins_models: False if its edgesdk is too old to use a release's models.
         takes_params: False if its edgesdk is too old to use a release's parameters.
+        camera_nodes: The ``nodes`` of each shared camera; None if its edgesdk is too old.
     """
 
     programs: bool
@@ -152,6 +156,7 @@ class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
     exposed: list[str] = []
     pins_models: bool = False
     takes_params: bool = False
+    camera_nodes: dict[str, list[str]] | None = None
 
 
 class TrialRequest(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.config import Duration
 from edgesdk.deployment.cameras import NodeCameras
-from edgesdk.deployment.documents import ApplicationStatus, NodeOutcome, OutcomeState
+from edgesdk.deployment.documents import SUPERSEDED, ApplicationStatus, NodeOutcome, OutcomeState
 from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, watch_first_frames
 from edgesdk.deployment.records import Release, SignedRecord, decode_params
 from edgesdk.deployment.store import DeploymentStore
@@ -95,9 +95,7 @@ class ReleaseInstaller:
             app = record.name
             release = record.release_for(self._name)
             if not is_news or release is None:
-                raise ProgramError(
-                    f"a later command has changed {app} on this node; check it with: edgesdk apps"
-                )
+                raise ProgramError(f"{SUPERSEDED} {app} on this node; check it with: edgesdk apps")
 
             if self._active_release(app) == release and self._is_healthy(app):
                 self._store.note_running(signed, release, self._active[app].selected)

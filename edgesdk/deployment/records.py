@@ -2,7 +2,8 @@
 
 Records travel from node to node, so they carry an administrator's signature, and the later of two
 always wins. A version that is still being rolled out appears only in *pins*, which name the nodes
-that have passed it: passing on the record of a stopped rollout therefore changes no other node.
+that have passed it or are trying it. The record of a stopped rollout names only the former, so
+passing it on changes no other node.
 """
 
 from __future__ import annotations

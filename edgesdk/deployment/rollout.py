@@ -1,23 +1,22 @@
-"""Deploys, rolls back and removes an application, node by node."""
+"""Deploys, rolls back and removes an application, in waves of nodes."""
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.cluster.models.pinned import upload_model
-from edgesdk.cluster.models.stream import ModelStream
-from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.config import Name
 from edgesdk.deployment.camera_search import find_cameras, patterns_of
 from edgesdk.deployment.documents import (
     MAX_WATCH_S,
+    SUPERSEDED,
     DeploymentReport,
     NodeOutcome,
     OutcomeState,
@@ -39,11 +38,12 @@ from edgesdk.deployment.records import (
     sign,
 )
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey
+from edgesdk.deployment.uploads import Uploads
+from edgesdk.deployment.waves import next_wave, sharing_groups, trial_rank
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.models.remote import Progress
-from edgesdk.runtime.programs import PackedProgram, upload_program
 from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, fan_out
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]
@@ -51,7 +51,6 @@ OnNode = Callable[[NodeOutcome], object]
 _REQUEST_S = 20.0
 _PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, LONG_REQUEST_S)
 _PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
-_MODEL_CHUNK_S = 300.0  # the node verifies the whole model at the first and the last chunk
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_MARGIN_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
@@ -78,7 +77,7 @@ def deploy(
     on_packed: Callable[[DeploymentReport], object] = lambda report: None,
     progress: Progress = lambda step, done, total: None,
 ) -> DeploymentReport:
-    """Deploys or updates an application, one node at a time, and stops at the first failure.
+    """Deploys or updates an application on one node and then in waves, until a node fails.
 
     Args:
         cluster: The result of :func:`connect`.
@@ -94,7 +93,8 @@ def deploy(
         reset_params: Return the parameters that are not given to their defaults.
         watch: The longest time in seconds to watch the first frames on each node.
         allow_empty: Deploy even if no camera matches yet.
-        on_node: Called with each node's outcome as soon as it is known.
+        on_node: Called with each node's outcome as soon as it is known. Calls of it and of
+            *progress* may come from other threads, but never overlap.
         on_packed: Called with the result of :func:`preview` before anything is uploaded.
         progress: Called while a model is downloaded or uploaded, with a description, the bytes so
             far, and the bytes in all or None.
@@ -135,7 +135,7 @@ def deploy(
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
 
     program = packed.program
-    uploads = _Uploads(program, models.streams, progress)
+    uploads = Uploads(cluster, rollout.survey.inventories, program, models.streams, progress)
     report = rollout.run(release, watch, uploads, allow_empty=allow_empty)
     return replace(
         report,
@@ -300,14 +300,6 @@ def _checked_name(name: str) -> str:
     return name
 
 
-class _Uploads(NamedTuple):
-    """What a node may lack of a release: its *program*, and its *models* by pin."""
-
-    program: PackedProgram
-    models: Mapping[str, ModelStream]
-    progress: Progress
-
-
 class _Rollout:
     """Carries out one command for the application *name*."""
 
@@ -319,6 +311,8 @@ class _Rollout:
         self.survey = ClusterSurvey(cluster)
         self.record = self.survey.record(name)
         self._outcomes: dict[str, NodeOutcome] = {}
+        self._outcome_lock = threading.Lock()
+        self._last_step = 0
 
     def check_name_is_free(self) -> None:
         if conflicts := self._describe_name_conflicts(opted_in_only=True):
@@ -343,7 +337,7 @@ class _Rollout:
         self,
         release: Release,
         watch: float,
-        uploads: _Uploads | None = None,
+        uploads: Uploads | None = None,
         *,
         allow_empty: bool = True,
     ) -> DeploymentReport:
@@ -351,17 +345,29 @@ class _Rollout:
         if not 0 <= watch <= MAX_WATCH_S:
             raise UsageError(f"--watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
 
-        pending_nodes = self._targets(release, allow_empty)
-        record = self.record.first_step(time.time_ns() // 1_000_000)
-        while pending_nodes:
-            node = pending_nodes.pop(0)
-            step = record.pinned(node, release)
-            outcome = self._try(node, step, release, watch, uploads)
-            self._record_outcome(outcome)
-            if outcome.state == "failed":
-                return self._stop_at_failure(record, release, node, pending_nodes)
-            record = step
-        self._publish(record.finished(release))
+        cameras = self._targets(release, allow_empty)
+        streams = self._cluster.streams
+        pending_nodes = sorted(cameras, key=lambda node: trial_rank(cameras[node], streams[node]))
+        groups = self._sharing_groups(pending_nodes)
+        self.record = self.record.first_step(time.time_ns() // 1_000_000)
+
+        is_tried = False
+        try:
+            while pending_nodes and not self._nodes_in("failed"):
+                wave = next_wave(pending_nodes, groups) if is_tried else pending_nodes[:1]
+                self._run_wave(wave, release, watch, uploads)
+                pending_nodes = [node for node in pending_nodes if node not in self._outcomes]
+
+                # A standby runs no camera and proves nothing, so the next node goes alone too.
+                has_run = any(outcome.cameras for outcome in self._outcomes.values())
+                is_tried = has_run or not any(cameras[node] for node in pending_nodes)
+        except BaseException:  # above all, Ctrl-C
+            self._publish_stop(release)
+            raise
+
+        if self._nodes_in("failed"):
+            return self._stop_at_failure(release, pending_nodes)
+        self._publish(self._next_step(release).finished(release))
         return self._report(release, f"{self._name} is at version {release.version[:12]}")
 
     def remove(self) -> DeploymentReport:
@@ -381,8 +387,8 @@ class _Rollout:
             return self._report(None, f"{self._name} may still run on {failed}; repeat the command")
         return self._report(None, f"{self._name} is removed")
 
-    def _targets(self, release: Release, allow_empty: bool) -> list[str]:
-        """Returns the nodes to change. Those with cameras come first: they can reveal a fault."""
+    def _targets(self, release: Release, allow_empty: bool) -> dict[str, list[str]]:
+        """Returns the nodes to change, each with its selected cameras."""
         inventories = self.survey.inventories
         refusals = self._refusals(release)
         targets = sorted(inventories.keys() - refusals.keys())
@@ -404,8 +410,19 @@ class _Rollout:
         for node, reason in refusals.items():
             state: OutcomeState = "refused" if reason == _NOT_OPTED_IN else "too old"
             self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
-        nodes_with_cameras = {row.node for row in camera_rows}
-        return sorted(targets, key=lambda node: node not in nodes_with_cameras)
+        return {node: [row.name for row in camera_rows if row.node == node] for node in targets}
+
+    def _sharing_groups(self, nodes: Sequence[str]) -> set[frozenset[str]]:
+        reported = {node: self.survey.inventories[node].camera_nodes for node in nodes}
+        rows = find_cameras(self._cluster, ("*",), "")[0] if None in reported.values() else []
+
+        lists: dict[str, Mapping[str, Sequence[str] | None]] = {}
+        for node, camera_nodes in reported.items():
+            if camera_nodes is None:
+                lists[node] = {row.name: None for row in rows if row.node == node}
+            else:
+                lists[node] = camera_nodes
+        return sharing_groups(lists)
 
     def _refusals(self, release: Release) -> dict[str, str]:
         """Returns the responding nodes that cannot take *release*, each with the reason."""
@@ -420,66 +437,78 @@ class _Rollout:
             }
         return refusals
 
-    def _try(
-        self,
-        node: str,
-        record: DeploymentRecord,
-        release: Release,
-        watch: float,
-        uploads: _Uploads | None,
-    ) -> NodeOutcome:
-        """Has *node* run and watch *release*, as the step *record*. Errors become its outcome."""
-        trial = TrialRequest(sign(record, self._cluster.credentials), watch)
-        try:
-            if uploads is not None:
-                self._upload(node, uploads)
-            deadline_s = time.monotonic() + watch + _TRIAL_MARGIN_S
-            while (answer := self._cluster.request(node, "deploy.try", trial, _REQUEST_S)) is None:
-                if time.monotonic() > deadline_s:
-                    raise ClusterError("it has not finished starting the new version")
-            outcome = replace(converted(answer, NodeOutcome), node=node)
-        except EdgeError as error:
-            if isinstance(error, PeerError) and error.cause == "refused":
-                version = self.survey.version(node, self._name)
-                return NodeOutcome(node=node, state="failed", version=version, detail=str(error))
-            detail = f"{error}; its state is unknown: check it with edgesdk apps"
-            return NodeOutcome(node=node, state="failed", detail=detail)
+    def _next_step(self, release: Release, wave: Sequence[str] = ()) -> DeploymentRecord:
+        """Returns a record, later than all before, that pins *wave* and the nodes that passed."""
+        record = self.record
+        for node in (*self._nodes_in("updated", "unchanged"), *wave):
+            record = record.pinned(node, release)
+        self._last_step += 1
+        return replace(record, step=self._last_step)
+
+    def _run_wave(
+        self, wave: list[str], release: Release, watch: float, uploads: Uploads | None
+    ) -> None:
+        """Has the nodes of *wave* try *release* concurrently, unless an upload fails."""
+        if uploads is not None and (upload_errors := uploads.send(wave)):
+            self._record_errors(upload_errors)
+            return
+
+        while wave:
+            # One record pins the whole wave. With one each, gossip would undo the others' updates.
+            signed = sign(self._next_step(release, wave), self._cluster.credentials)
+            errors = fan_out(partial(self._try, TrialRequest(signed, watch), release), wave).errors
+
+            # A node refuses the record if a faster one has passed it on already, so it gets a later
+            # one. If all refuse, another command has really overtaken this one.
+            overtaken = [node for node, error in errors.items() if SUPERSEDED in str(error)]
+            wave = overtaken if len(overtaken) < len(wave) else []
+            self._record_errors({node: errors[node] for node in errors if node not in wave})
+
+    def _try(self, trial: TrialRequest, release: Release, node: str) -> None:
+        """Has *node* run and watch *release*, and records its outcome. Raises EdgeError."""
+        watch = trial.watch_s
+        deadline_s = time.monotonic() + watch + _TRIAL_MARGIN_S
+        while (answer := self._cluster.request(node, "deploy.try", trial, _REQUEST_S)) is None:
+            if time.monotonic() > deadline_s:
+                raise ClusterError("it has not finished starting the new version")
+
+        outcome = replace(converted(answer, NodeOutcome), node=node)
+        previous_version = self.survey.version(node, self._name)
+        if outcome.state == "unchanged" and outcome.version != previous_version:
+            outcome = replace(outcome, state="updated")  # it has caught up from a peer meanwhile
 
         details = [outcome.detail]
         if outcome.state == "updated" and outcome.cameras and not outcome.verified:
             details = [f"not verified: it processed no frame within {watch:g} s"]
         if release.models and not self.survey.inventories[node].pins_models:
             details.append(_IGNORES_PINS + ", ".join(pin.name for pin in release.models))
-        return replace(outcome, detail="; ".join(filter(None, details)))
+        self._record_outcome(replace(outcome, detail="; ".join(filter(None, details))))
 
-    def _upload(self, node: str, uploads: _Uploads) -> None:
-        def put(client: BulkClient, verb: str, chunk: object) -> int:
-            return converted(client.transfer(verb, chunk), int)
+    def _record_errors(self, errors: Mapping[str, EdgeError]) -> None:
+        for node, error in errors.items():
+            outcome = NodeOutcome(node=node, state="failed", detail=str(error))
+            if isinstance(error, PeerError) and error.cause == "refused":
+                outcome = replace(outcome, version=self.survey.version(node, self._name))
+            else:
+                detail = f"{error}; its state is unknown: check it with edgesdk apps"
+                outcome = replace(outcome, detail=detail)
+            self._record_outcome(outcome)
 
-        if uploads.program.data:
-            report = partial(uploads.progress, f"uploading the program to {node}")
-            with self._cluster.connect_for_upload(node, _REQUEST_S) as client:
-                put_chunk = partial(put, client, "deploy.put")
-                upload_program(uploads.program, put_chunk, client.chunk_bytes, report)
+    def _publish_stop(self, release: Release) -> None:
+        """Unpins the nodes of the last wave that have not passed. Every node gets the record,
+        because a rollback must find out about the changed nodes even while they are offline."""
+        if self._nodes_in("updated", "unchanged"):
+            signed = sign(self._next_step(release), self._cluster.credentials)
+            self._cluster.ask_all(_PUBLISH_STEP, signed)
 
-        if self.survey.inventories[node].pins_models:
-            for pin, stream in uploads.models.items():
-                report = partial(uploads.progress, f"uploading {stream.name} to {node}")
-                with self._cluster.connect_for_upload(node, _MODEL_CHUNK_S) as client:
-                    put_chunk = partial(put, client, "deploy.model")
-                    upload_model(pin, stream, put_chunk, report, client.chunk_bytes)
-
-    def _stop_at_failure(
-        self, record: DeploymentRecord, release: Release, failed_node: str, pending_nodes: list[str]
-    ) -> DeploymentReport:
-        """Ends a rollout at *failed_node*. *record* is its last step that succeeded."""
-        if record.step:
-            # A rollback must find out about the changed nodes even while they are offline.
-            self._cluster.ask_all(_PUBLISH_STEP, sign(record, self._cluster.credentials))
+    def _stop_at_failure(self, release: Release, pending_nodes: list[str]) -> DeploymentReport:
+        self._publish_stop(release)
         for node in pending_nodes:
             version = self.survey.version(node, self._name)
             self._record_outcome(NodeOutcome(node=node, state="not attempted", version=version))
-        message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed_node}"
+
+        failed = ", ".join(self._nodes_in("failed"))
+        message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
         if changed := ", ".join(self._nodes_in("updated")):
             message += (
                 f". The new version runs only on {changed}. Deploy a corrected one, or go back "
@@ -533,11 +562,13 @@ class _Rollout:
         )
 
     def _record_outcome(self, outcome: NodeOutcome) -> None:
-        self._outcomes[outcome.node] = outcome
-        self._on_node(outcome)
+        with self._outcome_lock:
+            self._outcomes[outcome.node] = outcome
+            self._on_node(outcome)
 
     def _nodes_in(self, *states: OutcomeState) -> list[str]:
-        return [node for node, outcome in self._outcomes.items() if outcome.state in states]
+        outcomes = self._outcomes.copy()  # after Ctrl-C, trials may still add to them
+        return sorted(node for node, outcome in outcomes.items() if outcome.state in states)
 
     def _describe_name_conflicts(self, *, opted_in_only: bool) -> str:
         """Names the nodes where an application of this name has another origin."""

@@ -180,6 +180,7 @@ class DeploymentService(NodeService):
 
     def _status(self, body: Any) -> NodeInventory:
         self._wait_for_start()
+        cameras = self._agent.own_config.cameras.items()
         return NodeInventory(
             programs=self._agent.own_config.node.programs,
             applications=self._installer.statuses(),
@@ -187,6 +188,7 @@ class DeploymentService(NodeService):
             exposed=self._secret_warnings(),
             pins_models=True,
             takes_params=True,
+            camera_nodes={name: list(camera.nodes) for name, camera in cameras if camera.nodes},
         )
 
     def _secret_warnings(self) -> list[str]:

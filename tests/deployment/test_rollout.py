@@ -14,7 +14,8 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import Config, parse_config
 from edgesdk.deployment import DeploymentReport
-from edgesdk.errors import ConfigError, UsageError
+from edgesdk.deployment.survey import ClusterSurvey
+from edgesdk.errors import ConfigError, PeerError, UsageError
 from edgesdk.support.listen import free_port
 from tests.waiting import wait_for
 
@@ -135,6 +136,32 @@ def test_the_life_of_a_deployment_with_a_node_that_is_often_offline(site: Site) 
     site.start("b")
     wait_for(lambda: not site.nodes["b"].node.spec.placements, "the removal on b")
     assert not deployment.list_applications(site.connect()).applications
+
+
+@pytest.mark.parametrize("event", ["failure", "death", "gossip"])
+def test_only_the_nodes_of_a_wave_that_pass_keep_the_version(site, monkeypatch, event) -> None:
+    for name in TABLES:
+        site.start(name)
+    request = ClusterNodes.request
+    pending_events = [event]
+
+    def disturbed(cluster, node, verb, body, seconds):
+        if (node, verb) == ("b", "deploy.try") and pending_events:
+            pending_events.clear()
+            if event == "death":
+                raise PeerError("no response", cause="silent")
+            if event == "gossip":
+                request(cluster, node, "deploy.publish", body.record)
+        return request(cluster, node, verb, body, seconds)
+
+    monkeypatch.setattr(ClusterNodes, "request", disturbed)
+    report = site.deploy("1 / (width - 96)" if event == "failure" else "1")
+
+    pinned = [pin.nodes for pin in ClusterSurvey(site.connect()).record("people").pins]
+    if event == "gossip":
+        assert (states(report), pinned) == (["updated"] * 3, [])
+    else:
+        assert (states(report), pinned) == (["updated", "failed", "updated"], [("a", "c")])
 
 
 def test_cameras_are_selected_across_nodes_that_have_opted_in(site: Site) -> None:
