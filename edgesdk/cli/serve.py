@@ -40,6 +40,8 @@ from edgesdk.support.time_units import MILLISECOND
 __all__ = ["invite", "join", "page_address", "serve"]
 
 _SERVICE_HINT = f"Log: journalctl -u edgesdk. To remove the service: {REMOVE_SERVICE}"
+_MAX_INVITED = 256
+_MAX_INVITATION_S = 86400
 
 Install = Annotated[
     bool,
@@ -378,20 +380,56 @@ def invite_command(
             "inference.",
         ),
     ] = False,
+    count: Annotated[
+        int | None,
+        typer.Option(
+            "--count",
+            metavar="N",
+            min=1,
+            max=_MAX_INVITED,
+            help="Print one token for up to N machines, and list them as they join. The token is "
+            "valid only while this command runs.",
+        ),
+    ] = None,
+    expires: Annotated[
+        float | None,
+        duration_option(
+            "--expires",
+            unit="s",
+            minimum=10,
+            maximum=_MAX_INVITATION_S,
+            help="With --count: the token's lifetime, such as 2h. Default: 10m.",
+        ),
+    ] = None,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Cancel all open tokens. Nodes that have joined stay.")
+    ] = False,
 ) -> None:
     """Print a token that lets another machine join the pool, or share a node's cameras.
 
-    Run this on the machine where edgesdk serve is running, or with the --config of an agent. The
-    token works once and expires after 10 minutes.
+    Run this on the machine where edgesdk serve is running, or with the --config of an agent. By
+    default, the token works once and expires after 10 minutes.
 
     \b
     Example:
       edgesdk invite
       edgesdk invite --config node.toml
+      edgesdk invite --config node.toml --count 31 --expires 1h
       edgesdk invite --client door
     """
+    from edgesdk.cluster.enrolment.join import checked_token_host
     from edgesdk.cluster.pki.authority import Authority
 
+    if cancel:
+        if address or client or no_cameras or count or expires:
+            raise UsageError("--cancel ends all open tokens; give it no option other than --config")
+        _cancel_tokens(config)
+        return
+
+    if expires is not None and count is None:
+        raise UsageError("--expires needs --count N; for one machine, add --count 1")
+    if client is not None and count is not None:
+        raise UsageError("--count applies to tokens only; run --client once for each client")
     if client is not None and address is not None:
         raise UsageError("--address applies to tokens only; give the client a seed instead")
     if no_cameras and config is None:
@@ -403,7 +441,9 @@ def invite_command(
         from edgesdk.node.site.setup import create_cluster
 
         if client is None:
-            invite_with_config(config, address, shares_cameras=not no_cameras)
+            invite_with_config(
+                config, address, shares_cameras=not no_cameras, count=count, valid_s=expires
+            )
             return
         authority = Path(create_cluster(config).effective_authority or "")
     elif not authority.exists():
@@ -411,8 +451,27 @@ def invite_command(
             "edgesdk serve is not running on this machine; run edgesdk invite where it is, or add "
             "--config FILE for a node of edgesdk init"
         )
+    elif count is not None:
+        from edgesdk.cli.site import invite_many
+
+        invite_many(pool_folder() / "node.toml", [], checked_token_host(address), count, expires)
+        return
     elif client is None:
         print(f"edgesdk join {ask_for_token(authority, address)}")
         return
     issued = Authority(authority).add(client, role="client", out=Path(f"{client}.bundle"))
     print(*issued_lines(issued), sep="\n")
+
+
+def _cancel_tokens(config: Path | None) -> None:
+    from edgesdk.cluster.enrolment.join import cancel_invitations
+    from edgesdk.node.site.setup import authority_of
+
+    authority = pool_folder() / "authority"
+    if config is not None:
+        authority = authority_of(load_config(config), config)
+    elif not authority.exists():
+        raise UsageError("this machine serves no detector pool; add the invitation's --config FILE")
+
+    cancel_invitations(authority)
+    print(f"All open tokens of {config or 'the detector pool'} are cancelled.")

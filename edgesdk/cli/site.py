@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from edgesdk.cli.agent import install_agent, run_agent
 from edgesdk.cli.init import free_web_address
-from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
+from edgesdk.cluster.enrolment.join import VALID_S, JoinToken, checked_token_host
 from edgesdk.config import Config, load_config
-from edgesdk.errors import UsageError
+from edgesdk.errors import JoinError, UsageError
 from edgesdk.node.diagnostics.gpu import gpu_advice
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
-from edgesdk.node.site.invitation import open_invitation
+from edgesdk.node.site.invitation import invitation_server, open_invitation
 from edgesdk.node.site.node_lists import NODES_PER_CAMERA
 from edgesdk.node.site.rejoin import rejoin
 from edgesdk.node.site.setup import (
@@ -27,29 +28,98 @@ from edgesdk.node.site.setup import (
 )
 from edgesdk.node.site.takeover import take_over
 from edgesdk.runtime.agent import Agent
+from edgesdk.runtime.node_spec import node_name
 
 
-def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool) -> None:
-    """Prints the command with which another machine joins the node of *file*. Raises EdgeError."""
+def invite_with_config(
+    file: Path,
+    address: str | None,
+    *,
+    shares_cameras: bool,
+    count: int | None = None,
+    valid_s: float | None = None,
+) -> None:
+    """Prints the command with which another machine joins the node of *file*.
+
+    With a *count*, it waits for that many machines. Raises EdgeError.
+    """
     host = checked_token_host(address)
     config = create_cluster(file)
     cameras = cameras_to_share(config) if shares_cameras else []
+    _print_sharing(config, cameras, shares_cameras, count)
+
+    if count is None:
+        log_file = Path(config.effective_authority or "") / "invite.log"
+        token = open_invitation(file, cameras, host, log_file)
+        print("\nRun this on the other machine within 10 minutes:\n")
+        print(f"edgesdk join {token} --config node.toml")
+    if not reload_agent(file):
+        print(f"\nThis node is not running. Start it: edgesdk agent --config {_quoted(file)}")
+    if count is not None:
+        invite_many(file, cameras, host, count, valid_s, join_options=" --config node.toml")
+
+
+def invite_many(
+    file: Path,
+    cameras: Sequence[str],
+    host: str | None,
+    count: int,
+    valid_s: float | None,
+    *,
+    join_options: str = "",
+) -> None:
+    """Prints one join command for *count* machines, and then each machine that joins.
+
+    Raises EdgeError, also if the invitation ends before all have joined.
+    """
+    valid_s = valid_s or VALID_S
+    nodes: list[str] = []
+
+    def show_arrival(node: str, address: str) -> None:
+        nodes.append(node)
+        print(f"{len(nodes)} of {count}: {node} has joined from {address}", flush=True)
+
+    server = invitation_server(file, cameras, host, count, show_arrival)
+    try:
+        token = server.invite(valid_s)
+    except OSError as error:
+        raise JoinError(f"[cluster] listen of {file} cannot be used: {error.strerror}") from None
+
+    try:
+        print(f"\nRun this on each new machine within {round(valid_s / 60, 1):g} min:\n")
+        print(f"edgesdk join {token}{join_options}\n")
+        print(f"Waiting for {count} to join. Ctrl-C cancels the token.", flush=True)
+        server.wait()
+    finally:
+        server.close()
+        server.wait()  # after Ctrl-C, the admitted nodes still get their cameras
+        print(f"{len(nodes)} of {count} joined. The token is no longer valid.", flush=True)
+
+    if len(nodes) < count:
+        raise JoinError(
+            "the invitation has expired or was cancelled; for the remaining machines, run it again "
+            f"with --count {count - len(nodes)}"
+        )
+
+
+def _print_sharing(
+    config: Config, cameras: Sequence[str], shares_cameras: bool, count: int | None
+) -> None:
     present = lists_to_choose(config, cameras)
-    token = open_invitation(
-        file, cameras, host, Path(config.effective_authority or "") / "invite.log"
-    )
+    recipient = "The other machine" if count is None else "Each new machine"
+    way_out = "ignore this token" if count is None else "press Ctrl-C"
 
     if present.lists:
         broker = " and of the MQTT broker" if config.effective_home_assistant else ""
         print(f"This invitation shares {', '.join(present.lists)}.")
-        if len(present.machines) >= NODES_PER_CAMERA:
+        if max(len(present.machines), 1) + (count or 1) > NODES_PER_CAMERA:
             print(
                 f"Each will list {NODES_PER_CAMERA} machines as its nodes; the others are spares."
             )
-        print(f"The other machine receives the passwords of these cameras{broker}.")
+        print(f"{recipient} receives the passwords of these cameras{broker}.")
         if config.notifications:
             print("It also receives the URLs of their notifications.")
-        print("To share none, ignore this token, and run the command again with --no-cameras.")
+        print(f"To share none, {way_out}, and run the command again with --no-cameras.")
     elif not cameras:
         print("This invitation shares no cameras and no passwords.")
     for name, camera in config.cameras.items():
@@ -57,13 +127,9 @@ def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool)
             print(f"{name} is not shared: {why_local(camera) or 'it has no nodes key'}.")
         elif name in cameras and name not in present.lists:
             print(
-                f"{name} keeps its nodes ({', '.join(camera.nodes)}). The other machine receives "
+                f"{name} keeps its nodes ({', '.join(camera.nodes)}). {recipient} receives "
                 "it and its passwords only if you list it there."
             )
-    print("\nRun this on the other machine within 10 minutes:\n")
-    print(f"edgesdk join {token} --config node.toml")
-    if not reload_agent(file):
-        print(f"\nThis node is not running. Start it: edgesdk agent --config {_quoted(file)}")
 
 
 def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
@@ -75,11 +141,15 @@ def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
         print(f"{rejoined.editor} has taken over: edit the shared cameras there from now on.")
         print(f"Removed from {file}: {', '.join(rejoined.removed)}.")
         print(f"The previous file is {rejoined.backup}. This node keeps its history.", flush=True)
+        _print_consent(file)
     elif token is not None:
         new_text = first_config(
             [], file=_quoted(file), web=free_web_address(), keep="", mqtt=None, images=False
         )
+        before = load_config(file, warns=False) if file.exists() else Config()
         join_site(file, JoinToken.parse(token), new_text)
+        _print_new_names(before, load_config(file, warns=False))
+        _print_consent(file)
         for line in gpu_advice():
             print(line, flush=True)
     elif not file.exists() or load_config(file, warns=False).cluster is None:
@@ -120,6 +190,24 @@ def take_over_site(file: Path, *, is_partial: bool) -> None:
         print(f"Invite {nodes} in that way too. Until then, cameras run in both clusters.")
     if not reload_agent(file):
         print(f"This node is not running. Start it: edgesdk agent --config {_quoted(file)}")
+
+
+def _print_new_names(before: Config, after: Config) -> None:
+    if node_name(after.node) != node_name(before.node):
+        print(f"This node is now named {node_name(after.node)}, which is unique in its cluster.")
+    for name, camera in before.cameras.items():
+        if after.cameras[name].title != camera.title:
+            print(f"The title of camera {name} is now {after.cameras[name].title!r}.")
+
+
+def _print_consent(file: Path) -> None:
+    cluster = load_config(file, warns=False).cluster
+    assert cluster is not None
+    print(
+        f"The web UI of {cluster.edits_from} may edit the lines, zones, ignored areas, classes and "
+        f"score of this node's cameras.\nTo forbid that, remove edits_from from {file} and reload.",
+        flush=True,
+    )
 
 
 def _is_editor(file: Path) -> bool:

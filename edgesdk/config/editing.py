@@ -6,7 +6,7 @@ import codecs
 import os
 import stat
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from tomlkit.exceptions import TOMLKitError
 from edgesdk.config.reading import load_config, parse_config
 from edgesdk.errors import ConfigError
 from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import locked_folder
 
 
 def check_editable(file: Path) -> None:
@@ -36,9 +37,18 @@ def edit_config(
     """Applies *change* to the document in *file*, and replaces the file atomically.
 
     *check* receives the new text first, and may raise. Raises ConfigError, also if the result would
-    be invalid. The file is then unchanged.
+    be invalid. The file is then unchanged. Concurrent edits are made one after the other.
     """
     check_editable(file)
+    with ExitStack() as lock:
+        with suppress(OSError):  # a folder can be writable without being readable
+            lock.enter_context(locked_folder(file.resolve().parent))
+        _edit_locked(file, change, check)
+
+
+def _edit_locked(
+    file: Path, change: Callable[[tomlkit.TOMLDocument], None], check: Callable[[str], None]
+) -> None:
     try:
         original = file.read_bytes()
         document = tomlkit.parse(original.decode("utf-8-sig").replace("\r\n", "\n"))

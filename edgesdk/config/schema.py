@@ -42,6 +42,8 @@ def _integer_range(low: int, high: int, description: str) -> Meta:
 
 Flag = Annotated[bool, Meta(description="true or false")]
 Folder = Annotated[str, _text("a folder's path")]
+MAX_TITLE_LENGTH = 100
+
 Name = Annotated[
     str,
     Meta(
@@ -241,7 +243,9 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         str, msgspec.Meta(max_length=200, description="a place's name"), OnReload.AT_ONCE
     ] = ""
     title: Annotated[
-        str, Meta(max_length=100, description="text of up to 100 characters"), OnReload.AT_ONCE
+        str,
+        Meta(max_length=MAX_TITLE_LENGTH, description="text of up to 100 characters"),
+        OnReload.AT_ONCE,
     ] = ""
     substream: Annotated[
         Annotated[str, _text('a source, such as "rtsp://host/stream2"', 8192)] | None,
@@ -375,6 +379,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
             then renews certificates, and sends edits of shared cameras to the others.
         min_jpeg_quality: The lowest JPEG quality of the frames that this node offloads over a weak
             link, 50 to 95. With 95, it drops frames instead of lowering their quality.
+        edits_from: The node whose web UI may edit the lines, zones, ignored areas, classes and
+            score of this node's own cameras. ``edgesdk join`` writes its inviter. Default: none.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
@@ -388,6 +394,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
     authority: Folder | None = None
     min_jpeg_quality: Annotated[int, _integer_range(50, 95, _JPEG_QUALITY_FORM)] = 50
+    edits_from: Annotated[Name | None, OnReload.AT_ONCE] = None
 
 
 FRIGATE_USER = 1000

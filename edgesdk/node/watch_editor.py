@@ -1,6 +1,7 @@
 """Saves the web UI's edits of ``watch`` in the configuration file, and reloads the node.
 
 The settings of a shared camera are in the file of the cluster's editor, so requests go there.
+Those for ``NAME@NODE`` go to that node, which answers only the one in its ``[cluster] edits_from``.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld
 from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
@@ -49,6 +50,8 @@ class _PeerRequest(msgspec.Struct, frozen=True):
 
 _READ = NodeRequest[_PeerRequest, WatchSettings]("camera.watch", WatchSettings, timeout_s=5.0)
 _SAVE = NodeRequest[_PeerRequest, WatchSettings](_READ.verb, WatchSettings, LONG_REQUEST_S)
+_READ_OWN = NodeRequest[_PeerRequest, WatchSettings]("camera.own_watch", WatchSettings, 5.0)
+_SAVE_OWN = NodeRequest[_PeerRequest, WatchSettings](_READ_OWN.verb, WatchSettings, LONG_REQUEST_S)
 
 
 class WatchEditor(NodeService):
@@ -69,12 +72,17 @@ class WatchEditor(NodeService):
         """Does nothing: it holds no resources."""
 
     def verbs(self) -> Mapping[str, Verb]:
-        verb = Verb(
-            self._answer_peer, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES, with_caller=True
-        )
-        return {_READ.verb: verb}
+        verb = partial(Verb, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES, with_caller=True)
+        return {_READ.verb: verb(self._answer_peer), _READ_OWN.verb: verb(self._answer_inviter)}
 
     def settings(self, camera: str) -> WatchSettings:
+        name, _, node = camera.partition("@")
+        if node:
+            try:
+                return self._ask_owner(node, _READ_OWN, _PeerRequest(name))
+            except EdgeError as error:
+                return WatchSettings(refusal=str(error))
+
         if not self._is_edited_elsewhere(camera):
             return self._own_settings(camera)
         try:
@@ -87,6 +95,13 @@ class WatchEditor(NodeService):
             edit = msgspec.json.decode(request, type=WatchEdit)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"invalid request: {error}") from None
+
+        name, _, node = camera.partition("@")
+        if node:
+            settings = self._ask_owner(node, _SAVE_OWN, _PeerRequest(name, edit, account))
+            log.info("%s edited camera %s of node %s", account, name, node)
+            return settings
+
         if not self._is_edited_elsewhere(camera):
             return self._save(camera, edit, account)
 
@@ -116,6 +131,35 @@ class WatchEditor(NodeService):
         except EdgeError as error:
             raise EdgeError(f"the camera's settings are on node {editor}: {error}") from None
 
+    def _ask_owner(
+        self, node: str, request: NodeRequest[_PeerRequest, WatchSettings], body: _PeerRequest
+    ) -> WatchSettings:
+        if self._member is None:
+            raise UsageError(f"this node is in no cluster; use the web UI of {node[:80]!r}")
+        try:
+            return self._member.peer_requests.ask(node, request, body)
+        except NodeTooOld:
+            remedy = _how_to_allow(self._member.credentials.node_id)
+            raise EdgeError(f"edgesdk on node {node} is too old: upgrade it, {remedy}") from None
+        except EdgeError as error:
+            raise EdgeError(f"the camera's settings are on node {node[:80]}: {error}") from None
+
+    def _answer_inviter(self, request: tuple[str, Any]) -> WatchSettings:
+        caller, body = request
+        peer_request = read_body(body, _PeerRequest, UsageError, "invalid request")
+
+        config = self._agent.node.config
+        camera = config.cameras.get(peer_request.camera)
+        if not caller:
+            raise UsageError("only a node can send this request; use the web UI")
+        if camera is None:
+            raise UsageError(f"it has no camera {peer_request.camera!r}")
+        if camera.nodes:
+            raise UsageError("the camera is shared; use the web UI of one of its nodes")
+        if config.cluster is None or config.cluster.edits_from != caller:
+            raise UsageError(f"it accepts no edits from {caller}; {_how_to_allow(caller)}")
+        return self._read_or_save(peer_request, caller)
+
     def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:
         caller, body = request
         peer_request = read_body(body, _PeerRequest, UsageError, "invalid request")
@@ -127,6 +171,9 @@ class WatchEditor(NodeService):
         has_entry = camera is not None and caller in (*camera.nodes, *spares)
         if not has_entry or config.effective_authority is None:
             raise UsageError(f"this node does not share such a camera with {caller or 'you'}")
+        return self._read_or_save(peer_request, caller)
+
+    def _read_or_save(self, peer_request: _PeerRequest, caller: str) -> WatchSettings:
         if peer_request.edit is None:
             return self._own_settings(peer_request.camera)
         return self._save(
@@ -211,3 +258,7 @@ class WatchEditor(NodeService):
                     if name in before.get(key, {}) and name not in after.get(key, {}):
                         warnings.append(f"[notifications.{rule_name}] still names {name!r}.")
         return warnings
+
+
+def _how_to_allow(node: str) -> str:
+    return f'set edits_from = "{node}" under [cluster] in its node.toml, and reload it'

@@ -371,7 +371,7 @@ def sharing_protocol() -> Facts:
     requests = (
         *(handover.HANDOVER, edits._INDEX, edits._BLOB, relay.FRAMES),
         *(peer_cameras._CAMERAS, peer_cameras._IMAGES, watch_editor._READ, exchange._FETCH),
-        *(head_exchange._EXCHANGE, integration_services._RELAY),
+        *(head_exchange._EXCHANGE, integration_services._RELAY, watch_editor._READ_OWN),
     )
     facts |= {f"verb {request.verb}": None for request in requests}
 

@@ -102,6 +102,7 @@ OTHER = {
     "cluster.discovery": False,
     "cluster.client_rate": 2,
     "cluster.min_jpeg_quality": 85,
+    "cluster.edits_from": "attic",
     "cluster.authority": "b",
     "serve.frigate": ["tcp://127.0.0.1:2"],
     "serve.http": "127.0.0.1:2",

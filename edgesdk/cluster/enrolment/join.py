@@ -1,4 +1,4 @@
-"""Adds a node to a cluster with a single-use token.
+"""Adds a node to a cluster with a token, which by default works once.
 
 The machine that holds the cluster's CA prints a token with its address, the CA's fingerprint and a
 secret. The joining node connects and verifies the CA against the fingerprint. Because every node
@@ -19,11 +19,12 @@ import logging
 import re
 import secrets
 import socket
+import ssl
 import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -35,7 +36,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from edgesdk.cluster.discovery import browse
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.certificates import make_key
-from edgesdk.cluster.pki.credentials import Credentials, key_pem, pem, write_whole
+from edgesdk.cluster.pki.credentials import Credentials, key_pem, pem, subject_of, write_whole
 from edgesdk.cluster.transport.tls import (
     anonymous_client_context,
     anonymous_server_context,
@@ -56,6 +57,8 @@ _BROWSE_S = 2.0
 _MAX_HOSTS = 4
 _OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
 _HANDSHAKE_S = 5.0
+_ADMISSION_S = 60.0  # the inviter signs for one node at a time
+_CANCELLATION_FILE = "cancelled"
 _ACCEPT_PAUSE_S = 0.05
 _MAX_CONCURRENT = 8
 _UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
@@ -110,16 +113,25 @@ def checked_token_host(address: str | None) -> str | None:
         ) from None
 
 
+def cancel_invitations(authority: Path) -> None:
+    """Ends the open tokens of the CA in the folder *authority*, whichever processes serve them.
+
+    Raises BundleError.
+    """
+    mark = secrets.token_hex().encode()
+    write_whole(authority / _CANCELLATION_FILE, mark, mode=0o644, replace=True)
+
+
 class Invitations:
-    """The issued secrets, each valid once and for ten minutes.
+    """The issued secrets, each valid for a number of uses and a limited time.
 
     Time is passed in, as seconds of a monotonic clock. Not thread-safe.
     """
 
     def __init__(self) -> None:
-        self._open: dict[bytes, float] = {}  # expiry times by the secret's SHA-256
+        self._open: dict[bytes, tuple[float, int]] = {}  # expiry and uses left, by SHA-256
 
-    def create(self, now: float) -> bytes:
+    def create(self, now: float, uses: int = 1, valid_s: float = VALID_S) -> bytes:
         """Returns a new secret; of more than 16 that are open, the oldest ends."""
         secret = secrets.token_bytes(_SECRET_BYTES)
         while not _promises_proof(secret):
@@ -127,16 +139,16 @@ class Invitations:
         self._expire(now)
         while len(self._open) >= _MAX_OPEN:
             del self._open[next(iter(self._open))]
-        self._open[hashlib.sha256(secret).digest()] = now + VALID_S
+        self._open[hashlib.sha256(secret).digest()] = now + valid_s, uses
         return secret
 
     def redeem(self, secret: bytes, now: float) -> bool:
-        """Returns whether *secret* is open, and closes it."""
+        """Returns whether *secret* is open, and takes one of its uses."""
         self._expire(now)
         secret_hash = hashlib.sha256(secret).digest()
-        for digest in self._open:
+        for digest, (expiry, uses) in self._open.items():
             if hmac.compare_digest(digest, secret_hash):
-                del self._open[digest]
+                self._open[digest] = expiry, uses - 1
                 return True
         return False
 
@@ -153,9 +165,9 @@ class Invitations:
         return bool(self._open)
 
     def _expire(self, now: float) -> None:
-        expired = [digest for digest, expiry in self._open.items() if expiry <= now]
-        for digest in expired:
-            del self._open[digest]
+        for digest, (expiry, uses) in list(self._open.items()):
+            if expiry <= now or uses <= 0:
+                del self._open[digest]
 
 
 def _promises_proof(secret: bytes) -> bool:
@@ -203,8 +215,10 @@ class JoinServer:
     bind: the local address to listen on.
     port: 0 selects a free port.
     seeds: the addresses of nodes, as ``HOST:PORT``.
-    joined: called with the name of each admitted node.
+    joined: called with the name of each admitted node, before it gets its certificate.
+    answered: called with its name and address afterwards, so the node does not wait for it.
     reserved: returns the free names that a node must not get.
+    uses: the number of nodes that each token admits.
     """
 
     def __init__(
@@ -218,6 +232,8 @@ class JoinServer:
         seeds: Callable[[], list[str]],
         joined: Callable[[str], object] = lambda name: None,
         reserved: Callable[[], Container[str]] = tuple,
+        answered: Callable[[str, str], object] = lambda name, host: None,
+        uses: int = 1,
     ) -> None:
         self._authority = authority
         self._credentials = credentials
@@ -227,18 +243,23 @@ class JoinServer:
         self._seeds = seeds
         self._joined = joined
         self._reserved = reserved
+        self._answered = answered
+        self._uses = uses
         self._invitations = Invitations()
-        self._lock = threading.Lock()
+        self._cancellation_mark = b""
+        self._admissions_in_progress = 0
+        self._lock = threading.Condition()
         self._listener: socket.socket | None = None
-        self._busy = threading.BoundedSemaphore(_MAX_CONCURRENT)
+        self._max_connections = _MAX_CONCURRENT + uses - 1  # all invited nodes may come at once
+        self._busy = threading.BoundedSemaphore(self._max_connections)
         self._failure_times: deque[float] = deque(maxlen=_MAX_FAILURES)
 
-    def invite(self) -> JoinToken:
-        """Makes a token that works once, for ten minutes, on another port if ours is taken."""
+    def invite(self, valid_s: float = VALID_S) -> JoinToken:
+        """Makes a token that works for *valid_s*, on another port if ours is taken."""
         with self._lock:
             if self._listener is None:
                 self._listen()
-            secret = self._invitations.create(time.monotonic())
+            secret = self._open_invitations().create(time.monotonic(), self._uses, valid_s)
         fingerprint = self._credentials.authority.fingerprint(hashes.SHA256())[:_FINGERPRINT_BYTES]
         return JoinToken(self._host(), self._port, fingerprint, secret)
 
@@ -247,17 +268,43 @@ class JoinServer:
         with self._lock:
             listener, self._listener = self._listener, None
             self._invitations = Invitations()
+            self._lock.notify_all()
         if listener is not None:
             with contextlib.suppress(OSError):
                 listener.shutdown(socket.SHUT_RDWR)
             listener.close()
 
+    def wait(self) -> None:
+        """Returns once no token is open, and the callbacks for all admitted nodes have returned."""
+        with self._lock:
+            self._lock.wait_for(lambda: self._listener is None and not self._admissions_in_progress)
+
+    def _open_invitations(self) -> Invitations:
+        """Returns those that :func:`cancel_invitations` has not ended. Requires the lock."""
+        with contextlib.suppress(OSError):
+            mark = (self._authority.folder / _CANCELLATION_FILE).read_bytes()
+            if mark != self._cancellation_mark:
+                self._cancellation_mark = mark
+                self._invitations = Invitations()
+        return self._invitations
+
+    @contextlib.contextmanager
+    def _admitting(self) -> Iterator[None]:
+        with self._lock:
+            self._admissions_in_progress += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._admissions_in_progress -= 1
+                self._lock.notify_all()
+
     def _listen(self) -> None:
         """Opens the port, and accepts connections on a new thread. Requires the lock."""
         try:
-            listener = socket.create_server((self._bind, self._port), backlog=_MAX_CONCURRENT)
+            listener = socket.create_server((self._bind, self._port), backlog=self._max_connections)
         except OSError:
-            listener = socket.create_server((self._bind, 0), backlog=_MAX_CONCURRENT)
+            listener = socket.create_server((self._bind, 0), backlog=self._max_connections)
             free_port = listener.getsockname()[1]  # the token names it
             log.warning("port %d is in use: nodes join on port %d instead", self._port, free_port)
         self._port = listener.getsockname()[1]
@@ -270,9 +317,10 @@ class JoinServer:
             with self._lock:
                 if self._listener is not listener:
                     return
-                if not self._invitations.any_open(time.monotonic()):
+                if not self._open_invitations().any_open(time.monotonic()):
                     self._listener = None
                     listener.close()
+                    self._lock.notify_all()
                     return
             try:
                 connection, address = listener.accept()
@@ -305,15 +353,24 @@ class JoinServer:
                     serialization.Encoding.DER
                 )
                 with self._lock:
-                    proofs = self._invitations.proofs(own_certificate, time.monotonic())
+                    proofs = self._open_invitations().proofs(own_certificate, time.monotonic())
                 write_message(secure, pem(self._credentials.authority) + proofs)
                 application = msgspec.msgpack.decode(read_message(secure), type=_Application)
-                write_message(secure, msgspec.msgpack.encode(self._admit(application, host)))
+                with self._admitting():
+                    self._answer(secure, self._admit(application, host), host)
         except (OSError, ValueError, msgspec.DecodeError) as error:
             log.info("join attempt from %s was aborted: %s", host, error)
         finally:
             connection.close()
             self._busy.release()
+
+    def _answer(self, secure: ssl.SSLSocket, admission: _Admission, host: str) -> None:
+        try:
+            write_message(secure, msgspec.msgpack.encode(admission))
+        finally:  # the owner must learn of every certificate, also if its node has hung up
+            if admission.certificate:
+                certificate = x509.load_pem_x509_certificate(admission.certificate)
+                self._answered(subject_of(certificate).node_id, host)
 
     def _admit(self, application: _Application, host: str) -> _Admission:
         now = time.monotonic()
@@ -323,11 +380,11 @@ class JoinServer:
                 and now - self._failure_times[0] < _FAILURE_WINDOW_S
             ):
                 return _Admission("too many attempts with a wrong token: wait a minute")
-            if not self._invitations.redeem(application.secret, now):
+            if not self._open_invitations().redeem(application.secret, now):
                 self._failure_times.append(now)
                 log.warning("%s tried to join with an invalid token", host)
                 return _Admission(
-                    "this token was already used, is older than ten minutes or is mistyped: run "
+                    "this token was already used, has expired, was cancelled or is mistyped: run "
                     "edgesdk invite to create a new one"
                 )
         try:
@@ -347,8 +404,21 @@ class JoinServer:
         )
 
 
+class Enrolment(NamedTuple):
+    """Holds the new *node*'s name, that of its *inviter*, and the addresses of *seeds*."""
+
+    node: str
+    inviter: str
+    seeds: list[str]
+
+
 def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
-    """Joins the cluster that issued *token* as *name*, and returns the addresses of its nodes.
+    """Joins as :func:`enrol` does, and returns the addresses of the cluster's nodes."""
+    return enrol(token, name, bundle).seeds
+
+
+def enrol(token: JoinToken, name: str, bundle: Path) -> Enrolment:
+    """Joins the cluster that issued *token* as *name*.
 
     Writes this node's credentials to *bundle*, which must not exist. A number is appended to the
     name if it is taken. Raises JoinError with the cause and the remedy.
@@ -380,7 +450,7 @@ class _Unreached(JoinError):
     """The inviter is not at that address, and the secret was not sent."""
 
 
-def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
+def _join(token: JoinToken, name: str, bundle: Path) -> Enrolment:
     where = f"{token.host}:{token.port}"
     context = anonymous_client_context()  # the server is checked by the token's fingerprint
     key = make_key()
@@ -393,14 +463,18 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
             socket.create_connection((token.host, token.port), _HANDSHAKE_S) as tcp_socket,
             context.wrap_socket(tcp_socket) as secure,
         ):
-            _check_server(token, secure.getpeercert(binary_form=True) or b"", read_message(secure))
+            certificate = secure.getpeercert(binary_form=True) or b""
+            _check_server(token, certificate, read_message(secure))
+            inviter = subject_of(x509.load_der_x509_certificate(certificate)).node_id
+
+            secure.settimeout(_ADMISSION_S)
             application = _Application(token.secret, name, public_key)
             write_message(secure, msgspec.msgpack.encode(application))
             admission = msgspec.msgpack.decode(read_message(secure), type=_Admission)
     except ConnectionRefusedError:
         raise _Unreached(
-            f"connection to {where} refused: the token was already used, is older than ten "
-            "minutes or is mistyped, or edgesdk serve is no longer running there; run edgesdk "
+            f"connection to {where} refused: the token was already used, has expired, was "
+            "cancelled or is mistyped, or edgesdk serve is no longer running there; run edgesdk "
             "invite there to create a new token for each node"
         ) from None
     except TimeoutError:
@@ -435,7 +509,7 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
 
     # The address that has just worked, in case the inviter names one that this node cannot reach.
     reached = [f"{token.host}:{seed.rpartition(':')[2]}" for seed in admission.seeds[:1]]
-    return list(dict.fromkeys([*reached, *admission.seeds]))
+    return Enrolment(joined.node_id, inviter, list(dict.fromkeys([*reached, *admission.seeds])))
 
 
 def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None:
@@ -461,7 +535,7 @@ def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None
     proof = _proof(hashlib.sha256(token.secret).digest(), certificate)
     if _promises_proof(token.secret) and proof not in greeting:
         raise JoinError(
-            "this token was already used or is older than ten minutes, or "
+            "this token was already used, has expired or was cancelled, or "
             f"{token.host}:{token.port} is not the machine that printed this token; the token was "
             "not sent. Run edgesdk invite to create a new one"
         )

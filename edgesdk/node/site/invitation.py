@@ -1,4 +1,4 @@
-"""Serves one invitation from a process of its own, which outlives ``edgesdk invite``.
+"""Serves an invitation: in ``edgesdk invite --count``, or else in a process that outlives it.
 
 The agent cannot do it: it may not be running, and as a service it may not write its file.
 """
@@ -9,23 +9,22 @@ import logging
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from edgesdk.cluster.addresses import address_for_others, parse_address
-from edgesdk.cluster.enrolment.join import VALID_S, JoinServer
+from edgesdk.cluster.enrolment.join import JoinServer
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError, JoinError
-from edgesdk.node.site.setup import share_cameras, unlist_nodes
+from edgesdk.node.site.setup import authority_of, share_cameras, unlist_nodes
 from edgesdk.support.child import python_command
+from edgesdk.support.locks import locked_file
 
 log = logging.getLogger(__name__)
 
 _TOKEN_PREFIX = "token "  # noqa: S105
-_REPLY_S = 3.0
 
 
 def open_invitation(file: Path, cameras: Sequence[str], host: str | None, log_file: Path) -> str:
@@ -62,16 +61,53 @@ def open_invitation(file: Path, cameras: Sequence[str], host: str | None, log_fi
 def serve_invitation(file: str, host: str, *cameras: str) -> None:
     """Prints a token or an error, and admits the node that presents the token in time."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    has_joined = threading.Event()
+    try:
+        server = invitation_server(Path(file), cameras, host)
+        print(f"{_TOKEN_PREFIX}{server.invite()}", flush=True)
+    except (EdgeError, OSError) as error:
+        print(" ".join(str(error).split()), flush=True)
+        sys.exit(1)
+    server.wait()
 
-    def admit(node: str) -> None:
+
+def invitation_server(
+    file: Path,
+    cameras: Sequence[str],
+    host: str | None,
+    uses: int = 1,
+    arrived: Callable[[str, str], object] = lambda node, address: None,
+) -> JoinServer:
+    """Returns a server whose tokens admit *uses* nodes; see :func:`open_invitation`.
+
+    *arrived* receives the name and address of one node at a time. Raises EdgeError.
+    """
+    config = load_config(file, warns=False)
+    authority = Authority(authority_of(config, file))
+    assert config.cluster is not None
+    credentials = Credentials.load(config.cluster.bundle)
+    bind, port = parse_address(config.cluster.listen)
+    address = host or address_for_others(bind)
+    arrival_lock = threading.Lock()
+
+    def share(node: str) -> None:
+        if not cameras:
+            return
         try:
-            if cameras:
-                unlist_nodes(Path(file), authority.removed_names())
-                share_cameras(Path(file), cameras, credentials.node_id, node)
-        except EdgeError as error:
+            with locked_file(authority.folder / "invite.lock"):  # other invitations edit them too
+                unlist_nodes(file, authority.removed_names())
+                share_cameras(file, cameras, credentials.node_id, node)
+        except (EdgeError, OSError) as error:
             log.error("add %s to the nodes of %s by hand: %s", node, ", ".join(cameras), error)
-        has_joined.set()
+
+    def before_answer(node: str) -> None:
+        if uses == 1:
+            share(node)
+
+    def after_answer(node: str, node_address: str) -> None:
+        with arrival_lock:
+            if uses > 1:  # the last of many nodes would time out while the others' edits are made
+                share(node)
+            arrived(node, node_address)
 
     def reserved_names() -> set[str]:
         """Returns the names that would give the new node a camera which is not meant for it."""
@@ -82,28 +118,15 @@ def serve_invitation(file: str, host: str, *cameras: str) -> None:
         # A node that has missed the latest edit still gives entries to a removed name.
         return names if cameras else names | authority.removed_names()
 
-    try:
-        config = load_config(file, warns=False)
-        assert config.cluster is not None
-        assert config.effective_authority is not None
-        credentials = Credentials.load(config.cluster.bundle)
-        bind, port = parse_address(config.cluster.listen)
-        address = host or address_for_others(bind)
-        authority = Authority(config.effective_authority)
-        server = JoinServer(
-            authority,
-            credentials,
-            host=lambda: address,
-            bind=bind,
-            port=port % 65535 + 1,
-            seeds=lambda: [f"{address}:{port}"],
-            joined=admit,
-            reserved=reserved_names,
-        )
-        print(f"{_TOKEN_PREFIX}{server.invite()}", flush=True)
-    except (EdgeError, OSError) as error:
-        print(" ".join(str(error).split()), flush=True)
-        sys.exit(1)
-
-    if has_joined.wait(VALID_S):
-        time.sleep(_REPLY_S)  # the server sends its reply after `admit` has returned
+    return JoinServer(
+        authority,
+        credentials,
+        host=lambda: address,
+        bind=bind,
+        port=port % 65535 + 1,
+        seeds=lambda: [f"{address}:{port}"],
+        joined=before_answer,
+        answered=after_answer,
+        reserved=reserved_names,
+        uses=uses,
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from edgesdk.cluster.discovery import browse
-from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
+from edgesdk.cluster.enrolment.join import JoinToken, enrol
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.requests import request
@@ -19,7 +19,7 @@ from edgesdk.config.editing import set_values
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.node_lists import spares_of
 from edgesdk.node.site.overlay import BUILT_IN
-from edgesdk.node.site.setup import check_owner, is_connected, site_folder
+from edgesdk.node.site.setup import check_owner, is_connected, membership_values, site_folder
 from edgesdk.node.site.takeover import back_up
 from edgesdk.support.listen import is_loopback_url
 
@@ -61,11 +61,9 @@ def rejoin(file: Path, token: JoinToken) -> Rejoined:
             set_values(trial, changes)
         finally:
             trial.unlink()
-        seeds = join_cluster(token, credentials.node_id, bundle)
+        enrolment = enrol(token, credentials.node_id, bundle)
         backup = back_up(file)
-        set_values(
-            file, changes | {("cluster", "bundle"): str(bundle), ("cluster", "seeds"): seeds}
-        )
+        set_values(file, changes | membership_values(bundle, enrolment))
     except OSError as error:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
 

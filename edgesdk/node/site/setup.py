@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -14,14 +15,14 @@ import tomlkit
 
 from edgesdk.capture import parse_source
 from edgesdk.cluster.administration import ask_own_node
-from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
+from edgesdk.cluster.enrolment.join import Enrolment, JoinToken, enrol
 from edgesdk.cluster.pki.authority import Authority
-from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.verbs import CONNECTED_PEERS, PEERS_WITHOUT_SPARES
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config, set_values
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
+from edgesdk.config.schema import MAX_TITLE_LENGTH
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.entry_store import open_entry_store
 from edgesdk.node.site.node_lists import (
@@ -118,7 +119,7 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
     try:
         check_owner(file)
-        seeds = join_cluster(token, _member_name(config), bundle)
+        enrolment = enrol(token, _member_name(config), bundle)
     except (EdgeError, KeyboardInterrupt):
         if is_new:
             file.unlink(missing_ok=True)
@@ -126,10 +127,35 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
 
     def add_tables(document: tomlkit.TOMLDocument) -> None:
         if is_new:  # the host name may have been taken
-            document["node"] = {"name": Credentials.read(bundle).node_id}
-        _add_cluster_table({"bundle": str(bundle), "seeds": seeds}, document)
+            document["node"] = {"name": enrolment.node}
+        keys = {key: value for (_, key), value in membership_values(bundle, enrolment).items()}
+        _add_cluster_table(keys, document)
 
     edit_config(file, add_tables)
+    if not is_new and re.fullmatch(rf"{_member_name(config)}-\d+", enrolment.node):
+        set_values(file, _distinct_names(config, enrolment.node))
+
+
+def membership_values(bundle: Path, enrolment: Enrolment) -> dict[tuple[str, ...], Any]:
+    """Returns the settings of a node that has joined, by their paths."""
+    return {
+        ("cluster", "bundle"): str(bundle),
+        ("cluster", "seeds"): enrolment.seeds,
+        ("cluster", "edits_from"): enrolment.inviter,
+    }
+
+
+def _distinct_names(config: Config, node: str) -> dict[tuple[str, ...], Any]:
+    """Returns the settings that tell *node*, whose name was taken, from boards of the same image.
+
+    Home Assistant shows the name in the file, and a notification only the camera's title.
+    """
+    values: dict[tuple[str, ...], Any] = {("node", "name"): node}
+    for name, camera in config.cameras.items():
+        title = f"{camera.title or name} ({node})"
+        if why_local(camera) and not camera.nodes and len(title) <= MAX_TITLE_LENGTH:
+            values["cameras", name, "title"] = title
+    return values
 
 
 def _join_again(file: Path, config: Config, token: JoinToken) -> None:
@@ -145,8 +171,7 @@ def _join_again(file: Path, config: Config, token: JoinToken) -> None:
 
     check_owner(file)
     bundle = site_folder(config) / f"node-{token.fingerprint.hex()[:8]}.bundle"
-    seeds = join_cluster(token, store.node, bundle)
-    set_values(file, {("cluster", "bundle"): str(bundle), ("cluster", "seeds"): seeds})
+    set_values(file, membership_values(bundle, enrol(token, store.node, bundle)))
 
 
 def reload_agent(file: Path) -> bool:

@@ -269,6 +269,9 @@ def _site_keys(
     keys: dict[tuple[str, ...], Any] = {
         ("cluster", name): value for name, value in cluster_keys.items()
     }
+    if own.cluster is not None and own.cluster.edits_from is not None:
+        keys["cluster", "edits_from"] = None  # a new machine may get the former editor's name
+
     zone = merged.node.time_zone
     if zone and rule_of(zone) != rule_of(own.node.time_zone or machine_time_zone()):
         keys["node", "time_zone"] = zone

@@ -28,7 +28,8 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
     async def settings(request: Request) -> Response:
         """Returns the ``classes``, ``score``, ``zones``, ``lines``, ``ignore`` and
         ``ignore_motion`` that are set for the camera's ``watch``, and their ``revision``.
-        ``refusal`` explains why this client cannot save them, or is empty.
+        ``refusal`` explains why this client cannot save them, or is empty. Another node's own
+        camera is named ``NAME@NODE``.
         """
         try:
             current = await run_in_threadpool(editor.settings, request.path_params["camera"])

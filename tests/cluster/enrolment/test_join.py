@@ -14,7 +14,14 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from edgesdk.cluster.discovery import DiscoveredNode
-from edgesdk.cluster.enrolment.join import VALID_S, Invitations, JoinServer, JoinToken, join_cluster
+from edgesdk.cluster.enrolment.join import (
+    VALID_S,
+    Invitations,
+    JoinServer,
+    JoinToken,
+    cancel_invitations,
+    join_cluster,
+)
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import JoinError, UsageError
@@ -182,3 +189,19 @@ def test_a_token_is_answered_after_a_lack_of_threads(
         with socket.create_connection(("127.0.0.1", token.port), PATIENCE) as connection:
             assert connection.recv(1) == b""
     join_cluster(token, "attic", tmp_path / "box")
+
+
+def test_a_token_for_many_expires_with_uses_left() -> None:
+    invitations = Invitations()
+    secret = invitations.create(0, uses=5, valid_s=3600)
+    assert [invitations.redeem(secret, now) for now in (1, 3599, 3600)] == [True, True, False]
+
+
+def test_cancelling_ends_only_earlier_tokens(server: JoinServer, tmp_path: Path) -> None:
+    earlier = server.invite()
+    cancel_invitations(server._authority.folder)
+    later = server.invite()
+
+    with pytest.raises(JoinError, match="cancelled"):
+        join_cluster(earlier, "attic", tmp_path / "box")
+    join_cluster(later, "attic", tmp_path / "box")

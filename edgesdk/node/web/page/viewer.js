@@ -60,10 +60,9 @@ export function open(name, status) {
   if (viewer.open) return;
   const { camera } = status.cameras[name];
   const apps = Object.values(status.cameras).flatMap((entry) => Object.keys(entry.applications));
-  const [cameraName, node] = name.split("@");
+  const [cameraName] = name.split("@");
   const [app, params] = camera.watch ?? [freeName(cameraName, apps), { classes: ["person"] }];
-  const refusal = node ? `this camera belongs to node ${node}; use the web UI there` : "";
-  const fresh = { camera: name, app, hasWatch: Boolean(camera.watch), params, revision: "", refusal };
+  const fresh = { camera: name, app, hasWatch: Boolean(camera.watch), params, revision: "", refusal: "" };
   session = sessions.get(name) ?? { ...fresh, hasLoadFailed: false, outcome: "", isSaving: false, draft: draftOf(params) };
 
   const aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
@@ -74,7 +73,7 @@ export function open(name, status) {
   history.replaceState(null, "", `#camera=${encodeURIComponent(name)}`);
   viewer.showModal();
   showDraft();
-  if (!node && !sessions.has(name)) loadSettings(session);
+  if (!sessions.has(name)) loadSettings(session);
 }
 
 /**
@@ -85,7 +84,8 @@ async function loadSettings(target) {
   try {
     const settings = await readJson(watchPath(target));
     target.refusal = settings.refusal;
-    target.hasLoadFailed = false;
+    // Save asks another node again, so that a drawing survives until that node allows edits.
+    target.hasLoadFailed = target.camera.includes("@") && !settings.app;
     if (settings.app) adopt(target, settings);
   } catch (error) {
     target.refusal = /** @type {Error} */ (error).message;
@@ -157,7 +157,7 @@ function discard() {
   session.draft = draftOf(session.params);
   session.outcome = "";
   showDraft();
-  if (!session.camera.includes("@")) loadSettings(session);
+  loadSettings(session);
 }
 
 function onEdit() {
@@ -246,9 +246,11 @@ function showSaving() {
 
 /** @param {Shape | null} shape */
 function showSnippets(shape) {
-  const action = session.hasWatch ? "In node.toml, replace these lines" : "Add these lines to node.toml";
+  const [cameraName, node] = session.camera.split("@");
+  const file = node ? `node.toml on ${node}` : "node.toml";
+  const action = session.hasWatch ? `In ${file}, replace these lines` : `Add these lines to ${file}`;
   part(".how").textContent = `${action}, then reload or restart the node.`;
-  part("pre").textContent = watchTable(session.app, session.camera.split("@")[0], withChanges(session.params, changes()));
+  part("pre").textContent = watchTable(session.app, cameraName, withChanges(session.params, changes()));
 
   const python = shape && isCounter(shape) ? code(nounOf(shape), shape.points) : "";
   part("output").textContent = python;
