@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent import futures
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -19,7 +19,7 @@ from edgesdk.runtime.service import NodeService
 from edgesdk.support.images.preview import PeerImage, PreviewStyle
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.records import CameraFrames
-from edgesdk.support.snapshot import CameraView
+from edgesdk.support.snapshot import AbsentNode, CameraView
 from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
@@ -27,9 +27,16 @@ if TYPE_CHECKING:
     from edgesdk.node.web.preview import PreviewHub
     from edgesdk.runtime import Node
 
-_MAX_CAMERAS = 64
+_MAX_CAMERAS = 256
 _REUSE_S = 0.8  # the list is cached, so the number of open pages does not affect the peers' load
+_REUSE_PER_PEER_S = 0.1
 _LINGER_S = 3.0
+# The pause between two requests for a peer's images.
+_MIN_PAUSE_S = 0.04
+_MAX_PAUSE_S = 1.5  # the peer closes a preview that nobody has requested for three seconds
+_PAUSE_GROWTH = 1.5
+_PAUSE_DECAY = 0.75
+_PAUSE_PER_FETCHER_AND_PEER_S = 0.003  # about ten requests per second in all, with 32 nodes
 _TIMEOUT_S = 3.0
 _PRIVATE = "its frames may not leave their node or site; open the web UI of {node} to see them"
 
@@ -37,7 +44,8 @@ _PRIVATE = "its frames may not leave their node or site; open the web UI of {nod
 class PeerCamera(msgspec.Struct, frozen=True, kw_only=True):
     """Describes a camera that *node* runs, as ``/cameras`` does there, but without its address.
 
-    *key* names it in ``/previews``: ``NAME@NODE``, or its name if this node shares it.
+    *key* names it in ``/previews``: ``NAME@NODE``, or its name if this node shares it. The frames
+    of a camera that *is_private* may not be sent to this node.
     """
 
     key: str = ""
@@ -45,14 +53,20 @@ class PeerCamera(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     camera: CameraView
     applications: dict[str, CameraFrames] = {}
+    is_private: bool = False
 
 
 class PeerCameraList(msgspec.Struct, frozen=True, kw_only=True):
-    """The response of ``/cluster/cameras``. *absent* names the nodes that did not answer."""
+    """The response of ``/cluster/cameras``. *absent* names the nodes that did not answer.
+
+    *absent_nodes* has their last known cameras. *omitted* counts the cameras beyond the limit.
+    """
 
     schema: Literal[1] = 1
     cameras: list[PeerCamera] = []
     absent: dict[str, str] = {}
+    absent_nodes: list[AbsentNode] = []
+    omitted: int = 0
 
 
 class _ImagesRequest(msgspec.Struct, frozen=True):
@@ -81,7 +95,7 @@ class PeerCameras(NodeService):
         self._name = member.credentials.node_id
         self._collecting = threading.Lock()
         self._list = PeerCameraList()
-        self._collected_s = -_REUSE_S
+        self._expires_s = 0.0
         self._lock = threading.Lock()
         self._fetchers: dict[tuple[str, PreviewStyle], _ImageFetcher] = {}
         self._drawing: tuple[PreviewHub, asyncio.AbstractEventLoop] | None = None
@@ -107,9 +121,10 @@ class PeerCameras(NodeService):
 
     def cameras(self) -> PeerCameraList:
         with self._collecting:
-            if time.monotonic() - self._collected_s > _REUSE_S:
+            if time.monotonic() >= self._expires_s:
                 self._list = self._collect()
-                self._collected_s = time.monotonic()
+                reuse_s = max(_REUSE_S, _REUSE_PER_PEER_S * len(self._member.peers()))
+                self._expires_s = time.monotonic() + reuse_s
             return self._list
 
     def preview_keys(self) -> list[str]:
@@ -126,10 +141,17 @@ class PeerCameras(NodeService):
         with self._lock:
             fetcher = self._fetchers.get((node, style))
             if fetcher is None or not fetcher.is_alive():
-                fetcher = _ImageFetcher(self._member, node, style)
+                fetcher = _ImageFetcher(self._member, node, style, self._tile_pause_s)
                 self._fetchers[node, style] = fetcher
                 fetcher.start()
         return fetcher.latest(key.partition("@")[0])
+
+    def _tile_pause_s(self) -> float:
+        """Returns the pause that limits the fetchers' total traffic. Small sites need none."""
+        with self._lock:
+            fetcher_count = sum(fetcher.is_alive() for fetcher in self._fetchers.values())
+        pause_s = _PAUSE_PER_FETCHER_AND_PEER_S * fetcher_count * len(self._member.peers())
+        return min(pause_s, _MAX_PAUSE_S)
 
     def _collect(self) -> PeerCameraList:
         answers, absent = self._member.peer_requests.ask_all(_CAMERAS, None)
@@ -143,7 +165,13 @@ class PeerCameras(NodeService):
                     other_cameras.append(msgspec.structs.replace(camera, node=node, key=key))
                 elif shared[camera.name].owner == node:
                     own_cameras.append(msgspec.structs.replace(camera, node=node, key=camera.name))
-        return PeerCameraList(cameras=own_cameras + other_cameras[:_MAX_CAMERAS], absent=absent)
+
+        return PeerCameraList(
+            cameras=own_cameras + other_cameras[:_MAX_CAMERAS],
+            absent=absent,
+            absent_nodes=self._node.host.absent_nodes(absent),
+            omitted=len(other_cameras[_MAX_CAMERAS:]),
+        )
 
     def _may_see(self, caller: str, camera: str) -> bool:
         sites = {peer.node_id: peer.site for peer in self._member.peers()}
@@ -158,12 +186,12 @@ class PeerCameras(NodeService):
         for name, view in snapshot.cameras.items():
             if name in shared and not shared[name].is_reporter:
                 continue
-            reason = view.reason
-            if not self._may_see(caller, name):
-                reason = _PRIVATE.format(node=self._name)
+            is_private = not self._may_see(caller, name)
+            reason = _PRIVATE.format(node=self._name) if is_private else view.reason
             camera = msgspec.structs.replace(view, uri="", reason=reason)
+            frames = snapshot.frames_of(name)
             cameras.append(
-                PeerCamera(name=name, camera=camera, applications=snapshot.frames_of(name))
+                PeerCamera(name=name, camera=camera, applications=frames, is_private=is_private)
             )
         return cameras
 
@@ -206,17 +234,26 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
+def _next_pause_s(pause_s: float, *, has_new_image: bool) -> float:
+    """Adapts the pause between requests to the cameras' frame rate."""
+    factor = _PAUSE_DECAY if has_new_image else _PAUSE_GROWTH
+    return min(max(pause_s * factor, _MIN_PAUSE_S), _MAX_PAUSE_S)
+
+
 class _ImageFetcher(threading.Thread):
-    """Fetches images of the peer *node* over one connection, as often as a viewer asks for them.
+    """Fetches images of the peer *node* over one connection, while a viewer asks for them.
 
     It ends when none has for a while, or after an error.
     """
 
-    def __init__(self, member: Member, node: str, style: PreviewStyle) -> None:
+    def __init__(
+        self, member: Member, node: str, style: PreviewStyle, tile_pause_s: Callable[[], float]
+    ) -> None:
         super().__init__(name="peer-images", daemon=True)
         self._member = member
         self._node = node
         self._style = style
+        self._tile_pause_s = tile_pause_s
         self._asked_s: dict[str, float] = {}
         self._asked = threading.Event()
         self._images: dict[str, PeerImage] = {}
@@ -241,10 +278,18 @@ class _ImageFetcher(threading.Thread):
 
     def _fetch_while_asked(self, client: NodeClient) -> None:
         cursor = ""
+        previous_cameras: set[str] = set()
+        pause_s = _MIN_PAUSE_S
         while self._asked.wait(_LINGER_S):
             self._asked.clear()
             since_s = time.monotonic() - _LINGER_S
             cameras = [name for name, asked_s in self._asked_s.copy().items() if asked_s > since_s]
+            if not previous_cameras.issuperset(cameras):
+                cursor = ""  # it would hide the still image of a camera that has come into view
+                pause_s = _MIN_PAUSE_S
+            previous_cameras = set(cameras)
+
+            requested_s = time.monotonic()
             request = _ImagesRequest(cameras, self._style, cursor)
             reply = _IMAGES.read_reply(client.request(_IMAGES.verb, request))
 
@@ -253,3 +298,8 @@ class _ImageFetcher(threading.Thread):
                 jpeg, age_ns = reply.images[name]
                 capture_utc_ns = None if age_ns is None else time.time_ns() - age_ns
                 self._images[name] = PeerImage(jpeg, capture_utc_ns)
+
+            pause_s = _next_pause_s(pause_s, has_new_image=bool(reply.images))
+            is_urgent = self._style.large or not self._images
+            due_s = requested_s + max(pause_s, 0.0 if is_urgent else self._tile_pause_s())
+            time.sleep(max(0.0, due_s - time.monotonic()))

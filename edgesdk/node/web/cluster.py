@@ -23,12 +23,15 @@ def cluster_routes(cluster: ClusterView) -> list[Route]:
         return json_response(await run_in_threadpool(cluster.activity))
 
     async def cameras(request: Request) -> Response:
-        """Returns the cameras that peers run: all that this node shares, and up to 64 others. Each
+        """Returns the cameras that peers run: all that this node shares, and up to 256 others. Each
         has its ``node``, its ``key`` for previews, and what ``/cameras`` has there. ``absent``
-        names the nodes that did not answer, with the reason.
+        names the nodes that did not answer, with the reason. ``absent_nodes`` has their last known
+        cameras and when they were last seen. ``omitted`` counts the cameras beyond the limit.
         """
         if cluster.peer_cameras is None:
-            return json_response({"schema": 1, "cameras": [], "absent": {}})
+            return json_response(
+                {"schema": 1, "cameras": [], "absent": {}, "absent_nodes": [], "omitted": 0}
+            )
         return json_response(await run_in_threadpool(cluster.peer_cameras.cameras))
 
     async def diagnosis(request: Request) -> Response:

@@ -54,15 +54,14 @@ def preview_routes(hub: PreviewHub) -> list[Route]:
         return Response(image.jpeg, media_type="image/jpeg")
 
     async def previews(request: Request) -> Response:
-        """Returns the live previews of all cameras, or only of ``camera=NAME``, at once and as
+        """Returns the live previews of all cameras, or of each ``camera=NAME``, at once and as
         ``multipart/form-data``. The field ``index`` is JSON with a ``cursor`` and a list of
         ``cameras``, each with its ``name`` and the ``age`` of its image in seconds (null for a
         placeholder). The JPEG of each is in the field named by its position in that list. With
         ``cursor=CURSOR`` of the previous response, unchanged JPEGs are left out. ``size=large`` and
         ``regions=1`` apply as for a single preview. ``shapes=0`` leaves out the lines and zones.
         """
-        camera = request.query_params.get("camera")
-        cameras = hub.cameras() if camera is None else [camera]
+        cameras = dict.fromkeys(request.query_params.getlist("camera") or hub.cameras())
         cursor = request.query_params.get("cursor", "")
         return _form_response(await hub.update(cameras, _style_of(request), cursor))
 

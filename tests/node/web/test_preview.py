@@ -215,6 +215,8 @@ def test_one_request_returns_all_cameras_and_the_next_only_what_has_changed(
 def test_previews_select_a_camera_and_end_when_nobody_asks(server, scene, eventually, monkeypatch):
     monkeypatch.setattr("edgesdk.node.web.preview._LINGER_S", 0.3)
     assert previews(server, camera="attic")[0]["cameras"] == []
+    index, _ = previews(server, camera=["yard <b>", "attic", "door", "door"])
+    assert [camera["name"] for camera in index["cameras"]] == ["yard <b>", "door"]
     _, images = previews(server, camera="door", size="large")
     assert cv2.imdecode(np.frombuffer(images.pop("door"), np.uint8), 1).shape == (720, 1280, 3)
     assert not images

@@ -5,12 +5,14 @@
 import { svg } from "/chart.js";
 import { element, readJson, showNavigation } from "/common.js";
 import { drawCounts } from "/counts_chart.js";
+import { showTable } from "/counts_table.js";
 import { whenVisible } from "/live_images.js";
 
 /** @typedef {import("/counts_chart.js").Figures} Figures */
 
 /**
  * @typedef {object} Counter
+ * @property {string} node Empty for a shared camera.
  * @property {string} camera
  * @property {string} title
  * @property {string} name
@@ -40,6 +42,10 @@ const REFRESH_MS = 10000;
 const LONG_REFRESH_MS = 120000;
 const LONG_REPORT_PERIODS = 48;
 const PENDING_REFRESH_MS = 500;
+const PENDING_GROWTH = 1.25;
+// Each refresh sends a request to every node.
+const REFRESH_PER_NODE_MS = 1000;
+const PENDING_REFRESH_PER_NODE_MS = 250;
 const TIMEOUT_MS = 60000;
 const DAY_MS = 86400000;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
@@ -58,6 +64,9 @@ let report = null;
 let siteToday = "";
 let requestNumber = 0;
 let timer = 0;
+let pendingRefreshes = 0;
+/** @type {Set<string>} */
+const knownNodes = new Set();
 
 const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
 const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
@@ -193,6 +202,10 @@ function showCounters() {
   });
   const cards = shown.counters.map((counter) => cardOf(counter, shown, labels));
   byId("counters").replaceChildren(...cards.map(([card]) => card));
+  showTable(shown.counters.map(({ title, name, kind, node, total }, index) => ({
+    values: [`${title}: ${name}`, total.in, kind === "line" ? total.out : null, node || "shared", marksText(total) || null],
+    card: cards[index][0],
+  })));
   for (const [, drawChart] of cards) drawChart();
 
   byId("key").hidden = cards.length === 0;
@@ -205,7 +218,10 @@ function showFilters(shown) {
   const cameras = field("camera");
   const selectedCamera = query.get("camera") ?? "";
   for (const { camera, title } of [...shown.counters, { camera: selectedCamera, title: selectedCamera }]) {
-    if (![...cameras.options].some((option) => option.value === camera)) cameras.add(new Option(title, camera));
+    // An option selects the cameras of that name on all nodes.
+    const hasNamesake = new Set(shown.counters.filter((one) => one.camera === camera).map((one) => one.node)).size > 1;
+    const label = hasNamesake ? `${camera} (all nodes)` : title;
+    if (![...cameras.options].some((option) => option.value === camera)) cameras.add(new Option(label, camera));
   }
   /** @type {Record<string, string>} */
   const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera };
@@ -225,6 +241,30 @@ function showNotes(notes) {
   byId("notes").replaceChildren(...notes.map((note) => element("p", "advice", note)));
 }
 
+/**
+ * Returns one note for all nodes that did not answer, or none.
+ * @param {Report["absent"]} absent
+ */
+function absentNotes(absent) {
+  const nodes = Object.keys(absent);
+  if (nodes.length <= 1) return nodes.map((node) => `Counts that only node ${node} has are missing: ${absent[node]}`);
+
+  const groups = [...new Set(Object.values(absent))].map((reason) => {
+    const names = nodes.filter((node) => absent[node] === reason);
+    return `${names.length > 1 ? "For each of" : "For"} ${names.join(", ")}: ${reason}.`;
+  });
+  return [`Counts that only these ${nodes.length} nodes have are missing. ${groups.join(" ")}`];
+}
+
+/** @param {Report} shown */
+function refreshPauseMs(shown) {
+  const usualMs = Math.max(REFRESH_MS, REFRESH_PER_NODE_MS * knownNodes.size);
+  if (shown.complete) return shown.periods.length > LONG_REPORT_PERIODS ? LONG_REFRESH_MS : usualMs;
+
+  const firstMs = Math.max(PENDING_REFRESH_MS, PENDING_REFRESH_PER_NODE_MS * knownNodes.size);
+  return Math.min(usualMs, firstMs * PENDING_GROWTH ** pendingRefreshes);
+}
+
 async function refresh() {
   clearTimeout(timer);
   requestNumber += 1;
@@ -240,15 +280,17 @@ async function refresh() {
     siteToday = response.today;
     showFilters(response);
     showCounters();
-    const absent = Object.entries(response.absent).map(([node, reason]) => `Counts that only node ${node} has are missing: ${reason}`);
     const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
-    showNotes([...pending, ...absent, ...response.notes]);
-    if (response.periods.length > LONG_REPORT_PERIODS) pauseMs = LONG_REFRESH_MS;
-    if (!response.complete) pauseMs = PENDING_REFRESH_MS;
+    showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
+
+    for (const { node } of response.counters) knownNodes.add(node);
+    pauseMs = refreshPauseMs(response);
+    pendingRefreshes = response.complete ? 0 : pendingRefreshes + 1;
   } catch (error) {
     if (ownNumber !== requestNumber) return;
     report = null; // old figures must not pass for those of the new period
     byId("counters").replaceChildren();
+    showTable([]);
     showNotes([/** @type {Error} */ (error).message]);
   }
   byId("counters").removeAttribute("aria-busy");
@@ -261,6 +303,7 @@ function change(values) {
   query = new URLSearchParams(entries.filter(([, value]) => value));
   history.replaceState(null, "", `${location.pathname}?${query}`.replace(/\?$/, ""));
   byId("csv").setAttribute("href", `/past/counts.csv?${query}`);
+  pendingRefreshes = 0;
   refresh();
 }
 

@@ -10,6 +10,7 @@ const MAX_PAUSE_MS = 2000;
 const PAUSE_PER_REQUEST = 4;
 const RETRY_MS = 1000;
 const TIMEOUT_MS = 10000;
+const PRELOAD_PX = 100;
 const STALE_S = 5;
 const MARK_INTERVAL_MS = 500;
 
@@ -21,8 +22,8 @@ const MARK_INTERVAL_MS = 500;
 
 /**
  * @typedef {object} Selection
- * @property {Record<string, string>} query The parameters of /previews.
- * @property {(camera: string) => HTMLImageElement | undefined} imageOf
+ * @property {Record<string, string>} query The parameters of /previews, apart from the cameras.
+ * @property {Map<string, HTMLImageElement>} images By camera.
  */
 
 /** When the frame in each image was captured, as performance.now(). @type {WeakMap<Element, number>} */
@@ -33,17 +34,18 @@ let background = null;
 /** @type {Selection | null} */
 let foreground = null;
 let cursor = "";
+/** The images for which the cursor stands. @type {Set<HTMLImageElement>} */
+let currentImages = new Set();
 // Increases whenever a response that is on its way no longer fits the page.
 let generation = 0;
 
 /**
- * Shows the images of all cameras. Call it again after the set of images has changed.
- * @param {Selection["imageOf"]} imageOf
+ * Keeps those of the images current that are in view. Call it again after they have changed.
+ * @param {Selection["images"]} images
  */
-export function showAllCameras(imageOf) {
+export function showAllCameras(images) {
   const isFirstCall = background === null;
-  background = { query: {}, imageOf };
-  restart();
+  background = { query: {}, images };
   if (isFirstCall) {
     setInterval(markStaleImages, MARK_INTERVAL_MS);
     pollForEver();
@@ -58,8 +60,8 @@ export function showAllCameras(imageOf) {
  * @param {boolean} drawsShapes
  */
 export function openCamera(camera, image, drawsRegions, drawsShapes) {
-  const query = { camera, size: "large", regions: drawsRegions ? "1" : "0", shapes: drawsShapes ? "1" : "0" };
-  foreground = { query, imageOf: () => image };
+  const query = { size: "large", regions: drawsRegions ? "1" : "0", shapes: drawsShapes ? "1" : "0" };
+  foreground = { query, images: new Map([[camera, image]]) };
   restart();
 }
 
@@ -102,14 +104,26 @@ async function pollForEver() {
   }
 }
 
+/** @param {HTMLImageElement} image */
+function isInView(image) {
+  const { top, bottom } = image.getBoundingClientRect();
+  return image.isConnected && bottom > -PRELOAD_PX && top < innerHeight + PRELOAD_PX;
+}
+
 /** Requests and shows the new images. Throws if the node does not respond. */
 async function update() {
   const selection = foreground ?? background;
   if (selection === null) return;
 
+  const images = new Map([...selection.images].filter(([, image]) => foreground || isInView(image)));
+  if (images.size === 0) return;
+  if ([...images.values()].some((image) => !currentImages.has(image))) cursor = "";
+  currentImages = new Set(images.values());
+
   const requestGeneration = generation;
   const requestMs = performance.now();
   const query = new URLSearchParams({ ...selection.query, cursor });
+  for (const camera of images.keys()) query.append("camera", camera);
   const response = await fetch(`/previews?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (!response.ok) throw new Error(`/previews: status ${response.status}`);
   const form = await response.formData();
@@ -119,7 +133,7 @@ async function update() {
   const index = JSON.parse(String(form.get("index")));
   cursor = index.cursor;
   for (const [position, { name, age }] of index.cameras.entries()) {
-    const image = selection.imageOf(name);
+    const image = images.get(name);
     const jpeg = form.get(String(position));
     if (image === undefined || !(jpeg instanceof Blob)) continue;
 

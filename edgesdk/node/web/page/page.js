@@ -2,15 +2,16 @@
 
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
+import { showTiles } from "/live_grid.js";
 import { showAllCameras, whenVisible } from "/live_images.js";
 import { modelLines } from "/model_shares.js";
-import { followPeerCameras, withPeerCameras } from "/peer_cameras.js";
+import { followPeerCameras, peerProblems, withPeerCameras } from "/peer_cameras.js";
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
 
 const period = 1000;
-const grid = document.getElementById("cameras");
 const cards = new Map();
+let ownStatus = null; // the latest response of /cameras; null while the node does not respond
 let newest = { cameras: {} };
 let wanted = new URLSearchParams(location.hash.slice(1)).get("camera"); // a camera that a link opens at once
 
@@ -33,7 +34,6 @@ function newCard(name) {
   const [cameraName, node = newest.node] = name.split("@");
   card.querySelector(".reason").after(diagnosisPanel(node, cameraName));
   card.querySelector(".picture").addEventListener("click", () => open(name, newest));
-  grid.append(card);
   return card;
 }
 
@@ -45,10 +45,8 @@ function numbers(output) {
 
 function showApplication(name, counted) {
   const section = copy("app");
-  const latency = counted.latency_ms;
-  const took = latency.p50 === null ? "" : ` · ${number.format(latency.p50)} ms, p99 ${number.format(latency.p99)} ms`;
   const rung = counted.rung && !counted.models?.length ? ` · degraded: rung ${counted.rung}, accuracy ${number.format(100 * counted.accuracy)} %` : "";
-  section.querySelector("h3").textContent = name + took + rung;
+  section.querySelector("h3").textContent = name + rung;
   const outputs = section.querySelector(".outputs");
   for (const [output, value] of Object.entries(counted.outputs)) {
     for (const [field, count] of numbers(value)) {
@@ -82,31 +80,62 @@ function showApplication(name, counted) {
   return section;
 }
 
-function showCamera(name, now) {
-  if (!cards.has(name)) {
-    cards.set(name, newCard(name));
-    showAllCameras((camera) => cards.get(camera)?.querySelector("img"));
+function detailsText(name, { camera, applications, node }) {
+  const lines = [`${camera.title || name}${node ? ` on ${node}` : ""}`];
+  if (camera.state === "offline") return lines[0];
+
+  const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
+  const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
+  lines.push(`${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged}`);
+  for (const [app, { latency_ms: latency }] of Object.entries(applications)) {
+    if (latency.p50 !== null) lines.push(`Latency of ${app}: median ${number.format(latency.p50)} ms, p99 ${number.format(latency.p99)} ms`);
   }
+  return [...lines, camera.uri].join("\n");
+}
+
+// Updates a camera's card, and returns its tile for showTiles.
+function showCamera(name, now) {
+  if (!cards.has(name)) cards.set(name, newCard(name));
   const card = cards.get(name);
   const camera = now.camera;
   card.querySelector(".name").textContent = camera.title || name;
   card.querySelector("img").alt = `live view of ${camera.title || name}`;
-  card.querySelector(".diagnosis").hidden = ["streaming", "standby"].includes(camera.state) || !camera.reason;
+  card.querySelector(".diagnosis").hidden = ["streaming", "standby", "offline"].includes(camera.state) || !camera.reason;
   card.querySelector(".owner").textContent = now.node ? `on ${now.node}` : "";
   showState(card.querySelector(".state"), camera.state);
-  const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
-  const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
-  card.querySelector(".facts").textContent = `${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged}${camera.uri ? ` · ${camera.uri}` : ""}`;
+  card.querySelector(".picture").disabled = camera.state === "offline";
+  card.querySelector(".facts").textContent = detailsText(name, now);
   const reason = card.querySelector(".reason");
+  reason.classList.toggle("quiet", camera.state === "standby" || (camera.state === "streaming" && Boolean(now.is_private)));
   reason.hidden = !camera.reason;
   reason.textContent = camera.reason || "";
   card.querySelector(".apps").replaceChildren(
     ...Object.entries(now.applications).map(([app, counted]) => showApplication(app, counted)),
   );
+  return { card, place: camera.place ?? "", keywords: [name, camera.title, camera.place, now.node, camera.state].join(" ") };
+}
+
+function showCameras() {
+  if (ownStatus === null) return;
+  newest = { ...ownStatus, cameras: withPeerCameras(ownStatus.cameras, ownStatus.node) };
+  showTiles(Object.entries(newest.cameras).map(([name, camera]) => showCamera(name, camera)));
+
+  const images = new Map();
+  for (const [name, card] of cards) {
+    if (!(name in newest.cameras)) cards.delete(name);
+    else if (newest.cameras[name].camera.state !== "offline") images.set(name, card.querySelector("img"));
+  }
+  showAllCameras(images);
+
+  if (images.has(wanted)) open(wanted, newest);
+  if (cards.has(wanted)) wanted = "";
+  document.getElementById("none").hidden = cards.size > 0 || ownStatus.hasPool;
+  showProblems(ownStatus.devices, ownStatus.health);
 }
 
 function showProblems(devices, health) {
   const problems = [
+    ...peerProblems(),
     ...Object.entries(devices)
       .filter(([, device]) => device.lost)
       .map(([name, device]) => `Device ${name} is lost: ${device.lost}`),
@@ -116,6 +145,7 @@ function showProblems(devices, health) {
   ];
   const list = document.getElementById("lost");
   list.hidden = problems.length === 0;
+  if (list.textContent === problems.join("")) return;
   list.replaceChildren(...problems.map((text) => element("p", "", text)));
 }
 
@@ -153,7 +183,7 @@ function nodeState(now, pool) {
 
 function show(now, pool) {
   showPool(now, pool);
-  newest = { ...now, cameras: withPeerCameras(now.cameras, now.node) };
+  ownStatus = { ...now, hasPool: pool !== null };
   document.title = `${now.node} · edgesdk`;
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
@@ -161,17 +191,7 @@ function show(now, pool) {
   const [state, tone] = nodeState(now, pool);
   status.textContent = state;
   status.className = `pill ${tone}`;
-  for (const [name, camera] of Object.entries(newest.cameras)) showCamera(name, camera);
-  for (const [name, card] of cards) {
-    if (!(name in newest.cameras)) {
-      card.remove();
-      cards.delete(name);
-    }
-  }
-  if (wanted in newest.cameras) open(wanted, newest);
-  wanted = "";
-  document.getElementById("none").hidden = cards.size > 0 || pool !== null;
-  showProblems(now.devices, now.health);
+  showCameras();
   showSinks(now.sinks);
 }
 
@@ -179,10 +199,11 @@ async function poll() {
   await whenVisible();
   try {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
-    if (detection.membership) followPeerCameras();
+    if (detection.membership) followPeerCameras(showCameras);
     show(now, detection.pool);
     showWarnings([...(now.not_ready ?? []), ...(now.warnings ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
   } catch {
+    ownStatus = null;
     const status = document.getElementById("status");
     status.textContent = "node not responding";
     status.className = "pill bad";

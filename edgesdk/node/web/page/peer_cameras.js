@@ -4,31 +4,81 @@
 
 /**
  * @typedef {object} CameraEntry One of the "cameras" of /cameras.
- * @property {{title: string, uri: string, nodes: string[], owner: string, watch: unknown}} camera
+ * @property {{state: string, title: string, reason?: string, uri?: string, nodes: string[], owner?: string, watch?: unknown}} camera
  * @property {object} applications
  * @property {string} [node] The node that runs it, if the page shows cameras of several nodes.
  */
 
 /** @typedef {CameraEntry & {key: string, name: string, node: string}} PeerCamera */
 
+/** @typedef {{node: string, last_seen: number | null, cameras: {name: string, title: string}[], is_lost: boolean}} AbsentNode */
+
 const TIMEOUT_MS = 10000;
+const timeFormat = new Intl.DateTimeFormat("en", { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 
 /** @type {PeerCamera[]} */
 let peerCameras = [];
+/** @type {AbsentNode[]} */
+let absentNodes = [];
+let omittedCount = 0;
 let isRequesting = false;
 
-/** Requests the peers' cameras for the next call of withPeerCameras, unless that is under way. */
-export async function followPeerCameras() {
+/**
+ * Requests the peers' cameras for the next call of withPeerCameras, unless that is under way.
+ * @param {() => void} onArrival
+ */
+export async function followPeerCameras(onArrival) {
   if (isRequesting) return;
   isRequesting = true;
   try {
     const response = await fetch("/cluster/cameras", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    peerCameras = response.ok ? (await response.json()).cameras : [];
+    if (!response.ok) throw new Error(`/cluster/cameras: status ${response.status}`);
+    const list = await response.json();
+    peerCameras = list.cameras;
+    absentNodes = list.absent_nodes ?? [];
+    omittedCount = list.omitted;
   } catch {
-    peerCameras = [];
+    for (const { camera } of peerCameras) camera.state = "unknown";
+    return;
   } finally {
     isRequesting = false;
   }
+  onArrival();
+}
+
+/** @param {AbsentNode} absent */
+function lastSeenText(absent) {
+  return absent.last_seen === null ? "" : `Last seen ${timeFormat.format(1000 * absent.last_seen)}.`;
+}
+
+/** Returns the notices about lost nodes, and about cameras that have no tile. */
+export function peerProblems() {
+  const lost = absentNodes.filter((absent) => absent.is_lost);
+  const names = lost.map((absent) => absent.node).join(", ");
+  const problems = [];
+  if (lost.length === 1) problems.push(`Node ${names} is offline. Check its power and network. ${lastSeenText(lost[0])}`);
+  if (lost.length > 1) problems.push(`${lost.length} nodes are offline: ${names}. Check their power and network.`);
+  if (omittedCount) problems.push(`This page is full, and omits ${omittedCount} of the cameras. Open the web UI of their nodes to see them.`);
+  return problems;
+}
+
+/**
+ * Returns the cameras of absent nodes, except shared ones that another node reports.
+ * @param {Record<string, CameraEntry>} ownCameras
+ */
+function offlineCameras(ownCameras) {
+  /** @type {PeerCamera[]} */
+  const entries = [];
+  for (const absent of absentNodes) {
+    for (const label of absent.cameras) {
+      const namesakes = [ownCameras[label.name], ...peerCameras.filter((entry) => entry.name === label.name)];
+      if (namesakes.some((entry) => entry?.camera?.nodes.includes(absent.node))) continue;
+
+      const camera = { ...label, state: "offline", reason: lastSeenText(absent), nodes: [] };
+      entries.push({ key: `${label.name}@${absent.node}`, name: label.name, node: absent.node, camera, applications: {} });
+    }
+  }
+  return entries;
 }
 
 /**
@@ -39,13 +89,16 @@ export async function followPeerCameras() {
 export function withPeerCameras(ownCameras, ownNode) {
   /** @type {Record<string, CameraEntry>} */
   const cameras = {};
-  const localNode = peerCameras.length ? ownNode : "";
+  // A tile keeps its position when its node goes offline.
+  const remoteCameras = [...peerCameras, ...offlineCameras(ownCameras)];
+  remoteCameras.sort((first, second) => first.node.localeCompare(second.node, "en", { numeric: true }));
+  const localNode = remoteCameras.length ? ownNode : "";
   for (const [name, entry] of Object.entries(ownCameras)) {
     const isShared = entry.camera.nodes.length > 0;
     cameras[name] = { ...entry, node: isShared ? entry.camera.owner : localNode };
   }
 
-  for (const entry of peerCameras) {
+  for (const entry of remoteCameras) {
     const own = ownCameras[entry.key]?.camera;
     if (own === undefined && entry.key !== entry.name) {
       const title = entry.camera.title || entry.name;
