@@ -42,6 +42,7 @@ from edgesdk.cluster.addresses import (
     site_number,
     unpack_address,
 )
+from edgesdk.cluster.deltas import DELTA_VERB, DeltaServer
 from edgesdk.cluster.detection_pool import DetectionPool
 from edgesdk.cluster.discovery import Discovery
 from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
@@ -169,7 +170,11 @@ class Member:
         )
         self._connect_for_bulk = partial(BulkClient, credentials, must_yield=traffic.needs_link)
         self.peer_requests = PeerRequests(
-            self.peers, self.request, self._known_nodes, self._connect_for_bulk
+            self.peers,
+            self.request,
+            self._known_nodes,
+            self._connect_for_bulk,
+            lambda number: self.transport.ping(number),
         )
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
@@ -618,7 +623,7 @@ class Member:
             LIVE_TRAFFIC_VERB: lambda body: self._live_traffic.needs_link(),
             **self.model_sync.server.calls(),
         }
-        return {
+        handlers = {
             "status": Handler(lambda caller, body: to_builtins(self.status())),
             "status.own": Handler(self._answer_own_machine, frozenset({"node"})),
             "box": Handler(self.detection_pool.answer, BOTH_ROLES),
@@ -626,6 +631,7 @@ class Member:
             **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in calls.items()},
             **self._verbs(),
         }
+        return handlers | {DELTA_VERB: Handler(DeltaServer(handlers).answer, BOTH_ROLES)}
 
     def _answer_own_machine(self, caller: Caller, body: Any) -> Any:
         if caller.node_id != self.credentials.node_id:

@@ -7,14 +7,17 @@ from collections.abc import Callable, Iterable
 from copy import copy
 from typing import Any
 
+from edgesdk.cluster.deltas import DeltaClient
+from edgesdk.cluster.site_poll import SitePoll
 from edgesdk.cluster.transport.endpoint import Peer
 from edgesdk.cluster.transport.pacing import BulkPacer
 from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.errors import UsageError
-from edgesdk.support.node_requests import Body, NodeRequest, Reply
+from edgesdk.support.node_requests import Body, NodeRequest, Reply, fan_out
 
 _OFFLINE = "it is switched off or cannot be reached"
 _TOO_OLD = "its edgesdk is too old: upgrade it"
+_FEW_PEERS = 5  # among more, a page would too often wait for one that has just died
 _PACER_MEMORY_S = 30.0  # a download comes in parts, but the next one may find another link
 
 
@@ -25,6 +28,7 @@ class PeerRequests:
     send: sends a verb and its body to a peer, with a timeout in seconds.
     members: returns the names of all nodes that belong to the cluster, connected or not.
     connect: is :class:`BulkClient` with this node's credentials.
+    ping: see :class:`SitePoll`.
     """
 
     def __init__(
@@ -33,7 +37,10 @@ class PeerRequests:
         send: Callable[[Peer, str, Any, float], Any],
         members: Callable[[], Iterable[str]],
         connect: Callable[..., BulkClient],
+        ping: Callable[[int], float] = lambda number: 0.0,
     ) -> None:
+        self._deltas = DeltaClient(send)
+        self._poll = SitePoll(ping)
         self._peers = peers
         self._send = send
         self._members = members
@@ -45,14 +52,22 @@ class PeerRequests:
         return request.ask(self._send_by_name, node, body)
 
     def ask_all(
-        self, request: NodeRequest[Body, Reply], body: Body
+        self, request: NodeRequest[Body, Reply], body: Body, *, waits: bool = False
     ) -> tuple[dict[str, Reply], dict[str, str]]:
-        """Asks all peers concurrently.
+        """Asks all peers concurrently. Unless it *waits*, it gives up early on a silent one.
 
         Returns the replies, and the reason for each node that gave none, both by name.
         """
-        connected = sorted(peer.node_id for peer in self._peers())
-        replies = request.ask_all(self._send_by_name, connected, body)
+
+        def ask(node: str) -> Reply:
+            return request.ask(self._deltas.send, self._peer(node), body)
+
+        peers = sorted(self._peers(), key=lambda peer: peer.node_id)
+        connected = [peer.node_id for peer in peers]
+        if waits or len(peers) <= _FEW_PEERS:
+            replies = fan_out(ask, connected)
+        else:
+            replies = self._poll.ask(ask, peers)
         absent = dict.fromkeys(set(self._members()) - set(connected), _OFFLINE)
         absent |= replies.reasons(_TOO_OLD)
         return replies.answers, dict(sorted(absent.items()))

@@ -88,7 +88,7 @@ class HistoryPage:
 
         reports: dict[str, Callable[[Mapping[str, Any]], object]] = {
             "events": self._events,
-            "counts": self.counts,
+            "counts": lambda body: self.counts(body, waits=False),
             "counts_csv": self._counts_csv,
             "csv": self._csv,
             "learning": self._learning,
@@ -261,7 +261,7 @@ class HistoryPage:
         return {"counts": {}, "events": {}, "learning": [], "timeline": timeline}.get(operation)
 
     def _ask_all(
-        self, request: HistoryRequest[Body, Reply], body: Body
+        self, request: HistoryRequest[Body, Reply], body: Body, *, waits: bool = False
     ) -> tuple[dict[str, Reply], dict[str, str]]:
         """Asks this node and all peers. Returns the replies, and the reason for each node that gave
         none, by name."""
@@ -271,7 +271,8 @@ class HistoryPage:
         with ThreadPoolExecutor(1, request.name) as thread:
             local = thread.submit(self._run, request.name, body, None)
             if self._peers is not None:
-                answers, absent = self._peers.ask_all(request.for_peers, request.message(body))
+                message = request.message(body)
+                answers, absent = self._peers.ask_all(request.for_peers, message, waits=waits)
 
         replies = {}
         for node in (own_name, *answers):
@@ -308,8 +309,11 @@ class HistoryPage:
         own_name = self._access().node
         return {**merge_events(pages, absent, query.limit, own_name), "missing": missing}
 
-    def counts(self, body: Mapping[str, Any]) -> CountReport:
-        """Returns the cluster's counts for an untrusted CountQuery. Raises UsageError."""
+    def counts(self, body: Mapping[str, Any], *, waits: bool = True) -> CountReport:
+        """Returns the cluster's counts for an untrusted CountQuery. Raises UsageError.
+
+        It *waits* for a silent peer until the request times out, which a page should not.
+        """
         from edgesdk.history.counts.node_counts import CountRequest
         from edgesdk.history.counts.periods import CountQuery, report_periods
         from edgesdk.history.counts.report import merge_counts
@@ -320,7 +324,7 @@ class HistoryPage:
         now_s = time.time()
         periods = report_periods(query, now_s)
         request = CountRequest(periods.requested(), query.camera, query.name, picks_copies=True)
-        answers, absent = self._ask_all(COUNTS, request)
+        answers, absent = self._ask_all(COUNTS, request, waits=waits)
 
         report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)
         if not report.counters and not self.has_history:

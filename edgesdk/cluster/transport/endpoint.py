@@ -182,6 +182,10 @@ class Transport:
         self.send = links.send
         self.wake = links.wake
         self.peers = links.peers
+        self.ping = links.ping
+        self.silent_s = links.silent_s
+        self.overdue = links.overdue
+        self.departures = links.departures
         self.failures = links.failures
         self.duplicates = links.duplicates.running
         self.deliver = client.deliver

@@ -53,6 +53,15 @@ def timeout_factor(peer_count: int, *, is_idle: bool) -> float:
     return _LARGE_SITE_FACTOR if peer_count > _FEW_PEERS else 1
 
 
+@dataclass(frozen=True, slots=True)
+class PeerDeparture:
+    """Says for how long a peer had been silent, and its pong overdue, at the moment it left."""
+
+    silent_s: float
+    overdue_s: float
+    is_orderly: bool
+
+
 @dataclass(eq=False, slots=True)
 class PeerState:
     """A peer and its links, newest last. Only the event loop modifies it."""
@@ -64,11 +73,16 @@ class PeerState:
     revocations: int  # the number of its revocation list
     list_ns: int = 0  # earliest time to request its revocation list again
     pinged_ns: int = 0
+    probed_ns: int = 0  # of the latest ping on behalf of a request, from any thread
     broken_ns: int = 0  # when its last link broke
     until_ns: int = 0  # reconnect deadline, after which it is considered gone
     dial_ns: int = 0  # earliest time to dial it again
     timeout_factor: float = 1
     addresses: set[Address] = field(default_factory=set)  # all at which it was met
+
+    def overdue_s(self, now: int, keepalive_ns: int) -> float:
+        """Returns for how long it has left the regular ping unanswered."""
+        return max(0.0, now - self.last_received_ns - keepalive_ns * self.timeout_factor) / SECOND
 
     def is_unheard(self, now: int) -> bool:
         """Returns whether the peer has been silent since the last message sent to it."""

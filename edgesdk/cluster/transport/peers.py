@@ -38,7 +38,13 @@ from edgesdk.cluster.transport.connection import (
 from edgesdk.cluster.transport.dialer import Dialer, DialFailure, resolve_host
 from edgesdk.cluster.transport.duplicates import Duplicate, DuplicateWatch
 from edgesdk.cluster.transport.loop import SocketLoop
-from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits, timeout_factor
+from edgesdk.cluster.transport.peer_state import (
+    Peer,
+    PeerDeparture,
+    PeerState,
+    TransportLimits,
+    timeout_factor,
+)
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import MalformedMessage, PeerError
 from edgesdk.support.time_units import MILLISECOND, SECOND
@@ -131,6 +137,7 @@ class PeerLinks:
         )
 
         self.duplicates = DuplicateWatch()
+        self.departures: dict[str, PeerDeparture] = {}  # the latest of each peer
         self._totals: Counter[str] = Counter()
         now = time.monotonic_ns()
         self._next_tick_ns = now
@@ -224,6 +231,33 @@ class PeerLinks:
 
     def peers(self) -> list[Peer]:
         return [state.peer for state in list(self._peers.values())]
+
+    def ping(self, number: int) -> float:
+        """Pings a peer, unless it has yet to answer such a ping. Returns that one's age in s."""
+        state = self._peers.get(number)
+        if state is None:
+            return float("inf")
+        now = time.monotonic_ns()
+        if state.probed_ns <= state.last_received_ns:
+            state.probed_ns = now
+            self._write(state, bytes([PING]))
+        return (now - state.probed_ns) / SECOND
+
+    def silent_s(self, node_id: str) -> float:
+        """Returns the seconds since a connected peer's last message; 0 for any other node."""
+        for state in list(self._peers.values()):
+            if state.peer.node_id == node_id:
+                return (time.monotonic_ns() - state.last_received_ns) / SECOND
+        return 0.0
+
+    def overdue(self) -> dict[str, float]:
+        """Returns the peers that have not answered their regular ping, with the seconds since."""
+        now = time.monotonic_ns()
+        overdue = {}
+        for state in list(self._peers.values()):
+            if seconds := state.overdue_s(now, self._limits.keepalive_ns):
+                overdue[state.peer.node_id] = seconds
+        return overdue
 
     def failures(self) -> list[DialFailure]:
         """Returns the 256 most recent addresses whose last connection failed, with the cause."""
@@ -527,6 +561,13 @@ class PeerLinks:
         if self._peers.get(state.peer.number) is not state:
             return
         del self._peers[state.peer.number]
+        now = time.monotonic_ns()
+        self.departures[state.peer.node_id] = PeerDeparture(
+            (now - state.last_received_ns) / SECOND,
+            state.overdue_s(now, self._limits.keepalive_ns),
+            is_orderly=reason == "closed",
+        )
+
         for link in state.links:
             if bye:
                 link.write(bytes([BYE]))

@@ -61,7 +61,7 @@ class MockNode:
             raise EdgeError("the connection broke")
         return self.site.nodes[peer].exchange.answer(self.name, msgspec.to_builtins(body))
 
-    def ask_all(self, request, body):
+    def ask_all(self, request, body, waits=False):
         answers = {}
         for peer in self.peers():
             answer = self.site.nodes[peer.node_id].page.answer_peer(self.name, body)
@@ -239,7 +239,7 @@ def test_an_answer_without_origins_is_added_unless_it_has_copies(site, monkeypat
     site.catch_up(requests=1000 * has_copies)
     site.count("b", 2)
 
-    def ask_older_node(request, body):
+    def ask_older_node(request, body, waits):
         answers, absent = MockNode.ask_all(site.nodes["a"], request, body)
         for counter in answers["b"]["counters"]:
             counter.update(origins={}, source="", is_active=False, has_copies=has_copies)

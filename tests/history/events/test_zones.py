@@ -294,7 +294,7 @@ def test_a_peer_that_ignores_the_filter_is_named_and_not_listed(tmp_path: Path) 
     former = msgspec.to_builtins(reply)
     del former["zones"], former["events"][0]["zones"]
     page = HistoryPage(None, lambda: None)
-    mock_peers = SimpleNamespace(ask_all=lambda *_: ({"old": former, "no history": {}}, {}))
+    mock_peers = SimpleNamespace(ask_all=lambda *_, waits: ({"old": former, "no history": {}}, {}))
     page._peers = mock_peers
     assert [event.zones for event in page.call("events", {})["events"]] == [[]]
     filtered = page.call("events", {"zone": "z"})
