@@ -49,6 +49,7 @@ ALLOWED = {
     "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
     "node.sharing": RUNTIME | {"balance", "cluster"},
+    "node.presence": RUNTIME | {"balance", "cluster", "integrations", "node.sharing"},
     "node.site": RUNTIME | {"cluster", "deployment", "node.sharing"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
@@ -57,7 +58,7 @@ ALLOWED = {
     "node.tour": RUNTIME | {"cluster", "history", "node.host", "node.site"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
-    | {"node.diagnostics", "node.sharing", "node.site", "node.web", "support.web"},
+    | {"node.diagnostics", "node.presence", "node.sharing", "node.site", "node.web", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
     "fleet": FLEET | {"fleet.profiling", "fleet.providers"},

@@ -51,6 +51,8 @@ CLAIMS_KIND = 8
 """The kind of the messages about shared cameras, which the balancer does not read."""
 LIVE_TRAFFIC_KIND = 9
 """The kind of the messages for bulk transfers, which it does not read either."""
+PROFILE_KIND = 10
+"""The kind of the messages with which a site reports lost nodes."""
 _KIND_MAX = 0x7F
 
 # The verdicts of an offer reply.

@@ -329,7 +329,7 @@ def _collect(bundle: Path | None, peers: list[str] | None, config: Path | None) 
     if settings is None or settings.cluster is None or settings.effective_authority is not None:
         return status_collector(
             administrator_bundle(bundle, config), peers, own_node(config)
-        ).collect()
+        ).collect_with_summary()
 
     cluster = settings.cluster
     address = own_address(cluster.listen)
@@ -337,10 +337,12 @@ def _collect(bundle: Path | None, peers: list[str] | None, config: Path | None) 
     def send(target: tuple[str, int], verb: str, body: object, timeout_s: float) -> object:
         if target != address:
             raise ClusterError("only the machine with the cluster's authority may ask it")
-        return ask_own_node(cluster.bundle, cluster.listen, "status.own", body, timeout_s)
+        own_verb = "status.own" if verb == "status" else verb
+        return ask_own_node(cluster.bundle, cluster.listen, own_verb, body, timeout_s)
 
     collector = StatusCollector(send, Credentials.read(cluster.bundle).fingerprint, [address])
-    return msgspec.structs.replace(collector.collect(), silent=[])  # its peers were not asked
+    own_status = collector.collect_with_summary()
+    return msgspec.structs.replace(own_status, silent=[])  # its peers were not asked
 
 
 def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
@@ -383,10 +385,13 @@ def status(
     peer: Peers = None,
     as_json: Json = False,
     config: ConfigFile = None,
+    details: Annotated[
+        bool, typer.Option("--details", help="Show the details even among more than six nodes.")
+    ] = False,
 ) -> None:
-    """Show nodes, load, models, connections and certificate expiry.
+    """Show the site's problems, nodes and cameras, and then each node's details.
 
-    With the --config of a node that lacks the authority, it shows that node and its connections.
+    With the --config of a node that lacks the authority, only that node has details.
 
     \b
     Example:
@@ -400,9 +405,20 @@ def status(
     from rich.console import Console
 
     from edgesdk.cli.member_table import cluster_headline, links_table, members_table
+    from edgesdk.cli.site_table import MAX_DETAILED_NODES, site_parts
 
     # Do not truncate columns in a file or pipe.
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 200)
+    if (site := cluster_status.site) is not None:
+        for part in site_parts(site):
+            console.print(part)
+        if len(cluster_status.members) > MAX_DETAILED_NODES and not details:
+            if cluster_status.expiring:
+                names = ", ".join(cluster_status.expiring)
+                console.print(f"the certificates of {names} expire within 90 days")
+            console.print("For models, connections and certificates, add --details.")
+            return
+
     console.print(cluster_headline(cluster_status))
     console.print(members_table(cluster_status.members, cluster_status.silent))
     console.print()

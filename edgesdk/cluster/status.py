@@ -15,6 +15,7 @@ import msgspec
 
 from edgesdk.cluster.addresses import Address, format_address, parse_address
 from edgesdk.cluster.pki.credentials import WARN_BEFORE
+from edgesdk.cluster.summary import SITE_SUMMARY, SiteSummary
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, proportional_bytes
@@ -195,6 +196,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Describes a cluster, as ``edgesdk cluster status --json`` prints it.
 
     *members* are ordered by number; *expiring* names those whose certificate ends within 90 days.
+    *site* is None if no node could give a summary.
     """
 
     schema: Literal[1] = 1
@@ -204,6 +206,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     silent: list[SilentMember] = []
     expiring: list[str] = []
     goodput: float | None = None
+    site: SiteSummary | None = None
 
 
 def machine_status(pids: Iterable[int]) -> MachineStatus:
@@ -309,6 +312,15 @@ class StatusCollector:
             expiring=expiring,
             goodput=goodput(stream for member in statuses for stream in member.streams),
         )
+
+    def collect_with_summary(self) -> ClusterStatus:
+        """Also asks the nodes in turn for the site's summary, until one has it."""
+        status = self.collect()
+        for member in status.members:
+            with suppress(EdgeError):
+                site = SITE_SUMMARY.ask(self._send, self.address_of(member), None)
+                return msgspec.structs.replace(status, site=site)
+        return status
 
     def _query_all(
         self,

@@ -9,18 +9,21 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from edgesdk.cluster.summary import SITE_SUMMARY, SiteSummary
 from edgesdk.errors import UsageError, WireError
+from edgesdk.integrations.problems import FailureTracker, camera_problems
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
+from edgesdk.node.diagnostics.site_summary import summarise_site
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.background import BackgroundLoop, failing_loops
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import HistogramView
+    from edgesdk.support.snapshot import HistogramView, NodeSnapshot
     from edgesdk.support.web.views import PeerCameraView
 
 # A collected view is reused this long, so the number of open pages does not affect the peers' load.
@@ -34,6 +37,7 @@ class ClusterActivity(msgspec.Struct, frozen=True, kw_only=True):
     step_seconds: int = STEP_S
     nodes: list[NodeActivity]
     absent: dict[str, str] = {}
+    site: SiteSummary | None = None
 
 
 class _DiagnosisRequest(msgspec.Struct):
@@ -51,15 +55,22 @@ class ClusterOverview(NodeService):
     """Implements :class:`~edgesdk.support.snapshot.ClusterView` for *node*. Thread-safe.
 
     *pool_latency* returns the detector pool's response times, if this node serves one.
+    *free_bytes* returns the room on the node's disk.
     """
 
     def __init__(
-        self, node: Node, member: Member | None, pool_latency: Callable[[], HistogramView | None]
+        self,
+        node: Node,
+        member: Member | None,
+        pool_latency: Callable[[], HistogramView | None],
+        free_bytes: Callable[[], int | None] = lambda: None,
     ) -> None:
         self._node = node
         self._member = member
         self._pool_latency = pool_latency
         self.peer_cameras: PeerCameraView | None = None
+        self._free_bytes = free_bytes
+        self._failures = FailureTracker()
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
         self._log_lock = threading.Lock()
@@ -70,6 +81,9 @@ class ClusterOverview(NodeService):
 
     def start(self) -> None:
         """Starts to record the node's activity."""
+        self._node.result_store.listeners.append(
+            lambda result: self._failures.note(result, time.monotonic())
+        )
         self._loop.start()
 
     def reload(self) -> None:
@@ -88,6 +102,7 @@ class ClusterOverview(NodeService):
 
         return {
             _ACTIVITY.verb: Verb(lambda body: self._own_activity(), for_nodes=True),
+            SITE_SUMMARY.verb: Verb(lambda body: self.activity().site, for_nodes=True),
             _DIAGNOSIS.verb: Verb(diagnosis, for_nodes=True),
         }
 
@@ -118,18 +133,53 @@ class ClusterOverview(NodeService):
             self._log.add(time.monotonic(), counters)
 
     def _own_activity(self) -> NodeActivity:
-        snapshot = self._node.snapshot()
+        node = self._node
+        snapshot = node.snapshot()
+        problems = camera_problems(snapshot, node.spec.pairs, (), self._failures.failures())
+        for name, camera in snapshot.cameras.items():
+            problems[name] = problems.get(name) or camera.reason or ""  # such as a failed recording
         with self._log_lock:
-            return msgspec.structs.replace(self._log.report(snapshot), node=self._name)
+            activity = self._log.report(snapshot, problems)
+
+        box = node.inference.box()
+        listed = node.host.listed_nodes()
+        return msgspec.structs.replace(
+            activity,
+            node=self._name,
+            version=snapshot.version,
+            device=", ".join(box.devices) + " (emulated)" * box.emulated,
+            load=round(box.load, 2),
+            free_bytes=self._free_bytes(),
+            problems=self._own_problems(snapshot),
+            listed_problems={name: view.problems for name, view in listed.items() if view.problems},
+        )
+
+    def _own_problems(self, snapshot: NodeSnapshot) -> list[str]:
+        problems = [*snapshot.not_ready, *snapshot.disk_problems]
+        if self._member is not None:
+            problems += self._member.certificates.view().warnings
+        if snapshot.pool is not None and snapshot.pool.blind:
+            problems.append(f"detection is unavailable: {snapshot.pool.blind}")
+        for name, device in snapshot.devices.items():
+            if device.lost:
+                problems.append(f"device {name} is lost: {device.lost}")
+        for task, error in sorted(failing_loops().items()):
+            problems.append(f"background task {task!r} keeps failing: {error}")
+        return problems
 
     def _collect(self) -> ClusterActivity:
         nodes = [self._own_activity()]
         if self._member is None:
-            return ClusterActivity(nodes=nodes)
+            return ClusterActivity(nodes=nodes, site=summarise_site(nodes, (), {}))
+
         answers, absent = self._member.peer_requests.ask_all(_ACTIVITY, None)
+        versions = {peer.node_id: peer.version for peer in self._member.peers()}
         for name, activity in answers.items():
-            nodes.append(msgspec.structs.replace(activity, node=name))
-        return ClusterActivity(nodes=nodes, absent=absent)
+            version = activity.version or versions.get(name, "")
+            nodes.append(msgspec.structs.replace(activity, node=name, version=version))
+        reasons = {name: reason for name, reason in absent.items() if name in versions}
+        site = summarise_site(nodes, self._node.host.absent_nodes(absent), reasons)
+        return ClusterActivity(nodes=nodes, absent=absent, site=site)
 
     def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:
         node = self._node

@@ -122,6 +122,9 @@ class NotificationService(NodeService):
         if self._notifier is not None:
             self._notifier.close()
 
+    def notifier(self) -> Notifier | None:
+        return self._notifier
+
     def warnings(self) -> list[str]:
         return [] if self._notifier is None else self._notifier.warnings()
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
 from edgesdk.support.snapshot import (
+    AbsentNode,
     ListedNodeView,
     MembershipView,
     OwnerPeriod,
@@ -45,6 +46,7 @@ from edgesdk.support.snapshot import (
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.history.counts.exchange import CountExchange
+    from edgesdk.node.presence.service import SitePresence
     from edgesdk.node.sharing.service import CameraSharing
     from edgesdk.runtime import Node
     from edgesdk.sinks import Sink
@@ -79,6 +81,7 @@ class NodeServices(NodeHost):
         self.buffer: ResultBuffer | None = None
         self._member: Member | None = None
         self._sharing: CameraSharing | None = None
+        self._presence: SitePresence | None = None
         self._count_exchange: CountExchange | None = None
         self._without_cluster = ""  # why a node with [cluster] is no member
         self._started: list[NodeService] = []
@@ -111,7 +114,7 @@ class NodeServices(NodeHost):
         self._config_warnings = ConfigWarnings(node, self.source)
         self._idle_accelerators = IdleAccelerators(node)
         self._disks = DiskMonitor(node)
-        overview = ClusterOverview(node, member, self._pool.latency)
+        overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
         editor = WatchEditor(agent, self.source, member)
         self.web = WebListeners(node, overview, editor)
 
@@ -146,6 +149,11 @@ class NodeServices(NodeHost):
         if agent.standing:  # a trial run may use only a part of the file
             services.append(self._config_warnings)
         if member is not None:
+            from edgesdk.node.presence.service import SitePresence
+
+            notifier = self._notifications.notifier
+            self._presence = SitePresence(agent, member, notifier, self._problems)
+            services.append(self._presence)
             services += self._create_sharing(member)  # last, so that it hands over first
         return services
 
@@ -226,7 +234,8 @@ class NodeServices(NodeHost):
     def membership(self) -> MembershipView | None:
         if self._member is not None:
             view = self._member.view()
-            return replace(view, warnings=(*view.warnings, *self.sharing_warnings()))
+            absent = tuple(self.absent_nodes(self._member.peer_requests.offline()))
+            return replace(view, warnings=(*view.warnings, *self.sharing_warnings()), absent=absent)
         return MembershipView(warnings=(self._without_cluster,)) if self._without_cluster else None
 
     def shared_cameras(self) -> Mapping[str, SharedCameraView]:
@@ -234,6 +243,9 @@ class NodeServices(NodeHost):
 
     def listed_nodes(self) -> Mapping[str, ListedNodeView]:
         return {} if self._sharing is None else self._sharing.reports.nodes
+
+    def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
+        return [] if self._presence is None else self._presence.absent_nodes(names)
 
     def owner_periods(self) -> Sequence[OwnerPeriod]:
         return () if self._sharing is None else self._sharing.reports.owner_log.periods()

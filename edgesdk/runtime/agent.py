@@ -98,6 +98,7 @@ class Agent:
         self._cameras = dict(cameras or {})
         self._states: States = {}
         self.lease = ManagerLease()
+        self.is_managed = False  # whether it has ever had an assignment
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         cluster_member = member(self, self._own)
         frame_history = history(self._own)
@@ -152,6 +153,7 @@ class Agent:
                     config = assigned(self._own, assignment)
                     self.node.apply(config, progress, cancel, keep_quarantine=True)
                     self._assigned = assignment
+                    self.is_managed = True
             except Cancelled:
                 raise
             except EdgeError as error:
@@ -182,6 +184,7 @@ class Agent:
         """
         with self._lock:
             check_saved_format(self._state)  # before anything changes
+            self.is_managed = True
             assignment = NodeAssignment()
             if document is not None:
                 assignment = read_assignments(document, self._folder, self._programs)

@@ -210,6 +210,7 @@ def _camera_view(node: StatusSources, camera: str) -> CameraView:
     return CameraView(
         **fields,
         title=node.spec.cameras[camera].title,
+        place=node.spec.cameras[camera].place,
         fps=status.fps,
         incarnations=feed.incarnation if feed else 0,
         width=status.width,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.sinks import Sink
     from edgesdk.support.snapshot import (
+        AbsentNode,
         ListedNodeView,
         MembershipView,
         OwnerPeriod,
@@ -97,6 +98,10 @@ class NodeHost:
     def listed_nodes(self) -> Mapping[str, ListedNodeView]:
         """Returns whether each node of those cameras could run them."""
         return {}
+
+    def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
+        """Describes the peers *names*, which do not answer, except those that a manager may end."""
+        return []
 
     def owner_periods(self) -> Sequence[OwnerPeriod]:
         """Returns who has run those cameras when."""

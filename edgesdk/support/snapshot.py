@@ -8,6 +8,7 @@ and ``unheard`` (Home Assistant receives nothing).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, Literal
 
 import msgspec
@@ -66,6 +67,7 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     """Deprecated: equal to *damaged*."""
     nodes: tuple[str, ...] = ()
     owner: str = ""
+    place: str = ""
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "decode_errors", self.damaged)
@@ -91,12 +93,59 @@ class ListedNodeView(msgspec.Struct, frozen=True):
         problems: What it has lastingly been unable to do for them, each with its remedy.
         is_fit: It can run them all now. A node that is restarting is not, but has no problem.
         is_reporter: Whether this node is the one that notifies of its problems.
+        is_off: It has been a peer, and is not connected now.
     """
 
     cameras: tuple[str, ...]
     problems: tuple[str, ...] = ()
     is_fit: bool = True
     is_reporter: bool = False
+    is_off: bool = False
+
+
+class CameraLabel(msgspec.Struct, frozen=True):
+    """Names a camera of another node."""
+
+    name: str
+    title: str = ""
+    place: str = ""
+
+    def __str__(self) -> str:
+        is_plain = self.title.casefold() in ("", self.name.casefold())
+        return self.name if is_plain else f'{self.name} "{self.title}"'
+
+
+class AbsentNode(msgspec.Struct, frozen=True):
+    """Describes a node of the cluster that does not answer.
+
+    Attributes:
+        last_seen: A Unix time, or None if it is unknown.
+        cameras: Those that only it can run.
+        is_lost: False for a node without cameras that was shut down in order.
+        shared: The shared cameras that list it.
+    """
+
+    node: str
+    last_seen: int | None = None
+    cameras: tuple[CameraLabel, ...] = ()
+    is_lost: bool = True
+    shared: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        effects = []
+        if self.cameras:
+            effects.append(f"nobody watches {', '.join(map(str, self.cameras))}")
+        if self.shared:
+            effects.append(f"it cannot take over {', '.join(self.shared)}")
+        effect = f", so {' and '.join(effects)}" if effects else ""
+        return (
+            f"node {self.node} is off or cannot be reached{effect}{last_seen_text(self.last_seen)}"
+        )
+
+
+def last_seen_text(unix_s: int | None) -> str:
+    """Returns the local time as the end of a sentence; nothing for None."""
+    return "" if unix_s is None else f"; last seen {datetime.fromtimestamp(unix_s):%Y-%m-%d %H:%M}"
 
 
 class OwnerPeriod(msgspec.Struct, frozen=True, array_like=True):
@@ -257,6 +306,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
         peers: The connected peers.
         link_bps: The rate of the node's link to them in bits per second; 0 outside a cluster.
         clients: The clients of the C library that are connected, or were in the last hour.
+        absent: The nodes that are not connected.
     """
 
     expires: float = 0.0
@@ -266,6 +316,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
     peers: tuple[PeerView, ...] = ()
     link_bps: float = 0.0
     clients: tuple[ClientView, ...] = ()
+    absent: tuple[AbsentNode, ...] = ()
 
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):

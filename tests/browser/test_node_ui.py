@@ -122,6 +122,9 @@ def test_the_cluster_page_has_charts_offloading_and_a_peers_diagnosis(signed_in)
         legend = page.locator(f"[data-series={series}] .u-series", has_text="desktop")
         expect(legend.locator(".u-value")).to_have_text(re.compile(r"\d"))
     expect(page.get_by_role("listitem", name=re.compile("nvr to desktop"))).to_be_visible()
+    expect(page.locator("#headline")).to_contain_text("2 of 2 nodes and ")
+    page.locator("#nodes").get_by_role("button", name="nvr").click()
+    expect(page.locator(".u-series", has_text="desktop")).to_have_count(0)
     garage = page.locator("#cameras > ul > li", has_text="Garage")
     garage.get_by_role("button", name="Diagnose").press("Enter")
     expect(garage.locator(".steps")).to_contain_text("nothing listens on port 8554")
@@ -147,5 +150,6 @@ def test_the_cluster_page_explains_failed_offloads(signed_in, cluster):
 def test_a_node_that_does_not_answer_is_named(signed_in, cluster):
     with cluster.without("desktop"):
         signed_in.get_by_role("link", name="Cluster").click()
-        expect(signed_in.locator("#absent")).to_contain_text("desktop did not answer")
+        expect(signed_in.locator("#absent")).to_contain_text("desktop")
+        expect(signed_in.locator("#nodes tr", has_text="desktop")).to_contain_text("last seen")
         expect(signed_in.locator("#status")).to_have_text("1 of 2 nodes")

@@ -111,6 +111,7 @@ class NotificationWriter(RecordWriter):
         self._progress = {
             one.notification.id: _Progress(one.receipts, one.unanswered) for one in restored
         }
+        self._resumed: dict[str, _Progress] = {}
         self._in_flight: frozenset[str] = frozenset()  # ids that may be reaching the service now
         self._ended: set[str] = set()  # ids that the sink has yet to remove from its outbox
         self._texts: dict[str, Notification] = {}  # by id
@@ -163,8 +164,16 @@ class NotificationWriter(RecordWriter):
         self._texts = texts
         return unsent
 
+    def resume(self, notification_id: str, receipts: Receipts, *, is_unanswered: bool) -> None:
+        """Takes the outcome of an attempt that was made before queueing. Any thread."""
+        self._resumed[notification_id] = _Progress(frozenset(receipts), int(is_unanswered))
+
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         self._ended = set()
+        for entry in entries:
+            if entry.id in self._resumed:
+                self._progress[entry.id] = self._resumed.pop(entry.id)
+
         # A full outbox discards its oldest entries.
         for discarded in self._progress.keys() - {entry.id for entry in entries}:
             del self._progress[discarded]

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -32,9 +33,11 @@ from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, tr
 from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
+from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox
 from edgesdk.support.background import BackgroundLoop, failing_loops, loop_time_ns
 from edgesdk.support.log import ThrottledLogger
+from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
@@ -240,12 +243,35 @@ class Notifier:
 
     def _send_due(self) -> None:
         while self._unencoded:
-            self._send(*self._unencoded.popleft())
+            self.send(*self._unencoded.popleft())
         if self._watches_problems and not self._loop.is_stopped:
             self._check_problems(self._node.config.notifications)
         self._save_backlog()
 
-    def _send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
+    def send_or_discard(self, notification: Notification) -> bool:
+        """Makes the first attempt on the caller's thread. Returns False, and queues nothing, if
+        that has certainly reached nobody."""
+        destination = self._destinations.get(notification.rule)
+        if destination is None:
+            return False
+
+        receipts: set[str] = set()
+        with closing(NotificationWriter(notification.rule, destination.url)) as writer:
+            try:
+                if not writer.send(notification, receipts):
+                    return True
+            except WriterUnavailable as error:
+                is_unanswered = isinstance(error, OutcomeUnknown)
+                if not receipts and not is_unanswered:
+                    message = f"notifications.{notification.rule} cannot be sent"
+                    log.warning("%s: %s", message, redact(str(error), writer.secrets))
+                    return False
+                destination.writer.resume(notification.id, receipts, is_unanswered=is_unanswered)
+        self.send(notification)
+        return True
+
+    def send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
+        """Queues *notification* for its rule. Any thread."""
         if image is not None:
             notification = msgspec.structs.replace(notification, jpeg=as_jpeg(image))
         destination = self._destinations.get(notification.rule)
@@ -280,7 +306,7 @@ class Notifier:
                 title=self._title(subject),
                 message=message if change.reason else f"Working again at {now:%H:%M}",
             )
-            self._send(notification)
+            self.send(notification)
         self._notified.save()
 
     def _cameras_of(self, subject: str) -> Sequence[str]:
@@ -297,7 +323,8 @@ class Notifier:
         reasons = {}
         nodes = host.listed_nodes()
         for name, view in nodes.items():
-            if view.is_reporter and (view.problems or view.is_fit):
+            # One that is off is reported with the other lost nodes.
+            if view.is_reporter and not view.is_off and (view.problems or view.is_fit):
                 reasons[NODE_PREFIX + name] = ". ".join(view.problems)
 
         # A node's problem also ends when no camera lists it any more.

@@ -39,7 +39,7 @@ class Relay:
 
         Raises OutcomeUnknown after one peer through which a recipient may have received it.
         """
-        for peer in _nodes_of(self._node, notification.rule):
+        for peer in nodes_of_rule(self._node, notification.rule):
             if self._last_ids.get(peer) == notification.id:
                 continue
             outcome = self._offer(peer, notification)
@@ -77,7 +77,9 @@ def send_for_peer(node: Node, caller: str, body: Any) -> Outcome:
     # A shared rule gets the editor's name as a suffix on a node that has its own of that name.
     rules = node.config.notifications
     names = notification.rule, f"{notification.rule}.{caller}", notification.rule.rpartition(".")[0]
-    name = next((name for name in names if name in rules and caller in _nodes_of(node, name)), None)
+    name = next(
+        (name for name in names if name in rules and caller in nodes_of_rule(node, name)), None
+    )
     if name is None:
         raise UsageError("this node has no such rule for a camera that it shares with the caller")
 
@@ -91,7 +93,7 @@ def send_for_peer(node: Node, caller: str, body: Any) -> Outcome:
             return "unanswered" if isinstance(error, OutcomeUnknown) else "failed"
 
 
-def _nodes_of(node: Node, rule_name: str) -> list[str]:
+def nodes_of_rule(node: Node, rule_name: str) -> list[str]:
     """Returns the nodes of the shared cameras that a rule covers, and then their spares."""
     rule = node.config.notifications.get(rule_name)
     views = node.host.shared_cameras()

@@ -51,16 +51,23 @@ def is_within_hours(rule: NotificationConfig, time: datetime) -> bool:
     return False
 
 
+def problem_delay_ns(rule: NotificationConfig) -> int:
+    return _PROBLEM_NS if rule.after is None else rule.after
+
+
 class Cooldowns:
     """Remembers when each rule last reported each camera. Not thread-safe."""
 
     def __init__(self) -> None:
         self._sent_ns: dict[tuple[str, str], int] = {}
 
+    def is_active(self, name: str, rule: NotificationConfig, camera: str, now_ns: int) -> bool:
+        sent_ns = self._sent_ns.get((name, camera))
+        return sent_ns is not None and now_ns - sent_ns < (rule.cooldown or 0)
+
     def admit(self, name: str, rule: NotificationConfig, camera: str, now_ns: int) -> bool:
         """Returns whether the rule *name* may report *camera* now, and if so, notes that it has."""
-        sent_ns = self._sent_ns.get((name, camera))
-        if sent_ns is not None and now_ns - sent_ns < (rule.cooldown or 0):
+        if self.is_active(name, rule, camera, now_ns):
             return False
         self._sent_ns[name, camera] = now_ns
         return True
@@ -188,6 +195,5 @@ class ProblemWatch:
         return is_own or (is_long_watched and subject not in doubtful)
 
     def _has_lasted(self, name: str, rule: NotificationConfig, subject: str, now_ns: int) -> bool:
-        after_ns = _PROBLEM_NS if rule.after is None else rule.after
-        has_lasted = now_ns - self._since_ns[subject] >= after_ns
+        has_lasted = now_ns - self._since_ns[subject] >= problem_delay_ns(rule)
         return has_lasted and self._cooldowns.admit(name, rule, subject, now_ns)

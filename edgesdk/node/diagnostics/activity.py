@@ -22,7 +22,8 @@ Counters = dict[tuple[str, Hashable], float]
 
 class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     """A camera's state. *reason* explains why it is not streaming. *models* has the use of
-    each application's lists of models."""
+    each application's lists of models. *problem* is what a notification would report, and
+    *is_shared* is None if the node's release does not say."""
 
     name: str
     title: str = ""
@@ -30,6 +31,9 @@ class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     fps: float = 0.0
     models: dict[str, list[ModelShare]] = {}
+    place: str = ""
+    problem: str = ""
+    is_shared: bool | None = None
 
 
 class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +50,10 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
         offloaded: Frame groups per second sent to each peer in the last minute.
         peers: What became of the offers to each peer since the node started.
         clients: The cameras that request inference through the C library.
+        problems: What needs the owner on this node, apart from its cameras.
+        listed_problems: What each node of its shared cameras cannot do for them.
+
+    ``SiteNode`` describes the other attributes.
     """
 
     node: str = ""
@@ -57,6 +65,12 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
     cameras: list[CameraActivity] = []
     peers: list[PeerView] = []
     clients: list[ClientView] = []
+    version: str = ""
+    device: str = ""
+    load: float | None = None
+    free_bytes: int | None = None
+    problems: list[str] = []
+    listed_problems: dict[str, tuple[str, ...]] = {}
 
 
 class _Sample(NamedTuple):
@@ -136,8 +150,8 @@ class ActivityLog:
         self._samples.append(_Sample(done, latency_ms, dropped, executed))
         self._sent.append(sent_rates)
 
-    def report(self, snapshot: NodeSnapshot) -> NodeActivity:
-        """Returns the series, with the cameras of *snapshot*."""
+    def report(self, snapshot: NodeSnapshot, problems: Mapping[str, str] = {}) -> NodeActivity:
+        """Returns the series, with the cameras of *snapshot* and their *problems*."""
         peers = sorted({peer for sent in self._sent for peer, rate in sent.items() if rate})
         return NodeActivity(
             node=snapshot.name,
@@ -157,6 +171,9 @@ class ActivityLog:
                     reason=c.reason or "",
                     fps=c.fps,
                     models=_models_on(snapshot, name),
+                    place=c.place,
+                    problem="" if c.state == "standby" else problems.get(name, ""),
+                    is_shared=bool(c.nodes),
                 )
                 for name, c in snapshot.cameras.items()
             ],

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -30,6 +32,7 @@ class DiskMonitor(NodeService):
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.free_bytes: int | None = None  # on the history's disk, or else on that of the state
         self._problems: tuple[str, ...] = ()
         self._open_check: tuple[str, float] | None = None  # its subject, and when it began
         self._mount_points: set[Path] = set()  # that have ever been above a checked file
@@ -74,6 +77,12 @@ class DiskMonitor(NodeService):
         if self._problems and not problems:
             log.warning("the node's disks can be written again")
         self._problems = tuple(problems)
+
+        folder = state_directory(self._node.config.node) if history is None else history.root
+        self._open_check = str(folder), time.monotonic()
+        with suppress(OSError):
+            self.free_bytes = shutil.disk_usage(folder).free
+        self._open_check = None
 
     def _fault_of(self, subject: str, file: Path) -> str:
         self._open_check = subject, time.monotonic()

@@ -11,7 +11,7 @@ from edgesdk.node.sharing.fitness import Fault
 from edgesdk.support.snapshot import ListedNodeView, SharedCameraView
 from edgesdk.support.time_units import SECOND
 
-_STANDBY_NS = 70 * SECOND  # a restart of a minute, and the loading of models after it
+STANDBY_RESTART_NS = 70 * SECOND  # a restart of a minute, and the loading of models after it
 _LOADING_NS = 900 * SECOND  # a large model over a slow link
 _OWNER_NS = 10 * SECOND
 
@@ -80,13 +80,15 @@ class NodeProblems:
         views = {}
         for node, listed in listings.items():
             problems = lasting.get(node, {}).items()
+            is_fit = all((camera, node) not in since_ns for camera in listed)
             views[node] = ListedNodeView(
                 cameras=tuple(listed),
                 problems=tuple(
                     f"node {node} {sentence.format(', '.join(names))}"
                     for sentence, names in problems
                 ),
-                is_fit=all((camera, node) not in since_ns for camera in listed),
+                is_fit=is_fit,
+                is_off=not is_fit and absence(node) is Absence.OFF,
                 is_reporter=cameras[listed[0]].is_reporter,
             )
         return views
@@ -99,7 +101,7 @@ def _problems(
     claim = claims.get(node)
     if claim is None:
         reason = absence(node)
-        return [reason.value], _LOADING_NS if reason is Absence.LOADING else _STANDBY_NS
+        return [reason.value], _LOADING_NS if reason is Absence.LOADING else STANDBY_RESTART_NS
 
     if not claim.faults and not claim.past_faults:
         return [], 0
@@ -112,4 +114,4 @@ def _problems(
 
     if claim.past_faults & ~(claims[owner].faults if owner in claims else 0):
         sentences.append(_PAST_FAULT)
-    return sentences, _STANDBY_NS
+    return sentences, STANDBY_RESTART_NS

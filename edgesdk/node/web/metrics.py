@@ -319,6 +319,14 @@ def _membership(membership: MembershipView) -> Iterator[Metric]:
     help_text = "Rate of this node's link to its peers, measured or read from the interface."
     yield _gauge("link_bits_per_second", help_text, [], [((), membership.link_bps)])
 
+    is_up = {peer.node: True for peer in membership.peers}
+    is_up |= {absent.node: False for absent in membership.absent if absent.is_lost}
+    help_text = "1 while the peer is connected, and 0 while the site has lost it."
+    yield _gauge("peer_up", help_text, ["peer"], (((node,), up) for node, up in is_up.items()))
+    last_seen = (((one.node,), one.last_seen) for one in membership.absent if one.last_seen)
+    help_text = "Unix time at which a peer that is not connected was last seen."
+    yield _gauge("peer_last_seen_timestamp_seconds", help_text, ["peer"], last_seen)
+
     sent = (((peer.node,), peer.sent) for peer in membership.peers)
     yield _counter("offloads_sent", "Frame groups sent to the peer.", ["peer"], sent)
     qualities = (

@@ -20,6 +20,8 @@ log = logging.getLogger(__name__)
 
 NODE_PREFIX = "node:"
 """Precedes a node's name in a subject. No camera's name has a colon."""
+LOSS_PREFIX = "lost:"
+"""Precedes the name of a lost node. Such an entry's rule is a hash of the destination."""
 
 _FORMAT = 1
 _MAX_ENTRIES = 4096
@@ -64,6 +66,11 @@ class ProblemLog:
 
     def is_open(self, rule: str, subject: str) -> bool:
         return self._notifications.get((rule, subject), 0) % 2 == 1
+
+    def open_subjects(self, rule: str, prefix: str) -> set[str]:
+        """Returns the subjects with *prefix* whose problem is open, without that prefix."""
+        subjects = {entry.subject for entry in self.entries() if entry.subject.startswith(prefix)}
+        return {subject.removeprefix(prefix) for subject in subjects if self.is_open(rule, subject)}
 
     def note_notification(self, rule: str, subject: str) -> None:
         """Opens the problem, or closes it if it is open."""

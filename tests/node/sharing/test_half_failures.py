@@ -62,7 +62,7 @@ def test_a_camera_leaves_the_node_on_which_its_frames_fail(nodes, monkeypatch):
 
 
 def test_an_unusable_standby_is_a_problem_everywhere_until_it_works(nodes, site, monkeypatch):
-    monkeypatch.setattr(node_problems, "_STANDBY_NS", 0)
+    monkeypatch.setattr(node_problems, "STANDBY_RESTART_NS", 0)
     full_disks = {"b-history"}
     monkeypatch.setattr(node_history, "can_write", lambda folder, _: folder.name not in full_disks)
     monkeypatch.setattr(node_history, "_TEND_SECONDS", 0.2)

@@ -1,17 +1,22 @@
-// The cluster page: the last hour of every node, offloaded work, and the cameras' states.
+// The cluster page: the site's problems, its nodes and cameras, their last hour, and offloaded work.
 
 import { Chart } from "/cluster_charts.js";
 import { showFlow } from "/cluster_flow.js";
+import { chartedNodes, showNodes } from "/cluster_nodes.js";
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
 import { modelLines } from "/model_shares.js";
 
 const POLL_MS = 5000;
+const MANY_NODES = 16; // their table is about as tall as four charts
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const charts = [...document.querySelectorAll("[data-series]")].map((card) => new Chart(card.lastElementChild, card.dataset.series));
 const cameraList = document.querySelector("#cameras ul");
 const cameraRows = new Map();
 let nodes = [];
+let site = null;
+let stepSeconds = 0;
+let selected = "";
 
 function newCameraRow(node, name) {
   const row = element("li");
@@ -22,36 +27,45 @@ function newCameraRow(node, name) {
 
 // Rows are updated in place, so that a diagnosis and the keyboard's focus survive.
 function showCameras() {
-  const present = new Set();
-  for (const { node, cameras } of nodes) {
-    for (const camera of cameras) {
-      const key = `${node}/${camera.name}`;
-      present.add(key);
-      if (!cameraRows.has(key)) cameraRows.set(key, newCameraRow(node, camera.name));
-      const part = (selector) => cameraRows.get(key).querySelector(selector);
-      const isStreaming = camera.state === "streaming";
-      part(".name").textContent = camera.title || camera.name;
-      part(".facts").textContent = isStreaming ? `${node} · ${number.format(camera.fps)} fps` : node;
-      showState(part(".state"), camera.state);
-      Object.assign(part(".reason"), { textContent: camera.reason, hidden: !camera.reason });
-      part(".models").replaceChildren(...Object.entries(camera.models ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
-      part(".diagnosis").hidden = isStreaming || camera.state === "standby";
-    }
-  }
+  const keys = site.cameras.map(({ node, name }) => `${node}/${name}`);
   for (const [key, row] of cameraRows) {
-    if (present.has(key)) continue;
+    if (keys.includes(key)) continue;
     row.remove();
     cameraRows.delete(key);
   }
-  document.querySelector("#cameras > p").hidden = present.size > 0;
+  for (const [index, camera] of site.cameras.entries()) {
+    if (!cameraRows.has(keys[index])) cameraRows.set(keys[index], newCameraRow(camera.node, camera.name));
+    const row = cameraRows.get(keys[index]);
+    if (cameraList.children[index] !== row) cameraList.children[index].before(row);
+
+    const part = (selector) => row.querySelector(selector);
+    const isStreaming = camera.state === "streaming";
+    const modelsByApp = nodes.find(({ node }) => node === camera.node)?.cameras.find(({ name }) => name === camera.name)?.models;
+    part(".name").textContent = camera.title || camera.name;
+    part(".facts").textContent = [camera.place, camera.node, isStreaming && `${number.format(camera.fps)} fps`].filter(Boolean).join(" · ");
+    showState(part(".state"), camera.state);
+    Object.assign(part(".reason"), { textContent: camera.problem, hidden: !camera.problem || camera.state === "offline" });
+    part(".models").replaceChildren(...Object.entries(modelsByApp ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
+    part(".diagnosis").hidden = ["streaming", "standby", "offline"].includes(camera.state);
+  }
+  document.querySelector("#cameras > p").hidden = keys.length > 0;
 }
 
-function showAbsent(absent) {
-  const lines = Object.entries(absent).map(([node, reason]) => `${node} did not answer: ${reason}`);
+function showProblems(lines) {
   const list = document.getElementById("absent");
   list.hidden = lines.length === 0;
   // Screen readers announce every change of an alert.
   if (list.textContent !== lines.join("")) list.replaceChildren(...lines.map((line) => element("p", "", line)));
+}
+
+function showSelection() {
+  showNodes(site.nodes, selected, (node) => {
+    selected = node;
+    showSelection();
+    if (node) document.getElementById("charts").scrollIntoView({ block: "nearest" });
+  });
+  for (const chart of charts) chart.show(chartedNodes(nodes, selected, chart.series), stepSeconds);
+  showOffers();
 }
 
 function showOffloading() {
@@ -89,6 +103,7 @@ function showOffers() {
   const rows = [];
   for (const { node, peers } of nodes) {
     for (const peer of peers) {
+      if (selected && ![node, peer.node].includes(selected)) continue;
       const reasons = [byReason(peer.refusals), byReason(peer.failures), peer.passed_over];
       const figures = [number.format(peer.sent), String(peer.jpeg_quality ?? "")];
       if (peer.sent || reasons.some(Boolean)) rows.push([node, peer.node, ...figures, ...reasons]);
@@ -102,16 +117,17 @@ function showStatus(text, tone) {
 }
 
 function show(activity) {
-  nodes = activity.nodes;
-  const absent = Object.keys(activity.absent).length;
-  const total = nodes.length + absent;
+  ({ nodes, site, step_seconds: stepSeconds } = activity);
+  const total = site.nodes.filter(({ state }) => state !== "stopped").length;
+  if (!site.nodes.some(({ node }) => node === selected)) selected = "";
   document.getElementById("node").textContent = nodes[0].node;
-  if (absent) showStatus(`${nodes.length} of ${total} nodes`, "warn");
+  if (nodes.length < total) showStatus(`${nodes.length} of ${total} nodes`, "bad");
   else showStatus(total === 1 ? "1 node" : `${total} nodes`, "good");
-  showAbsent(activity.absent);
-  for (const chart of charts) chart.show(nodes, activity.step_seconds);
+  document.getElementById("headline").textContent = site.headline;
+  document.querySelector("main").classList.toggle("many", site.nodes.length > MANY_NODES);
+  showProblems(site.problems);
+  showSelection();
   showOffloading();
-  showOffers();
   showClients();
   showCameras();
 }
@@ -119,7 +135,10 @@ function show(activity) {
 async function poll() {
   setTimeout(poll, POLL_MS);
   if (document.hidden) return;
-  const activity = await readJson("/cluster/activity").catch(() => showStatus("node not responding", "bad"));
+  const activity = await readJson("/cluster/activity").catch(() => {
+    showStatus("node not responding", "bad");
+    document.getElementById("headline").textContent = "This node does not respond, so the page is out of date";
+  });
   if (activity) show(activity);
 }
 

@@ -1,0 +1,55 @@
+"""Defines the summary of a site. A node without the cluster extra imports it too."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from edgesdk.support.node_requests import NodeRequest
+
+
+class SiteNode(msgspec.Struct, frozen=True):
+    """One node of a site. None and an empty string mean unknown.
+
+    Attributes:
+        state: ``online``, ``problem``, ``offline``, or ``stopped`` if its absence does no harm.
+        load: Its devices' utilisation, from 0 to 1.
+        free_bytes: On the disk of its history, or else on that of its state.
+        offloaded: The frame groups per second that it sent to peers in the last minute.
+        last_seen: A Unix time, if it does not answer.
+    """
+
+    node: str
+    state: str
+    version: str = ""
+    device: str = ""
+    load: float | None = None
+    cameras: int = 0
+    free_bytes: int | None = None
+    offloaded: float = 0.0
+    last_seen: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)] | None = None
+
+
+class SiteCamera(msgspec.Struct, frozen=True):
+    """One camera of a site, on the *node* that runs it. *problem* is empty while it works."""
+
+    name: str
+    node: str
+    state: str
+    title: str = ""
+    place: str = ""
+    problem: str = ""
+    fps: float = 0.0
+
+
+class SiteSummary(msgspec.Struct, frozen=True):
+    """Says how much of a site works, and what needs its owner. Rows with a problem come first."""
+
+    headline: str
+    problems: list[str]
+    nodes: list[SiteNode]
+    cameras: list[SiteCamera]
+
+
+SITE_SUMMARY = NodeRequest[None, SiteSummary]("site.summary", SiteSummary, timeout_s=12.0)

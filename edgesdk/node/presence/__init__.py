@@ -1,0 +1,1 @@
+"""Knows which nodes a site has lost, and reports each loss once."""

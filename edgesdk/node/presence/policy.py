@@ -1,0 +1,85 @@
+"""Decides which node reports the loss and the return of others, and when. Pure.
+
+All times are seconds on one monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from edgesdk.node.presence.profile import LossRule
+
+# Nodes that fail together miss their pings up to 10 s apart.
+_TOGETHER_S = 12.0
+_RECONNECT_S = 4.0
+_SETTLE_S = 5.0  # until a node that has returned knows what was reported meanwhile
+_STRAGGLER_S = 15.0
+
+
+class SiteState(NamedTuple):
+    """Holds what the node *own* knows.
+
+    Attributes:
+        lost: Since when each node has been gone whose absence is a problem.
+        overdue: Since when each connected peer has left a ping unanswered.
+        present: Since when each node has been connected, including this one.
+        rules: Those of the connected nodes, in the order in which they were enrolled.
+    """
+
+    own: str
+    now_s: float
+    lost: Mapping[str, float]
+    overdue: Mapping[str, float]
+    present: Mapping[str, float]
+    rules: Mapping[str, Sequence[LossRule]]
+
+
+def due_losses(site: SiteState, rule: LossRule, reported: Collection[str]) -> list[str]:
+    """Returns the lost nodes that this node must now report with its *rule*, in one message.
+
+    *reported* names those that the rule's destination knows to be lost.
+    """
+    since_s = {}
+    for node, lost_s in site.lost.items():
+        if node not in reported and _is_reporter(site, rule, node, reported):
+            since_s[node] = lost_s
+    if not since_s:
+        return []
+
+    group_end_s = min(since_s.values()) + _TOGETHER_S
+    may_grow = site.now_s < group_end_s or any(s <= group_end_s for s in site.overdue.values())
+    group = sorted(node for node in since_s if since_s[node] <= group_end_s)
+    due_s = max(since_s[node] for node in group) + rule.after_s + _RECONNECT_S
+    return [] if may_grow or site.now_s < due_s else group
+
+
+def due_returns(site: SiteState, rule: LossRule, reported: Collection[str]) -> list[str]:
+    """Returns the *reported* nodes whose return this node must now report, in one message."""
+    since_s = {}
+    for node in reported:
+        if node in site.present and _is_reporter(site, rule, node, reported):
+            # A node that has just started may not have met the reporter yet.
+            since_s[node] = max(site.present[node], site.present[site.own])
+    if not since_s:
+        return []
+
+    due_s = min(since_s.values()) + _STRAGGLER_S + min(rule.after_s, _STRAGGLER_S)
+    if not site.lost:
+        due_s = min(due_s, max(since_s.values()) + _SETTLE_S)
+    return sorted(since_s) if site.now_s >= due_s else []
+
+
+def _is_reporter(site: SiteState, rule: LossRule, subject: str, reported: Collection[str]) -> bool:
+    """Returns whether *rule* is the one of all with its destination that reports on *subject*."""
+
+    def rank(candidate: tuple[str, LossRule]) -> tuple[bool, float, bool]:
+        node, node_rule = candidate
+        return node in reported, node_rule.after_s, node_rule.nodes is not None
+
+    candidates = []
+    for node, rules in site.rules.items():
+        for other in rules:
+            if other.destination == rule.destination and other.covers(subject):
+                candidates.append((node, other))
+    return min(candidates, key=rank, default=None) == (site.own, rule)

@@ -1,0 +1,71 @@
+"""Defines what a node tells its peers, so that they can report its loss. Pure."""
+
+from __future__ import annotations
+
+import zlib
+
+import msgspec
+from msgspec.structs import replace
+
+from edgesdk.balance.messages import PROFILE_KIND, VERSION
+from edgesdk.cluster.transport.connection import MAX_MESSAGE
+from edgesdk.errors import MessageError
+from edgesdk.runtime.accounting.problem_log import ProblemEntry
+from edgesdk.support.snapshot import CameraLabel
+
+_PREFIX = bytes((PROFILE_KIND, VERSION))
+_MAX_UNPACKED_BYTES = 1 << 16
+
+
+class LossRule(msgspec.Struct, frozen=True, array_like=True):
+    """Describes a rule with ``problems = true`` that applies now.
+
+    *destination* is a hash of its URL. *nodes* are those that it covers; None for all.
+    """
+
+    destination: str
+    after_s: float
+    nodes: tuple[str, ...] | None = None
+
+    def covers(self, node: str) -> bool:
+        return self.nodes is None or node in self.nodes
+
+
+class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
+    """Describes the sender.
+
+    Attributes:
+        cameras: Those that only it can run.
+        is_managed: A manager gives it its work, and may end it.
+        notified: The losses and returns that the destinations of its rules have received.
+        stopped: The nodes that it knows to have been shut down in order.
+    """
+
+    cameras: tuple[CameraLabel, ...] = ()
+    is_managed: bool = False
+    is_leaving: bool = False
+    rules: tuple[LossRule, ...] = ()
+    notified: tuple[ProblemEntry, ...] = ()
+    stopped: tuple[str, ...] = ()
+
+
+def pack_profile(profile: NodeProfile) -> bytes:
+    """Returns one message. Lists of several hundred items are shortened to fit."""
+    while True:
+        data = msgspec.msgpack.encode(profile)
+        message = _PREFIX + zlib.compress(data)
+        if len(message) <= MAX_MESSAGE and len(data) <= _MAX_UNPACKED_BYTES:
+            return message
+
+        lists = {key: getattr(profile, key) for key in ("cameras", "rules", "notified", "stopped")}
+        longest = max(lists, key=lambda key: len(lists[key]))
+        profile = replace(profile, **{longest: lists[longest][: len(lists[longest]) * 3 // 4]})
+
+
+def unpack_profile(message: bytes) -> NodeProfile:
+    """Raises MessageError."""
+    try:
+        data = zlib.decompressobj().decompress(message[len(_PREFIX) :], _MAX_UNPACKED_BYTES)
+        return msgspec.msgpack.decode(data, type=NodeProfile)
+    except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise MessageError(f"malformed profile of a node: {error}") from None

@@ -1,0 +1,157 @@
+"""Sends the notifications about lost nodes, after checking that this one is not the lost one."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from edgesdk.cluster.verbs import CONNECTED_PEERS
+from edgesdk.integrations.notifications.message import Notification, local_time
+from edgesdk.integrations.notifications.relay import nodes_of_rule
+from edgesdk.integrations.notifications.rules import Cooldowns, is_within_hours, problem_delay_ns
+from edgesdk.node.presence.policy import SiteState, due_losses, due_returns
+from edgesdk.node.presence.profile import LossRule
+from edgesdk.runtime.accounting.problem_log import LOSS_PREFIX, ProblemLog
+from edgesdk.support.background import loop_time, loop_time_ns
+from edgesdk.support.node_requests import NodeRequest, gossip_partners
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.integrations.notifications.notifier import Notifier
+    from edgesdk.runtime import Node
+
+
+_PEERS_AT_ONCE = NodeRequest[None, list[tuple[str, str, int]]](
+    CONNECTED_PEERS.verb, CONNECTED_PEERS.reply_type, timeout_s=1.0
+)
+_WITNESS_LAG_S = 30.0  # a peer may notice the same loss this much later
+_RETRY_S = 60.0
+_MAX_RETRY_S = 900.0
+_MAX_DESCRIBED = 3
+
+
+class _LastAddress(NamedTuple):
+    node_id: str
+    address: tuple[str, int]
+
+
+class LossReporter:
+    """Applies the rules of *node* with ``problems = true`` to its peers. For one thread.
+
+    *note_alive* is called for a node that is not connected, but has turned out to be running.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        member: Member,
+        notifier: Notifier,
+        notified: ProblemLog,
+        note_alive: Callable[[str], None],
+    ) -> None:
+        self._node = node
+        self._member = member
+        self._notifier = notifier
+        self._notified = notified
+        self._note_alive = note_alive
+        self._cooldowns = Cooldowns()
+        self._retry_s: dict[tuple[str, str], float] = {}  # by rule and lost node
+
+    def rules(self) -> dict[str, LossRule]:
+        """Returns the rules that this node can apply now, by name."""
+        rules = {}
+        unsent = self._notifier.unsent_rules()
+        for name, rule in self._node.config.notifications.items():
+            is_usable = rule.problems and unsent.get(name, ()) is not None
+            if is_usable and is_within_hours(rule, local_time(time.time())):
+                salted_url = f"{self._member.credentials.fingerprint} {rule.url}"
+                destination = hashlib.sha256(salted_url.encode()).hexdigest()[:12]
+                nodes = None if rule.cameras is None else tuple(nodes_of_rule(self._node, name))
+                rules[name] = LossRule(destination, problem_delay_ns(rule) / SECOND, nodes)
+        return rules
+
+    def report(self, site: SiteState) -> bool:
+        """Sends the notifications that are due, and returns whether there were any."""
+        self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key[1] in site.lost}
+        has_reported = False
+        for name, rule in self.rules().items():
+            reported = self._notified.open_subjects(rule.destination, LOSS_PREFIX)
+            changed = due_returns(site, rule, reported)
+            if changed:
+                self._notifier.send(self._notification(name, changed, is_loss=False))
+            changed += self._report_loss(site, name, due_losses(site, rule, reported))
+            for node in changed:
+                self._notified.note_notification(rule.destination, LOSS_PREFIX + node)
+                has_reported = True
+        return has_reported
+
+    def _report_loss(self, site: SiteState, name: str, nodes: list[str]) -> list[str]:
+        """Returns those of the lost *nodes* that the rule *name* has now reported."""
+        rule = self._node.config.notifications.get(name)
+        if rule is None or all(site.now_s < self._retry_s.get((name, n), -math.inf) for n in nodes):
+            return []
+        if all(self._cooldowns.is_active(name, rule, node, loop_time_ns()) for node in nodes):
+            return []
+        if not self._confirm(site, nodes):
+            return []
+
+        # A queued message of a node that is cut off would arrive when all is well again.
+        is_alone = len(site.present) == 1
+        notification = self._notification(name, nodes, is_loss=True)
+        if len(nodes) == 1 and not is_alone:
+            self._notifier.send(notification)
+        elif not self._notifier.send_or_discard(notification):
+            pause_s = min(_RETRY_S * len(nodes), _MAX_RETRY_S) if is_alone else _RETRY_S
+            self._retry_s |= {(name, node): loop_time() + pause_s for node in nodes}
+            return []
+
+        for node in nodes:
+            self._cooldowns.admit(name, rule, node, loop_time_ns())
+        return nodes
+
+    def _confirm(self, site: SiteState, nodes: list[str]) -> bool:
+        """Returns whether none of *nodes* answers a request, or is connected to a peer."""
+        witnesses = gossip_partners(site.rules.keys() - {site.own})
+        targets = []
+        for node in (*witnesses, *nodes):
+            if address := self._member.last_address(node):
+                targets.append(_LastAddress(node, address))
+
+        alive = set()
+        answers = _PEERS_AT_ONCE.ask_all(self._member.request, targets, None).answers
+        for target, peers in answers.items():
+            alive |= {target.node_id, *(name for name, _, _ in peers)}
+        for node in alive.intersection(nodes):
+            if site.now_s - site.lost[node] > _WITNESS_LAG_S:
+                self._note_alive(node)
+        return alive.isdisjoint(nodes)
+
+    def _notification(self, rule: str, nodes: Sequence[str], *, is_loss: bool) -> Notification:
+        now = local_time(time.time())
+        if is_loss:
+            message = f"Problem at {now:%H:%M}: {self._describe(nodes)}"
+        else:
+            message = f"Working again at {now:%H:%M}: {', '.join(nodes)}"
+        return Notification(
+            rule=rule,
+            node=self._node.name,
+            time=now,
+            event="problem" if is_loss else "resolved",
+            title=f"Node {nodes[0]}" if len(nodes) == 1 else f"{len(nodes)} nodes",
+            message=message,
+        )
+
+    def _describe(self, nodes: Sequence[str]) -> str:
+        absent = self._node.host.absent_nodes(nodes)
+        if len(absent) <= _MAX_DESCRIBED:
+            return ". ".join(map(str, absent))
+
+        items = []
+        for one in absent:
+            cameras = ", ".join([*map(str, one.cameras), *one.shared])
+            items.append(f"{one.node} ({cameras})" if cameras else one.node)
+        return f"{len(items)} nodes are off or cannot be reached: {', '.join(items)}"

@@ -1,0 +1,246 @@
+"""Exchanges profiles with the peers, and keeps track of those that are absent."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from edgesdk.balance.messages import PROFILE_KIND
+from edgesdk.config import state_directory
+from edgesdk.node.presence.policy import SiteState
+from edgesdk.node.presence.profile import NodeProfile, pack_profile, unpack_profile
+from edgesdk.node.presence.register import KnownNode, NodeRegister
+from edgesdk.node.sharing.node_problems import STANDBY_RESTART_NS
+from edgesdk.runtime.accounting.problem_log import LOSS_PREFIX, ProblemLog
+from edgesdk.runtime.service import NodeService
+from edgesdk.support.background import BackgroundLoop, loop_time
+from edgesdk.support.snapshot import AbsentNode, CameraLabel
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.integrations.notifications.notifier import Notifier
+    from edgesdk.node.presence.reporter import LossReporter
+    from edgesdk.runtime.agent import Agent
+
+_STEP_S = 1.0
+_IDLE_STEP_S = 5.0
+_GATHER_S = 0.2
+_REPEAT_S = 30.0  # one peer in turn gets the profile again, which repairs a lost message
+_REFRESH_S = 600  # of the stored times of connected peers
+_STARTING_S = 20.0  # a site is still starting until no further node has arrived for this long
+
+
+class SitePresence(NodeService):
+    """Knows which peers of *member* are absent, and has their loss reported. Thread-safe.
+
+    *notifier* returns that of *agent*, once it has a rule. *notified* is exchanged with the peers.
+    """
+
+    def __init__(
+        self,
+        agent: Agent,
+        member: Member,
+        notifier: Callable[[], Notifier | None],
+        notified: ProblemLog,
+    ) -> None:
+        self._agent = agent
+        self._member = member
+        self._notifier = notifier
+        self._notified = notified
+        self._reporter: LossReporter | None = None
+        state = state_directory(agent.node.config.node)
+        self._register = NodeRegister(state, member.credentials.fingerprint)
+
+        self._lock = threading.RLock()
+        self._known = dict(self._register.saved)
+        self._profiles: dict[str, NodeProfile] = {}  # of connected peers
+        self._joined_s: dict[str, float] = {}
+        self._left_s: dict[str, float] = {}
+        self._informed: dict[str, None] = {}  # peers that have the profile, in the order of turns
+        self._profile = NodeProfile()
+        self._has_started = False
+        self._arrival_s = loop_time()  # of the latest peer that is new to this process
+        self._connected_s = 0.0  # since when this node has had any peer
+        self._repeated_s = 0.0
+        self._loop = BackgroundLoop(
+            "site presence",
+            self._step,
+            lambda: _STEP_S if self._profile.rules else _IDLE_STEP_S,
+            gather_s=_GATHER_S,
+        )
+        member.message_handlers[PROFILE_KIND] = self._receive
+
+    def start(self) -> None:
+        self._has_started = True
+        self._arrival_s = loop_time()
+        self._loop.wake()
+        self._loop.start()
+
+    def reload(self) -> None:
+        self._loop.wake()
+
+    def close(self) -> None:
+        self._loop.stop(_GATHER_S)
+        with self._lock:
+            self._announce(replace(self._own_profile(), is_leaving=True, rules=()))
+            # A helper that is missing at the next start may have been shut down after this node.
+            for name in self._joined_s:
+                self._update(name, last_seen=int(time.time()), has_stopped=True)
+        self._save()
+
+    def peer_joined(self, peer: Peer) -> None:
+        name = peer.node_id
+        with self._lock:
+            if name not in self._joined_s and name not in self._left_s:
+                self._arrival_s = loop_time()
+            if not self._joined_s:
+                self._connected_s = loop_time()
+            self._joined_s.setdefault(name, loop_time())
+            self._informed.pop(name, None)
+            self._update(name, last_seen=int(time.time()), has_stopped=False)
+        self._loop.wake()
+        self._loop.start()  # the node may load its models for minutes yet
+
+    def peer_left(self, peer: Peer) -> None:
+        name = peer.node_id
+        departure = self._member.transport.departures[name]
+        with self._lock:
+            self._joined_s.pop(name, None)
+            self._left_s[name] = loop_time() - departure.overdue_s
+            is_leaving = self._profiles.pop(name, NodeProfile()).is_leaving
+            last_seen = int(time.time() - departure.silent_s)
+            self._update(name, last_seen=last_seen, has_stopped=is_leaving or departure.is_orderly)
+        self._loop.wake()
+
+    def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
+        """See :meth:`NodeHost.absent_nodes`."""
+        listed = self._agent.node.host.listed_nodes()
+        absent = []
+        for name in sorted(names):
+            known = self._known.get(name, KnownNode(has_stopped=True))
+            shared = listed[name].cameras if name in listed else ()
+            is_needed = bool(known.cameras or shared)
+            last_seen = known.last_seen or None
+            if name in self._joined_s:
+                last_seen = int(time.time() - self._member.transport.silent_s(name))
+            if is_needed or not known.is_managed:
+                is_lost = is_needed or not known.has_stopped
+                absent.append(AbsentNode(name, last_seen, known.cameras, is_lost, shared))
+        return absent
+
+    def _update(self, name: str, **changes: Any) -> None:
+        self._known[name] = replace(self._known.get(name, KnownNode()), **changes)
+
+    def _receive(self, peer: Peer, message: bytes) -> None:
+        """Takes a peer's profile, on the transport's thread. Raises MessageError."""
+        profile = unpack_profile(message)
+        with self._lock:
+            self._profiles[peer.node_id] = profile
+            self._update(peer.node_id, cameras=profile.cameras, is_managed=profile.is_managed)
+            unmet = self._known.keys() - self._joined_s.keys() - self._left_s.keys()
+            for name in unmet.intersection(profile.stopped):
+                self._update(name, has_stopped=True)
+        for entry in profile.notified:
+            if entry.subject.startswith(LOSS_PREFIX):
+                self._notified.merge(entry)
+        self._loop.wake()
+
+    def _step(self) -> None:
+        notifier = self._notifier()
+        if self._reporter is None and notifier is not None and self._has_started:
+            from edgesdk.node.presence.reporter import LossReporter
+
+            self._reporter = LossReporter(
+                self._agent.node, self._member, notifier, self._notified, self._note_alive
+            )
+
+        has_reported = False
+        if self._reporter is not None and self._profile.rules and not self._member.is_revoked:
+            has_reported = self._reporter.report(self._site_state())
+        with self._lock:
+            if has_reported:
+                self._informed.clear()
+            if not self._loop.is_stopped:
+                self._announce(self._own_profile())
+        self._save()
+
+    def _own_profile(self) -> NodeProfile:
+        cameras = []
+        for name, camera in self._agent.own_config.cameras.items():
+            if not camera.nodes:
+                cameras.append(CameraLabel(name, camera.title, camera.place))
+        rules = () if self._reporter is None else tuple(self._reporter.rules().values())
+        return NodeProfile(tuple(cameras), self._agent.is_managed, rules=rules)
+
+    def _announce(self, profile: NodeProfile) -> None:
+        """Sends *profile* to the peers that lack it. Requires the lock."""
+        if profile != self._profile:
+            self._profile = profile
+            self._informed.clear()
+        if loop_time() - self._repeated_s >= _REPEAT_S:
+            self._repeated_s = loop_time()
+            self._informed.pop(next(iter(self._informed), ""), None)
+        peers = [peer for peer in self._member.peers() if peer.node_id not in self._informed]
+        if not peers:
+            return
+
+        notified = [one for one in self._notified.entries() if one.subject.startswith(LOSS_PREFIX)]
+        stopped = [name for name in self._left_s if self._known[name].has_stopped]
+        message = pack_profile(replace(profile, notified=tuple(notified), stopped=tuple(stopped)))
+        for peer in peers:
+            if self._member.transport.send(peer.number, message):
+                self._informed[peer.node_id] = None
+
+    def _site_state(self) -> SiteState:
+        now_s = loop_time()
+        own = self._member.credentials
+        numbers = {peer.node_id: peer.number for peer in self._member.peers()}
+        numbers[own.node_id] = own.number
+        overdue_s = self._member.transport.overdue()
+        with self._lock:
+            profiles = self._profiles | {own.node_id: self._profile}
+            in_order = sorted(profiles.keys() & numbers.keys(), key=numbers.__getitem__)
+            return SiteState(
+                own.node_id,
+                now_s,
+                lost=self._lost_since(),
+                overdue={name: now_s - seconds for name, seconds in overdue_s.items()},
+                present=self._joined_s | {own.node_id: self._connected_s},
+                rules={name: profiles[name].rules for name in in_order},
+            )
+
+    def _lost_since(self) -> Mapping[str, float]:
+        since_s = {}
+        offline = self._member.peer_requests.offline().keys() - self._joined_s.keys()
+        for absent in self.absent_nodes(offline):
+            name = absent.node
+            if not absent.is_lost:
+                continue
+            since_s[name] = self._left_s.get(name, self._arrival_s + _STARTING_S)
+            has_crashed = name in self._left_s and not self._known[name].has_stopped
+            if absent.shared and not absent.cameras and not has_crashed:
+                # Other nodes run its cameras while it restarts.
+                since_s[name] = (
+                    self._left_s.get(name, self._arrival_s) + STANDBY_RESTART_NS / SECOND
+                )
+        return since_s
+
+    def _note_alive(self, name: str) -> None:
+        with self._lock:
+            self._left_s[name] = loop_time()
+            self._update(name, has_stopped=False)
+
+    def _save(self) -> None:
+        now = int(time.time())
+        with self._lock:
+            if any(abs(now - self._known[name].last_seen) > _REFRESH_S for name in self._joined_s):
+                for name in self._joined_s:
+                    self._update(name, last_seen=now)
+            known = dict(self._known)
+        self._register.save(known)

@@ -1,0 +1,80 @@
+"""Whole nodes on loopback report and show the boards that they have lost."""
+
+# ruff: noqa: F811 - pytest finds the imported fixtures by their names
+
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from edgesdk.cli.cluster import app
+from tests.integrations.notifications.test_notifier import WebServer
+from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+CAMERA = 'cameras.yard = { uri = "synthetic:", title = "Back yard" }\n'
+
+
+def start(nodes, **tables):
+    for name, text in tables.items():
+        nodes.write(name, text)
+        nodes.start(name)
+    for name in tables:
+        profiles = presence(nodes, name)._profiles
+        wait_for(lambda profiles=profiles: len(profiles) == len(tables) - 1, "all profiles")
+
+
+def presence(nodes, name):
+    return nodes.running[name].node.host._presence
+
+
+def absent(nodes, name):
+    return {one.node: one.is_lost for one in nodes.running[name].node.snapshot().membership.absent}
+
+
+def test_a_board_that_stays_off_after_a_restart_of_the_site_is_reported_and_shown(nodes):
+    with closing(WebServer()) as phone:
+        rule = f'notifications.phone = {{ url = "{phone.url}", problems = true }}\n'
+        start(nodes, a=rule, b=CAMERA, c="")
+        for name in "abc":
+            nodes.running[name].close()
+        nodes.start("a")
+        wait_for(lambda: phone.records, "the alarm", skip_s=2)
+        assert 'nobody watches yard "Back yard"; last seen' in phone.records[0]["message"]
+
+        site = nodes.get("a", "/cluster/activity").json()["site"]
+        assert site["headline"] == "1 of 2 nodes and 0 of 1 camera work"
+        assert [row["state"] for row in site["nodes"]] == ["offline", "online", "stopped"]
+        assert 'edgesdk_peer_up{peer="b"} 0.0' in nodes.get("a", "/metrics").text
+        assert nodes.get("a", "/readyz").status_code == 200
+        status = CliRunner().invoke(app, ["status", "--config", str(nodes.folder / "a.toml")])
+        assert status.stdout.splitlines()[:2] == [site["headline"], *site["problems"]]
+
+        nodes.start("b")
+        wait_for(lambda: len(phone.records) > 1, "the return", skip_s=2)
+        messages = [(record["title"], record["event"]) for record in phone.records]
+        assert messages == [("Node b", "problem"), ("Node b", "resolved")]
+
+
+def test_a_removed_board_and_a_managed_machine_are_not_missed(nodes):
+    start(nodes, a="", b=CAMERA, c="")
+    nodes.running["c"].agent.assign(None)
+    wait_for(lambda: presence(nodes, "a")._known["c"].is_managed, "the profile", skip_s=1)
+    for name in "cb":
+        nodes.running[name].close()
+    wait_for(lambda: not nodes.running["a"].node.snapshot().membership.peers, "their leaving")
+    assert absent(nodes, "a") == {"b": True}
+
+    nodes.authority.remove("b")
+    nodes.ask("operator", "a", "revoke", nodes.authority.revoked_der)
+    assert absent(nodes, "a") == {}
+
+
+def test_a_node_that_is_cut_off_queues_no_alarm_about_the_others(nodes, caplog):
+    rule = 'notifications.phone = { url = "http://127.0.0.1:1/", problems = true }\n'
+    start(nodes, a=rule, b=CAMERA)
+    nodes.running["b"].close()
+    wait_for(lambda: caplog.text.count("phone cannot be sent") > 1, "two attempts", skip_s=5)
+    assert not any(sink.pending for sink in nodes.running["a"].node.snapshot().sinks.values())
