@@ -34,6 +34,7 @@ nav:
       - start/counts.md
       - start/notifications.md
       - start/second-machine.md
+      - start/many-boards.md
       - start/better-detector.md
       - start/hardware.md
       - start/concepts.md
