@@ -404,7 +404,7 @@ def status(
         return
     from rich.console import Console
 
-    from edgesdk.cli.member_table import cluster_headline, links_table, members_table
+    from edgesdk.cli.member_table import cluster_headline, links_table, members_table, warning_lines
     from edgesdk.cli.site_table import MAX_DETAILED_NODES, site_parts
 
     # Do not truncate columns in a file or pipe.
@@ -413,10 +413,12 @@ def status(
         for part in site_parts(site):
             console.print(part)
         if len(cluster_status.members) > MAX_DETAILED_NODES and not details:
+            for warning in warning_lines(cluster_status.members):
+                console.print(warning)
             if cluster_status.expiring:
                 names = ", ".join(cluster_status.expiring)
                 console.print(f"the certificates of {names} expire within 90 days")
-            console.print("For models, connections and certificates, add --details.")
+            console.print("For models, clients, connections and certificates, add --details.")
             return
 
     console.print(cluster_headline(cluster_status))

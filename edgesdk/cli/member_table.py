@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table
@@ -40,6 +40,27 @@ def _release(member: MemberStatus) -> str:
     return "0.1.0 (before 0.4)" if member.version == "0.1.0" else member.version
 
 
+def warning_lines(members: Sequence[MemberStatus]) -> Iterator[Text]:
+    """Yields each warning once, after the names of the nodes that have it."""
+    nodes_by_warning: dict[str, list[str]] = {}
+    for member in members:
+        unreliable = [
+            f"counts of {stream.app} on {stream.camera} are unreliable: " + stream.counts_unreliable
+            for stream in member.streams
+            if stream.counts_unreliable
+        ]
+        slow = [
+            stream.slow.describe(stream.app, stream.camera)
+            for stream in member.streams
+            if stream.slow is not None
+        ]
+        for warning in (*member.warnings, *slow, *unreliable):
+            nodes_by_warning.setdefault(warning, []).append(member.node)
+
+    for warning, nodes in nodes_by_warning.items():
+        yield Text.assemble((", ".join(nodes), "bold yellow"), (f": {warning}", "yellow"))
+
+
 class _Members:
     def __init__(
         self,
@@ -59,21 +80,7 @@ class _Members:
                 details = f": {self._details_text(member)}; version {_release(member)}"
                 yield Text.assemble((member.node, "bold"), details)
 
-        for member in self._members:
-            unreliable = [
-                f"counts of {stream.app} on {stream.camera} are unreliable: "
-                + stream.counts_unreliable
-                for stream in member.streams
-                if stream.counts_unreliable
-            ]
-            slow = [
-                stream.slow.describe(stream.app, stream.camera)
-                for stream in member.streams
-                if stream.slow is not None
-            ]
-            for warning in (*member.warnings, *slow, *unreliable):
-                yield Text.assemble((member.node, "bold yellow"), (f": {warning}", "yellow"))
-
+        yield from warning_lines(self._members)
         for silent_member in self._silent:
             yield Text.assemble(
                 (silent_member.node, "bold red"),

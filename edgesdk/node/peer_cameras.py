@@ -33,7 +33,7 @@ _REUSE_PER_PEER_S = 0.1
 _LINGER_S = 3.0
 # The pause between two requests for a peer's images.
 _MIN_PAUSE_S = 0.04
-_MAX_PAUSE_S = 1.5  # the peer closes a preview that nobody has requested for three seconds
+_MAX_PAUSE_S = 2.0  # the peer closes a preview that nobody has requested for three seconds
 _PAUSE_GROWTH = 1.5
 _PAUSE_DECAY = 0.75
 _PAUSE_PER_FETCHER_AND_PEER_S = 0.003  # about ten requests per second in all, with 32 nodes

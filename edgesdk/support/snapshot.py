@@ -121,7 +121,7 @@ class AbsentNode(msgspec.Struct, frozen=True):
     Attributes:
         last_seen: A Unix time, or None if it is unknown.
         cameras: Those that only it can run.
-        is_lost: False for a node without cameras that was shut down in order.
+        is_lost: False for a node without cameras that was shut down cleanly.
         shared: The shared cameras that list it.
     """
 
@@ -132,14 +132,15 @@ class AbsentNode(msgspec.Struct, frozen=True):
     shared: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        effects = []
+        tasks = []
         if self.cameras:
-            effects.append(f"nobody watches {', '.join(map(str, self.cameras))}")
+            tasks.append(f"run {', '.join(map(str, self.cameras))}")
         if self.shared:
-            effects.append(f"it cannot take over {', '.join(self.shared)}")
-        effect = f", so {' and '.join(effects)}" if effects else ""
+            tasks.append(f"take over {', '.join(self.shared)}")
+        effect = f", so it cannot {', or '.join(tasks)}" if tasks else ""
         return (
-            f"node {self.node} is off or cannot be reached{effect}{last_seen_text(self.last_seen)}"
+            f"node {self.node} is off or cannot be reached{effect}"
+            f"{last_seen_text(self.last_seen)}; start it, or remove it from the cluster"
         )
 
 

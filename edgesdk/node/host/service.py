@@ -197,8 +197,9 @@ def _create_writable_folders(
     if config.results.out is not None:
         folders.append(Path(config.results.out).parent)
     config_folder = file.resolve().parent
-    if command == "agent" and config.web.has_ui and os.access(config_folder, os.W_OK):
-        folders.append(config_folder)  # the web UI replaces the file atomically
+    is_edited = config.web.has_ui or (config.cluster is not None and config.cluster.edits_from)
+    if command == "agent" and is_edited and os.access(config_folder, os.W_OK):
+        folders.append(config_folder)  # a save replaces the file atomically
 
     try:
         for folder in folders:

@@ -25,6 +25,7 @@ class SiteState(NamedTuple):
         overdue: Since when each connected peer has left a ping unanswered.
         present: Since when each node has been connected, including this one.
         rules: Those of the connected nodes, in the order in which they were enrolled.
+        restarted: The peers that were absent because their process had ended.
     """
 
     own: str
@@ -33,6 +34,7 @@ class SiteState(NamedTuple):
     overdue: Mapping[str, float]
     present: Mapping[str, float]
     rules: Mapping[str, Sequence[LossRule]]
+    restarted: Collection[str] = ()
 
 
 def due_losses(site: SiteState, rule: LossRule, reported: Collection[str]) -> list[str]:
@@ -68,6 +70,19 @@ def due_returns(site: SiteState, rule: LossRule, reported: Collection[str]) -> l
     if not site.lost:
         due_s = min(due_s, max(since_s.values()) + _SETTLE_S)
     return sorted(since_s) if site.now_s >= due_s else []
+
+
+def have_returned(site: SiteState, nodes: Collection[str]) -> bool:
+    """Returns whether all *nodes* are back, and have said what they reported meanwhile."""
+    return all(site.now_s >= site.present.get(node, site.now_s) + _SETTLE_S for node in nodes)
+
+
+def reports_past_loss(site: SiteState, rule: LossRule, nodes: Sequence[str]) -> bool:
+    """Returns whether this node reports an outage of *nodes* that no node could report in time.
+
+    Every node that kept running has such a message about the other side.
+    """
+    return _is_reporter(site, rule, nodes[0], set(nodes).intersection(site.restarted))
 
 
 def _is_reporter(site: SiteState, rule: LossRule, subject: str, reported: Collection[str]) -> bool:

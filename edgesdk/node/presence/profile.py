@@ -38,7 +38,7 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
         cameras: Those that only it can run.
         is_managed: A manager gives it its work, and may end it.
         notified: The losses and returns that the destinations of its rules have received.
-        stopped: The nodes that it knows to have been shut down in order.
+        stopped: The nodes that it knows to have been shut down cleanly.
     """
 
     cameras: tuple[CameraLabel, ...] = ()

@@ -19,7 +19,7 @@ _FORMAT = 1
 
 
 class KnownNode(msgspec.Struct, frozen=True):
-    """Describes a peer. *last_seen* is a Unix time, and one that *has_stopped* did so in order."""
+    """Describes a peer. *last_seen* is a Unix time, and one that *has_stopped* did so cleanly."""
 
     last_seen: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)] = 0
     cameras: tuple[CameraLabel, ...] = ()

@@ -12,7 +12,13 @@ from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.integrations.notifications.message import Notification, local_time
 from edgesdk.integrations.notifications.relay import nodes_of_rule
 from edgesdk.integrations.notifications.rules import Cooldowns, is_within_hours, problem_delay_ns
-from edgesdk.node.presence.policy import SiteState, due_losses, due_returns
+from edgesdk.node.presence.policy import (
+    SiteState,
+    due_losses,
+    due_returns,
+    have_returned,
+    reports_past_loss,
+)
 from edgesdk.node.presence.profile import LossRule
 from edgesdk.runtime.accounting.problem_log import LOSS_PREFIX, ProblemLog
 from edgesdk.support.background import loop_time, loop_time_ns
@@ -32,11 +38,20 @@ _WITNESS_LAG_S = 30.0  # a peer may notice the same loss this much later
 _RETRY_S = 60.0
 _MAX_RETRY_S = 900.0
 _MAX_DESCRIBED = 3
+_REMEDY = "check their power and network"
 
 
 class _LastAddress(NamedTuple):
     node_id: str
     address: tuple[str, int]
+
+
+class _Undelivered(NamedTuple):
+    """Holds a message about *nodes*, and how many its destination had got when it failed."""
+
+    notification: Notification
+    nodes: list[str]
+    report_count: int
 
 
 class LossReporter:
@@ -60,6 +75,7 @@ class LossReporter:
         self._note_alive = note_alive
         self._cooldowns = Cooldowns()
         self._retry_s: dict[tuple[str, str], float] = {}  # by rule and lost node
+        self._undelivered: dict[str, _Undelivered] = {}  # by rule
 
     def rules(self) -> dict[str, LossRule]:
         """Returns the rules that this node can apply now, by name."""
@@ -83,13 +99,33 @@ class LossReporter:
             changed = due_returns(site, rule, reported)
             if changed:
                 self._notifier.send(self._notification(name, changed, is_loss=False))
-            changed += self._report_loss(site, name, due_losses(site, rule, reported))
+            changed += self._report_past_loss(site, name, rule)
+            lost = due_losses(site, rule, reported)
+            changed += self._report_loss(site, name, rule.destination, lost)
             for node in changed:
                 self._notified.note_notification(rule.destination, LOSS_PREFIX + node)
                 has_reported = True
         return has_reported
 
-    def _report_loss(self, site: SiteState, name: str, nodes: list[str]) -> list[str]:
+    def _report_count(self, destination: str) -> int:
+        return sum(one.notifications for one in self._notified.entries() if one.rule == destination)
+
+    def _report_past_loss(self, site: SiteState, name: str, rule: LossRule) -> list[str]:
+        """Reports nodes that have taken the service with them, once they are back. Returns them."""
+        undelivered = self._undelivered.get(name)
+        if undelivered is None or not have_returned(site, undelivered.nodes):
+            return []
+
+        del self._undelivered[name]
+        is_known = self._report_count(rule.destination) != undelivered.report_count
+        if is_known or not reports_past_loss(site, rule, undelivered.nodes):
+            return []
+        self._notifier.send(undelivered.notification)
+        return undelivered.nodes
+
+    def _report_loss(
+        self, site: SiteState, name: str, destination: str, nodes: list[str]
+    ) -> list[str]:
         """Returns those of the lost *nodes* that the rule *name* has now reported."""
         rule = self._node.config.notifications.get(name)
         if rule is None or all(site.now_s < self._retry_s.get((name, n), -math.inf) for n in nodes):
@@ -107,6 +143,8 @@ class LossReporter:
         elif not self._notifier.send_or_discard(notification):
             pause_s = min(_RETRY_S * len(nodes), _MAX_RETRY_S) if is_alone else _RETRY_S
             self._retry_s |= {(name, node): loop_time() + pause_s for node in nodes}
+            report_count = self._report_count(destination)
+            self._undelivered[name] = _Undelivered(notification, nodes, report_count)
             return []
 
         for node in nodes:
@@ -154,4 +192,4 @@ class LossReporter:
         for one in absent:
             cameras = ", ".join([*map(str, one.cameras), *one.shared])
             items.append(f"{one.node} ({cameras})" if cameras else one.node)
-        return f"{len(items)} nodes are off or cannot be reached: {', '.join(items)}"
+        return f"{len(items)} nodes are off or cannot be reached: {', '.join(items)}; {_REMEDY}"

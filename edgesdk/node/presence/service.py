@@ -62,6 +62,8 @@ class SitePresence(NodeService):
         self._profiles: dict[str, NodeProfile] = {}  # of connected peers
         self._joined_s: dict[str, float] = {}
         self._left_s: dict[str, float] = {}
+        self._left_incarnations: dict[str, int] = {}
+        self._restarted: set[str] = set()
         self._informed: dict[str, None] = {}  # peers that have the profile, in the order of turns
         self._profile = NodeProfile()
         self._has_started = False
@@ -101,6 +103,8 @@ class SitePresence(NodeService):
                 self._arrival_s = loop_time()
             if not self._joined_s:
                 self._connected_s = loop_time()
+            if self._left_incarnations.get(name, peer.incarnation) != peer.incarnation:
+                self._restarted.add(name)
             self._joined_s.setdefault(name, loop_time())
             self._informed.pop(name, None)
             self._update(name, last_seen=int(time.time()), has_stopped=False)
@@ -113,6 +117,8 @@ class SitePresence(NodeService):
         with self._lock:
             self._joined_s.pop(name, None)
             self._left_s[name] = loop_time() - departure.overdue_s
+            self._left_incarnations[name] = peer.incarnation
+            self._restarted.discard(name)
             is_leaving = self._profiles.pop(name, NodeProfile()).is_leaving
             last_seen = int(time.time() - departure.silent_s)
             self._update(name, last_seen=last_seen, has_stopped=is_leaving or departure.is_orderly)
@@ -123,7 +129,7 @@ class SitePresence(NodeService):
         listed = self._agent.node.host.listed_nodes()
         absent = []
         for name in sorted(names):
-            known = self._known.get(name, KnownNode(has_stopped=True))
+            known = self._known.get(name, KnownNode())
             shared = listed[name].cameras if name in listed else ()
             is_needed = bool(known.cameras or shared)
             last_seen = known.last_seen or None
@@ -213,6 +219,7 @@ class SitePresence(NodeService):
                 overdue={name: now_s - seconds for name, seconds in overdue_s.items()},
                 present=self._joined_s | {own.node_id: self._connected_s},
                 rules={name: profiles[name].rules for name in in_order},
+                restarted=self._restarted.copy(),
             )
 
     def _lost_since(self) -> Mapping[str, float]:
@@ -220,7 +227,7 @@ class SitePresence(NodeService):
         offline = self._member.peer_requests.offline().keys() - self._joined_s.keys()
         for absent in self.absent_nodes(offline):
             name = absent.node
-            if not absent.is_lost:
+            if not self._needs_alarm(absent):
                 continue
             since_s[name] = self._left_s.get(name, self._arrival_s + _STARTING_S)
             has_crashed = name in self._left_s and not self._known[name].has_stopped
@@ -230,6 +237,15 @@ class SitePresence(NodeService):
                     self._left_s.get(name, self._arrival_s) + STANDBY_RESTART_NS / SECOND
                 )
         return since_s
+
+    def _needs_alarm(self, absent: AbsentNode) -> bool:
+        if not absent.shared or absent.cameras:
+            # A node that was gone before the register began may have been retired long ago.
+            return absent.is_lost and absent.node in self._known
+
+        # Up to release 0.8, a node sends no profile, and reports the standbys of its cameras.
+        view = self._agent.node.host.shared_cameras().get(absent.shared[0])
+        return view is None or view.owner not in self._joined_s.keys() - self._profiles.keys()
 
     def _note_alive(self, name: str) -> None:
         with self._lock:

@@ -20,6 +20,8 @@ CAMERA = 'cameras.yard = { uri = "synthetic:", title = "Back yard" }\n'
 def start(nodes, **tables):
     for name, text in tables.items():
         nodes.write(name, text)
+    for name, text in tables.items():
+        nodes.write(name, text)  # now with all seeds
         nodes.start(name)
     for name in tables:
         profiles = presence(nodes, name)._profiles
@@ -42,7 +44,7 @@ def test_a_board_that_stays_off_after_a_restart_of_the_site_is_reported_and_show
             nodes.running[name].close()
         nodes.start("a")
         wait_for(lambda: phone.records, "the alarm", skip_s=2)
-        assert 'nobody watches yard "Back yard"; last seen' in phone.records[0]["message"]
+        assert 'cannot run yard "Back yard"; last seen' in phone.records[0]["message"]
 
         site = nodes.get("a", "/cluster/activity").json()["site"]
         assert site["headline"] == "1 of 2 nodes and 0 of 1 camera work"
@@ -72,9 +74,15 @@ def test_a_removed_board_and_a_managed_machine_are_not_missed(nodes):
     assert absent(nodes, "a") == {}
 
 
-def test_a_node_that_is_cut_off_queues_no_alarm_about_the_others(nodes, caplog):
+def test_an_undeliverable_alarm_is_queued_only_once_it_is_known_to_be_true(nodes, caplog):
     rule = 'notifications.phone = { url = "http://127.0.0.1:1/", problems = true }\n'
-    start(nodes, a=rule, b=CAMERA)
+    start(nodes, b=CAMERA + rule, a=rule)
     nodes.running["b"].close()
     wait_for(lambda: caplog.text.count("phone cannot be sent") > 1, "two attempts", skip_s=5)
-    assert not any(sink.pending for sink in nodes.running["a"].node.snapshot().sinks.values())
+
+    def pending():
+        return sum(sink.pending for sink in nodes.running["a"].node.snapshot().sinks.values())
+
+    assert pending() == 0
+    nodes.start("b")
+    wait_for(lambda: pending() == 2, "the loss and the return", skip_s=1)

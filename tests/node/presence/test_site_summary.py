@@ -25,6 +25,7 @@ def test_a_problem_that_several_nodes_report_is_listed_once():
     nodes = [node(name, "streaming", is_shared=True, listed_problems=listed) for name in "ab"]
     site = summarise_site(nodes, [AbsentNode("x", shared=("door",))], {})
     assert site.problems == [
-        "node x is off or cannot be reached, so it cannot take over door",
+        "node x is off or cannot be reached, so it cannot take over door; start it, or remove it "
+        "from the cluster",
         "node b cannot record door",
     ]

@@ -44,7 +44,7 @@ const LONG_REPORT_PERIODS = 48;
 const PENDING_REFRESH_MS = 500;
 const PENDING_GROWTH = 1.25;
 // Each refresh sends a request to every node.
-const REFRESH_PER_NODE_MS = 1000;
+const REFRESH_PER_NODE_MS = 400;
 const PENDING_REFRESH_PER_NODE_MS = 250;
 const TIMEOUT_MS = 60000;
 const DAY_MS = 86400000;
