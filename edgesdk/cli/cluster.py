@@ -386,7 +386,7 @@ def status(
     as_json: Json = False,
     config: ConfigFile = None,
     details: Annotated[
-        bool, typer.Option("--details", help="Show the details even among more than six nodes.")
+        bool, typer.Option("--details", help="Show the details even with more than six nodes.")
     ] = False,
 ) -> None:
     """Show the site's problems, nodes and cameras, and then each node's details.

@@ -13,7 +13,7 @@ from edgesdk.support.snapshot import last_seen_text
 
 MAX_DETAILED_NODES = 6  # the table of connections grows with the square of the nodes
 
-_NODE_STYLES = {"offline": "red", "problem": "red", "stopped": "dim"}
+_NODE_STYLES = {"offline": "red", "problem": "red", "not answering": "yellow", "stopped": "dim"}
 
 
 def site_parts(site: SiteSummary) -> Iterator[RenderableType]:

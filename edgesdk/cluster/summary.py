@@ -13,7 +13,8 @@ class SiteNode(msgspec.Struct, frozen=True):
     """One node of a site. None and an empty string mean unknown.
 
     Attributes:
-        state: ``online``, ``problem``, ``offline``, or ``stopped`` if its absence does no harm.
+        state: ``online``, ``problem``, ``not answering``, ``offline``, or ``stopped`` if its
+            absence does no harm.
         load: Its devices' utilisation, from 0 to 1.
         free_bytes: On the disk of its history, or else on that of its state.
         offloaded: The frame groups per second that it sent to peers in the last minute.

@@ -381,6 +381,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
             link, 50 to 95. With 95, it drops frames instead of lowering their quality.
         edits_from: The node whose web UI may edit the lines, zones, ignored areas, classes and
             score of this node's own cameras. ``edgesdk join`` writes its inviter. Default: none.
+        optional: This node may come and go, as a laptop does. Its absence then raises no alarm,
+            unless it has cameras.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
@@ -395,6 +397,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     authority: Folder | None = None
     min_jpeg_quality: Annotated[int, _integer_range(50, 95, _JPEG_QUALITY_FORM)] = 50
     edits_from: Annotated[Name | None, OnReload.AT_ONCE] = None
+    optional: Annotated[Flag, OnReload.AT_ONCE] = False
 
 
 FRIGATE_USER = 1000

@@ -177,8 +177,7 @@ class ClusterOverview(NodeService):
         for name, activity in answers.items():
             version = activity.version or versions.get(name, "")
             nodes.append(msgspec.structs.replace(activity, node=name, version=version))
-        reasons = {name: reason for name, reason in absent.items() if name in versions}
-        site = summarise_site(nodes, self._node.host.absent_nodes(absent), reasons)
+        site = summarise_site(nodes, self._node.host.absent_nodes(absent), absent)
         return ClusterActivity(nodes=nodes, absent=absent, site=site)
 
     def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:

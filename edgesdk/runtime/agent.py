@@ -184,7 +184,6 @@ class Agent:
         """
         with self._lock:
             check_saved_format(self._state)  # before anything changes
-            self.is_managed = True
             assignment = NodeAssignment()
             if document is not None:
                 assignment = read_assignments(document, self._folder, self._programs)
@@ -203,6 +202,7 @@ class Agent:
                 self._assigned = assignment
             finally:
                 self._keep_results(self._assigned)
+            self.is_managed = True
             log.info("assigned to this node: %s", changes)
             if document is None:
                 forget(self._state)

@@ -100,7 +100,7 @@ class NodeHost:
         return {}
 
     def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
-        """Describes the peers *names*, which do not answer, except those that a manager may end."""
+        """Describes the peers *names*, which do not answer, except optional ones long gone."""
         return []
 
     def owner_periods(self) -> Sequence[OwnerPeriod]:

@@ -121,8 +121,9 @@ class AbsentNode(msgspec.Struct, frozen=True):
     Attributes:
         last_seen: A Unix time, or None if it is unknown.
         cameras: Those that only it can run.
-        is_lost: False for a node without cameras that was shut down cleanly.
+        is_lost: False for a node without cameras that is optional, or was shut down cleanly.
         shared: The shared cameras that list it.
+        is_connected: It has only missed a request so far, so it may be busy.
     """
 
     node: str
@@ -130,6 +131,7 @@ class AbsentNode(msgspec.Struct, frozen=True):
     cameras: tuple[CameraLabel, ...] = ()
     is_lost: bool = True
     shared: tuple[str, ...] = ()
+    is_connected: bool = False
 
     def __str__(self) -> str:
         tasks = []

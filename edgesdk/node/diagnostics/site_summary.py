@@ -6,17 +6,17 @@ from collections.abc import Mapping, Sequence
 
 from edgesdk.cluster.summary import SiteCamera, SiteNode, SiteSummary
 from edgesdk.node.diagnostics.activity import NodeActivity
-from edgesdk.support.snapshot import AbsentNode
+from edgesdk.support.snapshot import AbsentNode, CameraLabel
 
 
 def summarise_site(
     nodes: Sequence[NodeActivity], absent: Sequence[AbsentNode], reasons: Mapping[str, str]
 ) -> SiteSummary:
-    """*reasons* says why each of the *absent* nodes that are still connected has not answered."""
+    """*reasons* says why each of the *absent* nodes has not answered."""
     cameras = _camera_rows(nodes)
     problems = []
     for one in absent:
-        if one.node in reasons:
+        if one.is_connected:
             problems.append(f"{one.node} did not answer: {reasons[one.node]}")
         elif one.is_lost:
             problems.append(str(one))
@@ -29,17 +29,25 @@ def summarise_site(
 
     rows = [_node_row(activity, cameras) for activity in nodes]
     for one in absent:
-        state = "offline" if one.is_lost else "stopped"
+        state = _absent_state(one)
         rows.append(SiteNode(one.node, state, cameras=len(one.cameras), last_seen=one.last_seen))
-        for label in one.cameras:
-            problem = "its node is off"
+        listed_names = {camera.name for camera in cameras}
+        unreported = [CameraLabel(name) for name in one.shared if name not in listed_names]
+        for label in (*one.cameras, *unreported):
+            problem = f"its node is {state}"
             cameras.append(
-                SiteCamera(label.name, one.node, "offline", label.title, label.place, problem)
+                SiteCamera(label.name, one.node, state, label.title, label.place, problem)
             )
 
-    rows.sort(key=lambda row: (row.state not in ("offline", "problem"), row.node))
+    rows.sort(key=lambda row: (row.state in ("online", "stopped"), row.node))
     cameras.sort(key=lambda camera: (not camera.problem, camera.place, camera.name, camera.node))
     return SiteSummary(_headline(rows, cameras), problems, rows, cameras)
+
+
+def _absent_state(absent: AbsentNode) -> str:
+    if absent.is_connected:
+        return "not answering"
+    return "offline" if absent.is_lost else "stopped"
 
 
 def _headline(nodes: Sequence[SiteNode], cameras: Sequence[SiteCamera]) -> str:

@@ -72,6 +72,12 @@ def due_returns(site: SiteState, rule: LossRule, reported: Collection[str]) -> l
     return sorted(since_s) if site.now_s >= due_s else []
 
 
+def has_deputy(site: SiteState, rule: LossRule, subject: str) -> bool:
+    """Returns whether another node could try to report *subject* if this one fails."""
+    candidates = _candidates(site, rule, subject)
+    return any(node != site.own and not other.has_failed for node, other in candidates)
+
+
 def have_returned(site: SiteState, nodes: Collection[str]) -> bool:
     """Returns whether all *nodes* are back, and have said what they reported meanwhile."""
     return all(site.now_s >= site.present.get(node, site.now_s) + _SETTLE_S for node in nodes)
@@ -88,13 +94,18 @@ def reports_past_loss(site: SiteState, rule: LossRule, nodes: Sequence[str]) -> 
 def _is_reporter(site: SiteState, rule: LossRule, subject: str, reported: Collection[str]) -> bool:
     """Returns whether *rule* is the one of all with its destination that reports on *subject*."""
 
-    def rank(candidate: tuple[str, LossRule]) -> tuple[bool, float, bool]:
+    def rank(candidate: tuple[str, LossRule]) -> tuple[bool, bool, float, bool]:
         node, node_rule = candidate
-        return node in reported, node_rule.after_s, node_rule.nodes is not None
+        gives_way = node_rule.has_failed and subject in site.lost
+        return node in reported, gives_way, node_rule.after_s, node_rule.nodes is not None
 
+    return min(_candidates(site, rule, subject), key=rank, default=None) == (site.own, rule)
+
+
+def _candidates(site: SiteState, rule: LossRule, subject: str) -> list[tuple[str, LossRule]]:
     candidates = []
     for node, rules in site.rules.items():
         for other in rules:
             if other.destination == rule.destination and other.covers(subject):
                 candidates.append((node, other))
-    return min(candidates, key=rank, default=None) == (site.own, rule)
+    return candidates

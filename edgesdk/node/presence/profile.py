@@ -15,17 +15,20 @@ from edgesdk.support.snapshot import CameraLabel
 
 _PREFIX = bytes((PROFILE_KIND, VERSION))
 _MAX_UNPACKED_BYTES = 1 << 16
+_LISTS = ("cameras", "rules", "notified", "stopped", "shared")
 
 
 class LossRule(msgspec.Struct, frozen=True, array_like=True):
     """Describes a rule with ``problems = true`` that applies now.
 
-    *destination* is a hash of its URL. *nodes* are those that it covers; None for all.
+    *destination* is a hash of its URL. *nodes* are those that it covers; None for all. A node
+    whose delivery *has_failed* lets the others try first.
     """
 
     destination: str
     after_s: float
     nodes: tuple[str, ...] | None = None
+    has_failed: bool = False
 
     def covers(self, node: str) -> bool:
         return self.nodes is None or node in self.nodes
@@ -36,17 +39,19 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         cameras: Those that only it can run.
-        is_managed: A manager gives it its work, and may end it.
+        is_optional: A manager may end it, or its owner has said that it comes and goes.
         notified: The losses and returns that the destinations of its rules have received.
         stopped: The nodes that it knows to have been shut down cleanly.
+        shared: The shared cameras that list it.
     """
 
     cameras: tuple[CameraLabel, ...] = ()
-    is_managed: bool = False
+    is_optional: bool = False
     is_leaving: bool = False
     rules: tuple[LossRule, ...] = ()
     notified: tuple[ProblemEntry, ...] = ()
     stopped: tuple[str, ...] = ()
+    shared: tuple[str, ...] = ()
 
 
 def pack_profile(profile: NodeProfile) -> bytes:
@@ -57,7 +62,7 @@ def pack_profile(profile: NodeProfile) -> bytes:
         if len(message) <= MAX_MESSAGE and len(data) <= _MAX_UNPACKED_BYTES:
             return message
 
-        lists = {key: getattr(profile, key) for key in ("cameras", "rules", "notified", "stopped")}
+        lists = {key: getattr(profile, key) for key in _LISTS}
         longest = max(lists, key=lambda key: len(lists[key]))
         profile = replace(profile, **{longest: lists[longest][: len(lists[longest]) * 3 // 4]})
 

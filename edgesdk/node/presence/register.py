@@ -23,8 +23,9 @@ class KnownNode(msgspec.Struct, frozen=True):
 
     last_seen: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)] = 0
     cameras: tuple[CameraLabel, ...] = ()
-    is_managed: bool = False
+    is_optional: bool = False
     has_stopped: bool = False
+    shared: tuple[str, ...] = ()
 
 
 class _RegisterFile(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from edgesdk.node.presence.policy import (
     SiteState,
     due_losses,
     due_returns,
+    has_deputy,
     have_returned,
     reports_past_loss,
 )
@@ -47,11 +48,15 @@ class _LastAddress(NamedTuple):
 
 
 class _Undelivered(NamedTuple):
-    """Holds a message about *nodes*, and how many its destination had got when it failed."""
+    """Holds a message about *nodes*, and how many its destination had got when it failed.
+
+    A node *gives_way* to others if it was connected to most of the site, and so was not cut off.
+    """
 
     notification: Notification
     nodes: list[str]
     report_count: int
+    gives_way: bool
 
 
 class LossReporter:
@@ -87,7 +92,9 @@ class LossReporter:
                 salted_url = f"{self._member.credentials.fingerprint} {rule.url}"
                 destination = hashlib.sha256(salted_url.encode()).hexdigest()[:12]
                 nodes = None if rule.cameras is None else tuple(nodes_of_rule(self._node, name))
-                rules[name] = LossRule(destination, problem_delay_ns(rule) / SECOND, nodes)
+                after_s = problem_delay_ns(rule) / SECOND
+                has_failed = name in self._undelivered and self._undelivered[name].gives_way
+                rules[name] = LossRule(destination, after_s, nodes, has_failed)
         return rules
 
     def report(self, site: SiteState) -> bool:
@@ -101,7 +108,7 @@ class LossReporter:
                 self._notifier.send(self._notification(name, changed, is_loss=False))
             changed += self._report_past_loss(site, name, rule)
             lost = due_losses(site, rule, reported)
-            changed += self._report_loss(site, name, rule.destination, lost)
+            changed += self._report_loss(site, name, rule, lost)
             for node in changed:
                 self._notified.note_notification(rule.destination, LOSS_PREFIX + node)
                 has_reported = True
@@ -124,7 +131,7 @@ class LossReporter:
         return undelivered.nodes
 
     def _report_loss(
-        self, site: SiteState, name: str, destination: str, nodes: list[str]
+        self, site: SiteState, name: str, loss_rule: LossRule, nodes: list[str]
     ) -> list[str]:
         """Returns those of the lost *nodes* that the rule *name* has now reported."""
         rule = self._node.config.notifications.get(name)
@@ -138,13 +145,14 @@ class LossReporter:
         # A queued message of a node that is cut off would arrive when all is well again.
         is_alone = len(site.present) == 1
         notification = self._notification(name, nodes, is_loss=True)
-        if len(nodes) == 1 and not is_alone:
+        if len(nodes) == 1 and not is_alone and not has_deputy(site, loss_rule, nodes[0]):
             self._notifier.send(notification)
         elif not self._notifier.send_or_discard(notification):
             pause_s = min(_RETRY_S * len(nodes), _MAX_RETRY_S) if is_alone else _RETRY_S
             self._retry_s |= {(name, node): loop_time() + pause_s for node in nodes}
-            report_count = self._report_count(destination)
-            self._undelivered[name] = _Undelivered(notification, nodes, report_count)
+            report_count = self._report_count(loss_rule.destination)
+            gives_way = len(site.present) > len(site.lost)
+            self._undelivered[name] = _Undelivered(notification, nodes, report_count, gives_way)
             return []
 
         for node in nodes:

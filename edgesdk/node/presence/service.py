@@ -33,6 +33,7 @@ _IDLE_STEP_S = 5.0
 _GATHER_S = 0.2
 _REPEAT_S = 30.0  # one peer in turn gets the profile again, which repairs a lost message
 _REFRESH_S = 600  # of the stored times of connected peers
+_OPTIONAL_SHOWN_S = 86400  # a manager may end many machines
 _STARTING_S = 20.0  # a site is still starting until no further node has arrived for this long
 
 
@@ -126,19 +127,32 @@ class SitePresence(NodeService):
 
     def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
         """See :meth:`NodeHost.absent_nodes`."""
-        listed = self._agent.node.host.listed_nodes()
         absent = []
         for name in sorted(names):
             known = self._known.get(name, KnownNode())
-            shared = listed[name].cameras if name in listed else ()
-            is_needed = bool(known.cameras or shared)
+            shared = self._shared_cameras_of(name, known)
+            is_connected = name in self._joined_s
             last_seen = known.last_seen or None
-            if name in self._joined_s:
+            if is_connected:
                 last_seen = int(time.time() - self._member.transport.silent_s(name))
-            if is_needed or not known.is_managed:
-                is_lost = is_needed or not known.has_stopped
-                absent.append(AbsentNode(name, last_seen, known.cameras, is_lost, shared))
+
+            is_lost = bool(known.cameras or shared) or not (known.has_stopped or known.is_optional)
+            if (
+                is_lost
+                or not known.is_optional
+                or time.time() - known.last_seen < _OPTIONAL_SHOWN_S
+            ):
+                absent.append(
+                    AbsentNode(name, last_seen, known.cameras, is_lost, shared, is_connected)
+                )
         return absent
+
+    def _shared_cameras_of(self, name: str, known: KnownNode) -> tuple[str, ...]:
+        """Returns the cameras that list a node: by this node's entries, or else by its profile."""
+        host = self._agent.node.host
+        view = host.listed_nodes().get(name)
+        foreign = [camera for camera in known.shared if camera not in host.shared_cameras()]
+        return *(() if view is None else view.cameras), *foreign
 
     def _update(self, name: str, **changes: Any) -> None:
         self._known[name] = replace(self._known.get(name, KnownNode()), **changes)
@@ -148,7 +162,12 @@ class SitePresence(NodeService):
         profile = unpack_profile(message)
         with self._lock:
             self._profiles[peer.node_id] = profile
-            self._update(peer.node_id, cameras=profile.cameras, is_managed=profile.is_managed)
+            self._update(
+                peer.node_id,
+                cameras=profile.cameras,
+                shared=profile.shared,
+                is_optional=profile.is_optional,
+            )
             unmet = self._known.keys() - self._joined_s.keys() - self._left_s.keys()
             for name in unmet.intersection(profile.stopped):
                 self._update(name, has_stopped=True)
@@ -177,12 +196,18 @@ class SitePresence(NodeService):
         self._save()
 
     def _own_profile(self) -> NodeProfile:
+        config = self._agent.own_config
         cameras = []
-        for name, camera in self._agent.own_config.cameras.items():
+        shared = []
+        for name, camera in config.cameras.items():
             if not camera.nodes:
                 cameras.append(CameraLabel(name, camera.title, camera.place))
+            elif self._member.credentials.node_id in camera.nodes:
+                shared.append(name)
+
+        is_optional = self._agent.is_managed or bool(config.cluster and config.cluster.optional)
         rules = () if self._reporter is None else tuple(self._reporter.rules().values())
-        return NodeProfile(tuple(cameras), self._agent.is_managed, rules=rules)
+        return NodeProfile(tuple(cameras), is_optional, rules=rules, shared=tuple(shared))
 
     def _announce(self, profile: NodeProfile) -> None:
         """Sends *profile* to the peers that lack it. Requires the lock."""

@@ -27,7 +27,13 @@ def test_the_first_node_reports_a_loss_once_it_has_lasted():
 
 @pytest.mark.parametrize(
     "rules_of_first",
-    [[], [LossRule("mail", 10)], [LossRule("phone", 600)], [LossRule("phone", 1, ("y",))]],
+    [
+        [],
+        [LossRule("mail", 10)],
+        [LossRule("phone", 600)],
+        [LossRule("phone", 1, ("y",))],
+        [LossRule("phone", 10, has_failed=True)],
+    ],
 )
 def test_a_later_node_reports_what_the_first_would_not(rules_of_first):
     site = state(15, "b", lost={"x": 0}, rules={"a": rules_of_first, "b": [PHONE]})

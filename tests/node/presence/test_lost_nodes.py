@@ -63,15 +63,15 @@ def test_a_board_that_stays_off_after_a_restart_of_the_site_is_reported_and_show
 def test_a_removed_board_and_a_managed_machine_are_not_missed(nodes):
     start(nodes, a="", b=CAMERA, c="")
     nodes.running["c"].agent.assign(None)
-    wait_for(lambda: presence(nodes, "a")._known["c"].is_managed, "the profile", skip_s=1)
+    wait_for(lambda: presence(nodes, "a")._known["c"].is_optional, "the profile", skip_s=1)
     for name in "cb":
         nodes.running[name].close()
     wait_for(lambda: not nodes.running["a"].node.snapshot().membership.peers, "their leaving")
-    assert absent(nodes, "a") == {"b": True}
+    assert absent(nodes, "a") == {"b": True, "c": False}
 
     nodes.authority.remove("b")
     nodes.ask("operator", "a", "revoke", nodes.authority.revoked_der)
-    assert absent(nodes, "a") == {}
+    assert absent(nodes, "a") == {"c": False}
 
 
 def test_an_undeliverable_alarm_is_queued_only_once_it_is_known_to_be_true(nodes, caplog):

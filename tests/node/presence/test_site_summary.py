@@ -29,3 +29,9 @@ def test_a_problem_that_several_nodes_report_is_listed_once():
         "from the cluster",
         "node b cannot record door",
     ]
+
+
+def test_a_shared_camera_is_missed_once_when_all_its_nodes_are_off():
+    absent = [AbsentNode(name, shared=("door",)) for name in "xy"]
+    site = summarise_site([NodeActivity(node="a")], absent, {})
+    assert site.headline == "1 of 3 nodes and 0 of 1 camera work"

@@ -40,13 +40,14 @@ function showCameras() {
 
     const part = (selector) => row.querySelector(selector);
     const isStreaming = camera.state === "streaming";
-    const modelsByApp = nodes.find(({ node }) => node === camera.node)?.cameras.find(({ name }) => name === camera.name)?.models;
+    const activity = nodes.find(({ node }) => node === camera.node);
+    const modelsByApp = activity?.cameras.find(({ name }) => name === camera.name)?.models;
     part(".name").textContent = camera.title || camera.name;
     part(".facts").textContent = [camera.place, camera.node, isStreaming && `${number.format(camera.fps)} fps`].filter(Boolean).join(" · ");
     showState(part(".state"), camera.state);
-    Object.assign(part(".reason"), { textContent: camera.problem, hidden: !camera.problem || camera.state === "offline" });
+    Object.assign(part(".reason"), { textContent: camera.problem, hidden: !camera.problem || !activity });
     part(".models").replaceChildren(...Object.entries(modelsByApp ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
-    part(".diagnosis").hidden = ["streaming", "standby", "offline"].includes(camera.state);
+    part(".diagnosis").hidden = !activity || isStreaming || camera.state === "standby";
   }
   document.querySelector("#cameras > p").hidden = keys.length > 0;
 }

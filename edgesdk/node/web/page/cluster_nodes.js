@@ -22,7 +22,7 @@ import { element } from "/common.js";
 const MAX_CHARTED_NODES = 4;
 
 /** @type {Record<string, string>} */
-const TONES = { online: "good", problem: "bad", offline: "bad" };
+const TONES = { online: "good", problem: "bad", offline: "bad", "not answering": "warn" };
 const FACT_COLUMNS = 6;
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const time = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "short" });
@@ -30,7 +30,7 @@ const body = /** @type {HTMLElement} */ (document.querySelector("#nodes tbody"))
 
 /** @param {SiteNode} node */
 function factCells(node) {
-  if (node.state === "offline" || node.state === "stopped") {
+  if (node.state !== "online" && node.state !== "problem") {
     const text = node.last_seen === null ? "" : `last seen ${time.format(1000 * node.last_seen)}`;
     return [Object.assign(element("td", "last-seen", text), { colSpan: FACT_COLUMNS })];
   }

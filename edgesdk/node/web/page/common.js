@@ -2,7 +2,7 @@
 
 const TIMEOUT_MS = 10000;
 const PAGES = [["/", "Live"], ["/counts", "Counts"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
-const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad", offline: "bad" };
+const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad", offline: "bad", "not answering": "warn" };
 
 export function element(tag, className, text) {
   const made = document.createElement(tag);

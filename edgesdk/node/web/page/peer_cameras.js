@@ -11,7 +11,7 @@
 
 /** @typedef {CameraEntry & {key: string, name: string, node: string}} PeerCamera */
 
-/** @typedef {{node: string, last_seen: number | null, cameras: {name: string, title: string}[], is_lost: boolean}} AbsentNode */
+/** @typedef {{node: string, last_seen: number | null, cameras: {name: string, title: string}[], is_lost: boolean, is_connected: boolean}} AbsentNode */
 
 const TIMEOUT_MS = 10000;
 const timeFormat = new Intl.DateTimeFormat("en", { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
@@ -53,12 +53,12 @@ function lastSeenText(absent) {
 
 /** Returns the notices about lost nodes, and about cameras that have no tile. */
 export function peerProblems() {
-  const lost = absentNodes.filter((absent) => absent.is_lost);
+  const lost = absentNodes.filter((absent) => absent.is_lost && !absent.is_connected);
   const names = lost.map((absent) => absent.node).join(", ");
   const problems = [];
   if (lost.length === 1) problems.push(`Node ${names} is offline. Check its power and network. ${lastSeenText(lost[0])}`);
   if (lost.length > 1) problems.push(`${lost.length} nodes are offline: ${names}. Check their power and network.`);
-  if (omittedCount) problems.push(`This page is full, and omits ${omittedCount} of the cameras. Open the web UI of their nodes to see them.`);
+  if (omittedCount) problems.push(`${omittedCount} more cameras are not shown. Open the web UI of their nodes to see them.`);
   return problems;
 }
 
@@ -70,11 +70,12 @@ function offlineCameras(ownCameras) {
   /** @type {PeerCamera[]} */
   const entries = [];
   for (const absent of absentNodes) {
+    const status = absent.is_connected ? { state: "not answering" } : { state: "offline", reason: lastSeenText(absent) };
     for (const label of absent.cameras) {
       const namesakes = [ownCameras[label.name], ...peerCameras.filter((entry) => entry.name === label.name)];
       if (namesakes.some((entry) => entry?.camera?.nodes.includes(absent.node))) continue;
 
-      const camera = { ...label, state: "offline", reason: lastSeenText(absent), nodes: [] };
+      const camera = { ...label, ...status, nodes: [] };
       entries.push({ key: `${label.name}@${absent.node}`, name: label.name, node: absent.node, camera, applications: {} });
     }
   }
