@@ -8,8 +8,7 @@ from rich.console import RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from edgesdk.cluster.summary import SiteSummary
-from edgesdk.support.snapshot import last_seen_text
+from edgesdk.cluster.summary import SiteSummary, last_seen_text
 
 MAX_DETAILED_NODES = 6  # the table of connections grows with the square of the nodes
 

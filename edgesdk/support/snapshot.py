@@ -8,7 +8,6 @@ and ``unheard`` (Home Assistant receives nothing).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import Any, Literal
 
 import msgspec
@@ -132,23 +131,6 @@ class AbsentNode(msgspec.Struct, frozen=True):
     is_lost: bool = True
     shared: tuple[str, ...] = ()
     is_connected: bool = False
-
-    def __str__(self) -> str:
-        tasks = []
-        if self.cameras:
-            tasks.append(f"run {', '.join(map(str, self.cameras))}")
-        if self.shared:
-            tasks.append(f"take over {', '.join(self.shared)}")
-        effect = f", so it cannot {', or '.join(tasks)}" if tasks else ""
-        return (
-            f"node {self.node} is off or cannot be reached{effect}"
-            f"{last_seen_text(self.last_seen)}; start it, or remove it from the cluster"
-        )
-
-
-def last_seen_text(unix_s: int | None) -> str:
-    """Returns the local time as the end of a sentence; nothing for None."""
-    return "" if unix_s is None else f"; last seen {datetime.fromtimestamp(unix_s):%Y-%m-%d %H:%M}"
 
 
 class OwnerPeriod(msgspec.Struct, frozen=True, array_like=True):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
-from edgesdk.cluster.summary import SiteCamera, SiteNode, SiteSummary
+from edgesdk.cluster.summary import SiteCamera, SiteNode, SiteSummary, describe_losses
 from edgesdk.node.diagnostics.activity import NodeActivity
 from edgesdk.support.snapshot import AbsentNode, CameraLabel
 
@@ -14,12 +15,10 @@ def summarise_site(
 ) -> SiteSummary:
     """*reasons* says why each of the *absent* nodes has not answered."""
     cameras = _camera_rows(nodes)
-    problems = []
+    problems = describe_losses([one for one in absent if one.is_lost and not one.is_connected])
     for one in absent:
         if one.is_connected:
             problems.append(f"{one.node} did not answer: {reasons[one.node]}")
-        elif one.is_lost:
-            problems.append(str(one))
     for camera in cameras:
         if camera.problem:
             problems.append(
@@ -39,9 +38,16 @@ def summarise_site(
                 SiteCamera(label.name, one.node, state, label.title, label.place, problem)
             )
 
-    rows.sort(key=lambda row: (row.state in ("online", "stopped"), row.node))
-    cameras.sort(key=lambda camera: (not camera.problem, camera.place, camera.name, camera.node))
+    rows.sort(key=lambda row: (row.state in ("online", "stopped"), *_in_order(row.node)))
+    cameras.sort(
+        key=lambda camera: (not camera.problem, *_in_order(camera.place, camera.name, camera.node))
+    )
     return SiteSummary(_headline(rows, cameras), problems, rows, cameras)
+
+
+def _in_order(*names: str) -> list[str]:
+    """Returns keys by which board-2 sorts before board-10."""
+    return [re.sub(r"\d+", lambda digits: digits[0].zfill(9), name) for name in names]
 
 
 def _absent_state(absent: AbsentNode) -> str:

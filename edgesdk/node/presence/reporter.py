@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from edgesdk.cluster.summary import describe_losses
 from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.integrations.notifications.message import Notification, local_time
 from edgesdk.integrations.notifications.relay import nodes_of_rule
@@ -38,8 +39,6 @@ _PEERS_AT_ONCE = NodeRequest[None, list[tuple[str, str, int]]](
 _WITNESS_LAG_S = 30.0  # a peer may notice the same loss this much later
 _RETRY_S = 60.0
 _MAX_RETRY_S = 900.0
-_MAX_DESCRIBED = 3
-_REMEDY = "check their power and network"
 
 
 class _LastAddress(NamedTuple):
@@ -179,7 +178,8 @@ class LossReporter:
     def _notification(self, rule: str, nodes: Sequence[str], *, is_loss: bool) -> Notification:
         now = local_time(time.time())
         if is_loss:
-            message = f"Problem at {now:%H:%M}: {self._describe(nodes)}"
+            losses = describe_losses(self._node.host.absent_nodes(nodes))
+            message = f"Problem at {now:%H:%M}: " + "\n".join(losses)
         else:
             message = f"Working again at {now:%H:%M}: {', '.join(nodes)}"
         return Notification(
@@ -190,14 +190,3 @@ class LossReporter:
             title=f"Node {nodes[0]}" if len(nodes) == 1 else f"{len(nodes)} nodes",
             message=message,
         )
-
-    def _describe(self, nodes: Sequence[str]) -> str:
-        absent = self._node.host.absent_nodes(nodes)
-        if len(absent) <= _MAX_DESCRIBED:
-            return ". ".join(map(str, absent))
-
-        items = []
-        for one in absent:
-            cameras = ", ".join([*map(str, one.cameras), *one.shared])
-            items.append(f"{one.node} ({cameras})" if cameras else one.node)
-        return f"{len(items)} nodes are off or cannot be reached: {', '.join(items)}; {_REMEDY}"

@@ -74,7 +74,7 @@ class SitePresence(NodeService):
         self._loop = BackgroundLoop(
             "site presence",
             self._step,
-            lambda: _STEP_S if self._profile.rules else _IDLE_STEP_S,
+            self._interval_s,
             gather_s=_GATHER_S,
         )
         member.message_handlers[PROFILE_KIND] = self._receive
@@ -175,6 +175,10 @@ class SitePresence(NodeService):
             if entry.subject.startswith(LOSS_PREFIX):
                 self._notified.merge(entry)
         self._loop.wake()
+
+    def _interval_s(self) -> float:
+        may_report = self._profile.rules and self._member.peer_requests.offline()
+        return _STEP_S if may_report else _IDLE_STEP_S
 
     def _step(self) -> None:
         notifier = self._notifier()

@@ -8,6 +8,7 @@ import { diagnosisPanel } from "/diagnosis.js";
 import { modelLines } from "/model_shares.js";
 
 const POLL_MS = 5000;
+const MAX_OFFER_ROWS = 30; // all pairs of six nodes
 const MANY_NODES = 16; // their table is about as tall as four charts
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const charts = [...document.querySelectorAll("[data-series]")].map((card) => new Chart(card.lastElementChild, card.dataset.series));
@@ -110,7 +111,7 @@ function showOffers() {
       if (peer.sent || reasons.some(Boolean)) rows.push([node, peer.node, ...figures, ...reasons]);
     }
   }
-  showTable("offers", rows);
+  showTable("offers", selected || rows.length <= MAX_OFFER_ROWS ? rows : []);
 }
 
 function showStatus(text, tone) {

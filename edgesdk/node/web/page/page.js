@@ -80,9 +80,13 @@ function showApplication(name, counted) {
   return section;
 }
 
+function isAbsent(camera) {
+  return ["offline", "not answering"].includes(camera.state);
+}
+
 function detailsText(name, { camera, applications, node }) {
   const lines = [`${camera.title || name}${node ? ` on ${node}` : ""}`];
-  if (camera.state === "offline") return lines[0];
+  if (isAbsent(camera)) return lines[0];
 
   const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
   const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
@@ -103,7 +107,7 @@ function showCamera(name, now) {
   card.querySelector(".diagnosis").hidden = ["streaming", "standby", "offline"].includes(camera.state) || !camera.reason;
   card.querySelector(".owner").textContent = now.node ? `on ${now.node}` : "";
   showState(card.querySelector(".state"), camera.state);
-  card.querySelector(".picture").disabled = camera.state === "offline";
+  card.querySelector(".picture").disabled = isAbsent(camera);
   card.querySelector(".facts").textContent = detailsText(name, now);
   const reason = card.querySelector(".reason");
   reason.classList.toggle("quiet", camera.state === "standby" || (camera.state === "streaming" && Boolean(now.is_private)));
@@ -123,7 +127,7 @@ function showCameras() {
   const images = new Map();
   for (const [name, card] of cards) {
     if (!(name in newest.cameras)) cards.delete(name);
-    else if (newest.cameras[name].camera.state !== "offline") images.set(name, card.querySelector("img"));
+    else if (!isAbsent(newest.cameras[name].camera)) images.set(name, card.querySelector("img"));
   }
   showAllCameras(images);
 
