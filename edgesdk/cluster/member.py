@@ -8,7 +8,6 @@ response or a timer. These threads block each other only on that lock.
 from __future__ import annotations
 
 import logging
-import os
 import random
 import threading
 import time
@@ -36,7 +35,6 @@ from edgesdk.balance import (
 from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
 from edgesdk.balance.messages import LIVE_TRAFFIC_KIND
 from edgesdk.cluster.addresses import (
-    format_address,
     pack_address,
     parse_address,
     site_number,
@@ -49,6 +47,7 @@ from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate
 from edgesdk.cluster.live_traffic import LiveTraffic
+from edgesdk.cluster.member_status import link_statuses, member_status
 from edgesdk.cluster.models.loaded import LOADED, LoadedModels
 from edgesdk.cluster.models.optional import WANTED, OptionalModelExchange
 from edgesdk.cluster.models.placer import ModelPlacer
@@ -62,13 +61,8 @@ from edgesdk.cluster.offload.server import OffloadServer
 from edgesdk.cluster.peer_requests import PeerRequests
 from edgesdk.cluster.peer_search import PeerSearch
 from edgesdk.cluster.status import (
-    GroupCounts,
     LinkStatus,
-    LoadStatus,
     MemberStatus,
-    goodput,
-    machine_status,
-    stream_statuses,
 )
 from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
@@ -76,7 +70,6 @@ from edgesdk.cluster.transport.limits import PeerBanList
 from edgesdk.cluster.transport.requests import LIVE_TRAFFIC_VERB, BulkClient
 from edgesdk.cluster.transport.tls import SELF_REVOKED
 from edgesdk.errors import MessageError, UsageError
-from edgesdk.inference.host import helpers
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.support.snapshot import ClientView, MembershipView, PeerView
 
@@ -102,8 +95,6 @@ _TICK_NS = 20_000_000
 # Above this utilisation, offloading is likely soon. Connections are opened in advance because a
 # handshake takes longer than a reservation waits for its data.
 _BUSY_UTILISATION = 0.5
-# The transport's counters of messages that it refused.
-_REFUSAL_COUNTERS = ("malformed", "limited")
 
 
 class Member:
@@ -446,64 +437,7 @@ class Member:
 
     def status(self) -> MemberStatus:
         """Returns the status of this node and its peers. Thread-safe after :meth:`join`."""
-        node = self.node
-        assert node is not None
-        counters = self.transport.counters()
-        transport_refusals = sum(counters.get(name, 0) for name in _REFUSAL_COUNTERS)
-        streams = stream_statuses(node.snapshot())
-        now = time.monotonic_ns()
-        emulated = node.config.emulated
-        workers = [] if node.supervisor is None else list(map(node.supervisor.status, node.feeds))
-        own_counts = self.offload_client.counts
-        served_counts = self.offload_server.counts
-        return MemberStatus(
-            node=self.credentials.node_id,
-            number=self.credentials.number,
-            pid=os.getpid(),
-            site=self.config.site,
-            version=__version__,
-            cluster=self.credentials.fingerprint,
-            address=format_address(self.transport.address),
-            seconds=(now - self.started_ns) / 1e9,
-            certificate_expires=self.credentials.expires.isoformat(),
-            emulated=None if emulated is None else emulated.name,
-            load=LoadStatus(
-                utilisation=round(self.scheduler.utilisation(), 4),
-                backlog_ms=round(self.scheduler.backlog_ns(now) / 1e6, 1),
-            ),
-            machine=machine_status(
-                [os.getpid(), *helpers, *(worker.pid for worker in workers if worker.pid)]
-            ),
-            residents=self.scheduler.names(self.scheduler.residents()),
-            operators=self.scheduler.names(self.scheduler.installed()),
-            programs=node.config.node.programs,
-            health=node.health(),
-            warnings=[
-                *(f"not ready: {reason}" for reason in self.not_ready()),
-                *self.certificates.view().warnings,
-                *node.host.sharing_warnings(),
-                *node.fallback_warnings(),
-            ],
-            loading=self.model_placer.loading(),
-            groups=GroupCounts(
-                kept=own_counts.local,
-                offloaded=own_counts.offloaded,
-                dropped=own_counts.dropped,
-                open=self.offload_client.open(),
-                retried=own_counts.retried,
-                duplicates=node.inference.duplicates,
-                **served_counts,
-                pending=_pending_groups(served_counts),
-            ),
-            streams=streams,
-            goodput=goodput(streams),
-            links=self.links(),
-            view=sorted(self.peer_records()[1]),
-            link_mbps=round(self._link_rate.bps / 1e6, 1),
-            control_bytes=counters["bytes_sent"] + counters["bytes_received"],
-            refused_messages=self.refused_messages + transport_refusals,
-            clients=list(self.clients()),
-        )
+        return member_status(self, self._link_rate.bps)
 
     def view(self) -> MembershipView:
         """Returns the state of this node's certificate and of its offloading."""
@@ -518,39 +452,9 @@ class Member:
 
     def links(self) -> list[LinkStatus]:
         """Returns the state of the link to each peer. Thread-safe after :meth:`join`."""
-        records, watched_peers = self.peer_records()
         with self._lock:
             refusals = self.balancer.refusals()
-        counts = self.offload_client.counts
-        now_ns = time.monotonic_ns()
-        links = []
-        for peer in self.peers():
-            record = records.get(peer.number)
-            wire_ns = counts.wire_ns.get(peer.number)
-            round_trip_ns = 0 if record is None else record.srtt_ns
-            failures = dict(counts.failures.get(peer.number, {}))
-            link = LinkStatus(
-                node=peer.node_id,
-                number=peer.number,
-                address=format_address(peer.address),
-                site=peer.site,
-                version=peer.version,
-                certificate_expires=peer.expires.isoformat(),
-                watched=peer.number in watched_peers,
-                suspect=record is not None and record.avoid_until_ns > now_ns,
-                round_trip_ms=round(round_trip_ns / 1e6, 2) if round_trip_ns else None,
-                wire_ms=None if wire_ns is None else round(wire_ns / 1e6, 2),
-                sent=counts.sent.get(peer.number, 0),
-                failed=sum(failures.values()),
-                misbehaved=self.bans.count(peer.number),
-                left_out=self.bans.is_banned(peer.number),
-                refusals=refusals.get(peer.number, {}),
-                failures=failures,
-                passed_over="" if record is None else record.passed_over,
-                jpeg_quality=counts.jpeg_quality.get(peer.number),
-            )
-            links.append(link)
-        return links
+        return link_statuses(self, refusals)
 
     def close(self) -> None:
         """Leaves the cluster and notifies the peers, so that they reroute immediately.
@@ -822,11 +726,6 @@ class Member:
         address = unpack_address(action.address)
         if action.number not in self._peers and address is not None:
             self.transport.reach(*address)
-
-
-def _pending_groups(counts: Mapping[str, int]) -> int:
-    """Returns how many of the peers' groups have not ended, given the offload server's *counts*."""
-    return max(0, counts["received"] - counts["returned"] - counts["refused"])
 
 
 def _answer(call: Callable[[Any], Any], caller: Caller, body: Any) -> Any:
