@@ -156,8 +156,13 @@ class WatchEditor(NodeService):
             raise UsageError(f"it has no camera {peer_request.camera!r}")
         if camera.nodes:
             raise UsageError("the camera is shared; use the web UI of one of its nodes")
-        if config.cluster is None or config.cluster.edits_from != caller:
-            raise UsageError(f"it accepts no edits from {caller}; {_how_to_allow(caller)}")
+
+        allowed = config.cluster.edits_from if config.cluster else None
+        if allowed != caller:
+            remedy = _how_to_allow(caller)
+            if allowed:  # changing the setting would take the right away from that node
+                remedy = f"use the web UI of {allowed}. To replace that node, {remedy}"
+            raise UsageError(f"it accepts no edits from {caller}; {remedy}")
         return self._read_or_save(peer_request, caller)
 
     def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:

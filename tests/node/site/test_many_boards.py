@@ -74,7 +74,7 @@ def test_a_board_accepts_edits_only_from_the_node_that_it_names(nodes, caplog):
         assert save(score=0.6).is_success
     assert "the local user on node a edited camera door: score" in caplog.text
     assert save(model="other").status_code == 400
-    with pytest.raises(EdgeError, match="accepts no edits from c"):
+    with pytest.raises(EdgeError, match="accepts no edits from c; use the web UI of a"):
         nodes.ask("c", "b", "camera.own_watch", {"camera": "door"})
 
     allow(None)
