@@ -93,8 +93,9 @@ def deploy(
         reset_params: Return the parameters that are not given to their defaults.
         watch: The longest time in seconds to watch the first frames on each node.
         allow_empty: Deploy even if no camera matches yet.
-        on_node: Called with each node's outcome as soon as it is known. Calls of it and of
-            *progress* may come from other threads, but never overlap.
+        on_node: Called with each node's outcome as soon as it is known, and again if a failure in
+            its wave withdraws it. Calls of it and of *progress* may come from other threads, but
+            never overlap.
         on_packed: Called with the result of :func:`preview` before anything is uploaded.
         progress: Called while a model is downloaded or uploaded, with a description, the bytes so
             far, and the bytes in all or None.
@@ -356,6 +357,8 @@ class _Rollout:
             while pending_nodes and not self._nodes_in("failed"):
                 wave = next_wave(pending_nodes, groups) if is_tried else pending_nodes[:1]
                 self._run_wave(wave, release, watch, uploads)
+                if self._nodes_in("failed"):
+                    self._withdraw_unverified(wave)
                 pending_nodes = [node for node in pending_nodes if node not in self._outcomes]
 
                 # A standby runs no camera and proves nothing, so the next node goes alone too.
@@ -483,6 +486,17 @@ class _Rollout:
         if release.models and not self.survey.inventories[node].pins_models:
             details.append(_IGNORES_PINS + ", ".join(pin.name for pin in release.models))
         self._record_outcome(replace(outcome, detail="; ".join(filter(None, details))))
+
+    def _withdraw_unverified(self, wave: Sequence[str]) -> None:
+        """Takes a version back from the nodes of a failed *wave* that could not show its fault."""
+        for node in self._nodes_in("updated"):
+            outcome = self._outcomes[node]
+            version = self.survey.version(node, self._name)
+            if node in wave and version and not outcome.verified:
+                detail = "not verified in a wave that has failed; it returns to this version"
+                self._record_outcome(
+                    NodeOutcome(node=node, state="not attempted", version=version, detail=detail)
+                )
 
     def _record_errors(self, errors: Mapping[str, EdgeError]) -> None:
         for node, error in errors.items():

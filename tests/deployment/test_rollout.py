@@ -164,6 +164,22 @@ def test_only_the_nodes_of_a_wave_that_pass_keep_the_version(site, monkeypatch, 
         assert (states(report), pinned) == (["updated", "failed", "updated"], [("a", "c")])
 
 
+def test_an_unverified_node_of_a_failed_wave_returns_to_its_version(site, monkeypatch) -> None:
+    for name in TABLES:
+        site.start(name)
+    working_version = site.deploy("1").version
+    request = ClusterNodes.request
+
+    def with_still_camera_on_c(cluster, node, verb, *arguments):
+        answer = request(cluster, node, verb, *arguments)
+        is_trial_on_c = answer is not None and (node, verb) == ("c", "deploy.try")
+        return answer | {"verified": False} if is_trial_on_c else answer
+
+    monkeypatch.setattr(ClusterNodes, "request", with_still_camera_on_c)
+    assert states(site.deploy("1 / (width - 96)")) == ["updated", "failed", "not attempted"]
+    wait_for(lambda: ClusterSurvey(site.connect()).version("c", "people") == working_version)
+
+
 def test_cameras_are_selected_across_nodes_that_have_opted_in(site: Site) -> None:
     site.start("a")
     site.start("b", programs=False)
