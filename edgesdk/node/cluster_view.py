@@ -135,9 +135,14 @@ class ClusterOverview(NodeService):
     def _own_activity(self) -> NodeActivity:
         node = self._node
         snapshot = node.snapshot()
-        problems = camera_problems(snapshot, node.spec.pairs, (), self._failures.failures())
+        spec = node.spec
+        recorded = [
+            name for name, camera in spec.cameras.items() if camera.keep and spec.config.history
+        ]
+        problems = camera_problems(snapshot, spec.pairs, recorded, self._failures.failures())
         for name, camera in snapshot.cameras.items():
-            problems[name] = problems.get(name) or camera.reason or ""  # such as a failed recording
+            if name in problems and camera.state == "streaming":
+                problems[name] = problems[name] or camera.reason or ""  # such as a failed recording
         with self._log_lock:
             activity = self._log.report(snapshot, problems)
 

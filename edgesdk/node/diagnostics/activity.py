@@ -23,7 +23,8 @@ Counters = dict[tuple[str, Hashable], float]
 class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     """A camera's state. *reason* explains why it is not streaming. *models* has the use of
     each application's lists of models. *problem* is what a notification would report, and
-    *is_shared* is None if the node's release does not say."""
+    *is_shared* is None if the node's release does not say. One that *is_unused* is neither
+    analysed nor recorded."""
 
     name: str
     title: str = ""
@@ -34,6 +35,7 @@ class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     place: str = ""
     problem: str = ""
     is_shared: bool | None = None
+    is_unused: bool = False
 
 
 class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,7 +153,7 @@ class ActivityLog:
         self._sent.append(sent_rates)
 
     def report(self, snapshot: NodeSnapshot, problems: Mapping[str, str] = {}) -> NodeActivity:
-        """Returns the series, with the cameras of *snapshot* and their *problems*."""
+        """Returns the series, with the cameras of *snapshot* and the *problems* of those in use."""
         peers = sorted({peer for sent in self._sent for peer, rate in sent.items() if rate})
         return NodeActivity(
             node=snapshot.name,
@@ -174,6 +176,7 @@ class ActivityLog:
                     place=c.place,
                     problem="" if c.state == "standby" else problems.get(name, ""),
                     is_shared=bool(c.nodes),
+                    is_unused=name not in problems,
                 )
                 for name, c in snapshot.cameras.items()
             ],

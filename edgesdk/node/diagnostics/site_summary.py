@@ -42,7 +42,8 @@ def summarise_site(
     cameras.sort(
         key=lambda camera: (not camera.problem, *_in_order(camera.place, camera.name, camera.node))
     )
-    return SiteSummary(_headline(rows, cameras), problems, rows, cameras)
+    used = [camera for camera in cameras if camera.state != "unused"]
+    return SiteSummary(_headline(rows, used), problems, rows, cameras)
 
 
 def _in_order(*names: str) -> list[str]:
@@ -75,13 +76,14 @@ def _camera_rows(nodes: Sequence[NodeActivity]) -> list[SiteCamera]:
     rows: dict[tuple[str, str], SiteCamera] = {}
     for activity in nodes:
         for camera in activity.cameras:
+            state = "unused" if camera.is_unused else camera.state
             problem = camera.problem
-            if camera.state not in ("streaming", "standby"):
+            if state not in ("streaming", "standby", "unused"):
                 problem = problem or camera.reason
             row = SiteCamera(
                 camera.name,
                 activity.node,
-                camera.state,
+                state,
                 camera.title,
                 camera.place,
                 problem,
@@ -94,7 +96,7 @@ def _camera_rows(nodes: Sequence[NodeActivity]) -> list[SiteCamera]:
 
 
 def _precedence(camera: SiteCamera) -> tuple[bool, bool]:
-    return camera.state == "streaming", camera.state != "standby"
+    return camera.state == "streaming", camera.state not in ("standby", "unused")
 
 
 def _node_row(activity: NodeActivity, cameras: Sequence[SiteCamera]) -> SiteNode:

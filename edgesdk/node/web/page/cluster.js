@@ -50,7 +50,7 @@ function showCameras() {
     part(".models").replaceChildren(...Object.entries(modelsByApp ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
     part(".diagnosis").hidden = !activity || isStreaming || camera.state === "standby";
   }
-  document.querySelector("#cameras > p").hidden = keys.length > 0;
+  document.getElementById("cameras").hidden = keys.length === 0;
 }
 
 function showProblems(lines) {
@@ -111,7 +111,10 @@ function showOffers() {
       if (peer.sent || reasons.some(Boolean)) rows.push([node, peer.node, ...figures, ...reasons]);
     }
   }
-  showTable("offers", selected || rows.length <= MAX_OFFER_ROWS ? rows : []);
+  showTable("offers", rows);
+  const isTooLong = !selected && rows.length > MAX_OFFER_ROWS;
+  document.querySelector("#offers table").hidden = isTooLong;
+  document.querySelector("#offers > p").hidden = !isTooLong;
 }
 
 function showStatus(text, tone) {

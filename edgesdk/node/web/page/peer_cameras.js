@@ -58,7 +58,7 @@ export function peerProblems() {
   const problems = [];
   if (lost.length === 1) problems.push(`Node ${names} is offline. Check its power and network. ${lastSeenText(lost[0])}`);
   if (lost.length > 1) problems.push(`${lost.length} nodes are offline: ${names}. Check their power and network.`);
-  if (omittedCount) problems.push(`${omittedCount} more cameras are not shown. Open the web UI of their nodes to see them.`);
+  if (omittedCount) problems.push(`The page omits ${omittedCount} of the cameras. Open the web UI of their nodes to see them.`);
   return problems;
 }
 
