@@ -382,7 +382,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         edits_from: The node whose web UI may edit the lines, zones, ignored areas, classes and
             score of this node's own cameras. ``edgesdk join`` writes its inviter. Default: none.
         optional: This node may come and go, as a laptop does. Its absence then raises no alarm,
-            unless it has cameras.
+            unless it has cameras, or a shared one lists it.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]

@@ -14,6 +14,7 @@ from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
+from edgesdk.node.presence.register import NodeRegister
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.management import assignment
@@ -181,3 +182,8 @@ def test_pool_state(tmp_path: Path, in_process, command: str, file: str, text: s
     code, _, err = in_process(command)
     assert (code, REFUSAL in err) == (2, True)
     assert contents(pool) == {pool / file: text.encode()}
+
+
+def test_node_register(tmp_path: Path) -> None:
+    (tmp_path / "presence-ab.json").write_text('{"schema": 2}')
+    refused(tmp_path, lambda: NodeRegister(tmp_path, "ab"))

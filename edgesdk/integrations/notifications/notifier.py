@@ -350,7 +350,8 @@ class Notifier:
             )
 
         for camera, view in node.host.shared_cameras().items():
-            if not view.is_reporter:
+            # A node that has just taken the camera over may still show it as a standby.
+            if not view.is_reporter or problems.get(camera) == "standby":
                 problems.pop(camera, None)
         pool = node.host.served_pool()
         if pool is not None:

@@ -51,9 +51,11 @@ def due_losses(site: SiteState, rule: LossRule, reported: Collection[str]) -> li
 
     group_end_s = min(since_s.values()) + _TOGETHER_S
     may_grow = site.now_s < group_end_s or any(s <= group_end_s for s in site.overdue.values())
-    group = sorted(node for node in since_s if since_s[node] <= group_end_s)
-    due_s = max(since_s[node] for node in group) + rule.after_s + _RECONNECT_S
-    return [] if may_grow or site.now_s < due_s else group
+    group = {node for node in since_s if since_s[node] <= group_end_s}
+    lasting = {
+        node for node in since_s if site.now_s >= since_s[node] + rule.after_s + _RECONNECT_S
+    }
+    return sorted(lasting) if group <= lasting and not may_grow else []
 
 
 def due_returns(site: SiteState, rule: LossRule, reported: Collection[str]) -> list[str]:
@@ -74,8 +76,14 @@ def due_returns(site: SiteState, rule: LossRule, reported: Collection[str]) -> l
 
 def has_deputy(site: SiteState, rule: LossRule, subject: str) -> bool:
     """Returns whether another node could try to report *subject* if this one fails."""
-    candidates = _candidates(site, rule, subject)
-    return any(node != site.own and not other.has_failed for node, other in candidates)
+    return any(node != site.own for node, _ in _candidates(site, rule, subject))
+
+
+def turn_after_failure(site: SiteState, rule: LossRule, subject: str) -> int:
+    """Returns the turn of a *rule* that could not report *subject*."""
+    if len(site.present) <= len(site.lost):  # this part may be cut off, so its others fail too
+        return rule.turn
+    return 1 + max(other.turn for _, other in _candidates(site, rule, subject))
 
 
 def have_returned(site: SiteState, nodes: Collection[str]) -> bool:
@@ -88,16 +96,17 @@ def reports_past_loss(site: SiteState, rule: LossRule, nodes: Sequence[str]) -> 
 
     Every node that kept running has such a message about the other side.
     """
-    return _is_reporter(site, rule, nodes[0], set(nodes).intersection(site.restarted))
+    restarted = set(nodes).intersection(site.restarted)
+    witnesses = [node for node, _ in _candidates(site, rule, nodes[0]) if node not in restarted]
+    return witnesses[:1] == [site.own]
 
 
 def _is_reporter(site: SiteState, rule: LossRule, subject: str, reported: Collection[str]) -> bool:
     """Returns whether *rule* is the one of all with its destination that reports on *subject*."""
 
-    def rank(candidate: tuple[str, LossRule]) -> tuple[bool, bool, float, bool]:
+    def rank(candidate: tuple[str, LossRule]) -> tuple[bool, int, float, bool]:
         node, node_rule = candidate
-        gives_way = node_rule.has_failed and subject in site.lost
-        return node in reported, gives_way, node_rule.after_s, node_rule.nodes is not None
+        return node in reported, node_rule.turn, node_rule.after_s, node_rule.nodes is not None
 
     return min(_candidates(site, rule, subject), key=rank, default=None) == (site.own, rule)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -21,14 +22,14 @@ _LISTS = ("cameras", "rules", "notified", "stopped", "shared")
 class LossRule(msgspec.Struct, frozen=True, array_like=True):
     """Describes a rule with ``problems = true`` that applies now.
 
-    *destination* is a hash of its URL. *nodes* are those that it covers; None for all. A node
-    whose delivery *has_failed* lets the others try first.
+    *destination* is a hash of its URL. *nodes* are those that it covers; None for all. The
+    rule with the lowest *turn* tries first, and takes the last one if its delivery fails.
     """
 
     destination: str
     after_s: float
     nodes: tuple[str, ...] | None = None
-    has_failed: bool = False
+    turn: Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)] = 0
 
     def covers(self, node: str) -> bool:
         return self.nodes is None or node in self.nodes

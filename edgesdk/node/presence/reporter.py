@@ -6,6 +6,7 @@ import hashlib
 import math
 import time
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.cluster.summary import describe_losses
@@ -20,6 +21,7 @@ from edgesdk.node.presence.policy import (
     has_deputy,
     have_returned,
     reports_past_loss,
+    turn_after_failure,
 )
 from edgesdk.node.presence.profile import LossRule
 from edgesdk.runtime.accounting.problem_log import LOSS_PREFIX, ProblemLog
@@ -47,15 +49,12 @@ class _LastAddress(NamedTuple):
 
 
 class _Undelivered(NamedTuple):
-    """Holds a message about *nodes*, and how many its destination had got when it failed.
+    """Holds the lost *nodes* that could not be reported since *time*, and the number of reports
+    that their destination had got until then."""
 
-    A node *gives_way* to others if it was connected to most of the site, and so was not cut off.
-    """
-
-    notification: Notification
-    nodes: list[str]
+    nodes: set[str]
+    time: datetime
     report_count: int
-    gives_way: bool
 
 
 class LossReporter:
@@ -80,6 +79,7 @@ class LossReporter:
         self._cooldowns = Cooldowns()
         self._retry_s: dict[tuple[str, str], float] = {}  # by rule and lost node
         self._undelivered: dict[str, _Undelivered] = {}  # by rule
+        self._turns: dict[str, int] = {}  # by rule
 
     def rules(self) -> dict[str, LossRule]:
         """Returns the rules that this node can apply now, by name."""
@@ -92,8 +92,7 @@ class LossReporter:
                 destination = hashlib.sha256(salted_url.encode()).hexdigest()[:12]
                 nodes = None if rule.cameras is None else tuple(nodes_of_rule(self._node, name))
                 after_s = problem_delay_ns(rule) / SECOND
-                has_failed = name in self._undelivered and self._undelivered[name].gives_way
-                rules[name] = LossRule(destination, after_s, nodes, has_failed)
+                rules[name] = LossRule(destination, after_s, nodes, self._turns.get(name, 0))
         return rules
 
     def report(self, site: SiteState) -> bool:
@@ -102,32 +101,60 @@ class LossReporter:
         has_reported = False
         for name, rule in self.rules().items():
             reported = self._notified.open_subjects(rule.destination, LOSS_PREFIX)
-            changed = due_returns(site, rule, reported)
-            if changed:
-                self._notifier.send(self._notification(name, changed, is_loss=False))
+            if not reported and not site.lost:
+                self._turns.pop(name, None)
+
+            lost = due_losses(
+                self._without_standbys_of_earlier_releases(site, rule), rule, reported
+            )
+            changed = self._report_return(name, due_returns(site, rule, reported))
             changed += self._report_past_loss(site, name, rule)
-            lost = due_losses(site, rule, reported)
             changed += self._report_loss(site, name, rule, lost)
             for node in changed:
                 self._notified.note_notification(rule.destination, LOSS_PREFIX + node)
                 has_reported = True
         return has_reported
 
+    def _without_standbys_of_earlier_releases(self, site: SiteState, rule: LossRule) -> SiteState:
+        """Up to release 0.8, a camera's owner reports its standbys itself, with a shared rule."""
+        if rule.nodes is None and self._node.config.effective_authority is None:
+            return site
+
+        host = self._node.host
+        lost = dict(site.lost)
+        without_profile = site.present.keys() - site.rules.keys()
+        for absent in host.absent_nodes(site.lost):
+            view = host.shared_cameras().get(absent.shared[0]) if absent.shared else None
+            if view is not None and view.owner in without_profile and not absent.cameras:
+                del lost[absent.node]
+        return site._replace(lost=lost)
+
     def _report_count(self, destination: str) -> int:
         return sum(one.notifications for one in self._notified.entries() if one.rule == destination)
 
+    def _report_return(self, name: str, nodes: list[str]) -> list[str]:
+        if nodes:
+            self._notifier.send(self._notification(name, nodes, ", ".join(nodes), is_loss=False))
+        return nodes
+
     def _report_past_loss(self, site: SiteState, name: str, rule: LossRule) -> list[str]:
         """Reports nodes that have taken the service with them, once they are back. Returns them."""
-        undelivered = self._undelivered.get(name)
-        if undelivered is None or not have_returned(site, undelivered.nodes):
+        undelivered = self._undelivered.pop(name, None)
+        if undelivered is None or undelivered.report_count != self._report_count(rule.destination):
+            return []
+        members = undelivered.nodes & {*site.lost, *site.present}
+        if not have_returned(site, members):
+            self._undelivered[name] = undelivered
             return []
 
-        del self._undelivered[name]
-        is_known = self._report_count(rule.destination) != undelivered.report_count
-        if is_known or not reports_past_loss(site, rule, undelivered.nodes):
+        # A board that was only cut off has kept its own cameras running.
+        nodes = sorted(members & {*site.restarted, *self._node.host.listed_nodes()})
+        if not nodes or not reports_past_loss(site, rule, nodes):
             return []
-        self._notifier.send(undelivered.notification)
-        return undelivered.nodes
+        since = f"{undelivered.time:%Y-%m-%d %H:%M}"
+        text = f"{site.own} could not reach {', '.join(nodes)} from {since} until now"
+        self._notifier.send(self._notification(name, nodes, text, is_loss=True))
+        return nodes
 
     def _report_loss(
         self, site: SiteState, name: str, loss_rule: LossRule, nodes: list[str]
@@ -141,22 +168,31 @@ class LossReporter:
         if not self._confirm(site, nodes):
             return []
 
-        # A queued message of a node that is cut off would arrive when all is well again.
-        is_alone = len(site.present) == 1
-        notification = self._notification(name, nodes, is_loss=True)
-        if len(nodes) == 1 and not is_alone and not has_deputy(site, loss_rule, nodes[0]):
+        # The queued message of a node that is cut off would arrive when all is well again.
+        may_be_cut_off = len(nodes) > 1 or len(site.present) == 1
+        text = "\n".join(describe_losses(self._node.host.absent_nodes(nodes)))
+        notification = self._notification(name, nodes, text, is_loss=True)
+        if not may_be_cut_off and not has_deputy(site, loss_rule, nodes[0]):
             self._notifier.send(notification)
         elif not self._notifier.send_or_discard(notification):
-            pause_s = min(_RETRY_S * len(nodes), _MAX_RETRY_S) if is_alone else _RETRY_S
-            self._retry_s |= {(name, node): loop_time() + pause_s for node in nodes}
-            report_count = self._report_count(loss_rule.destination)
-            gives_way = len(site.present) > len(site.lost)
-            self._undelivered[name] = _Undelivered(notification, nodes, report_count, gives_way)
+            self._note_failure(site, name, loss_rule, nodes)
             return []
 
         for node in nodes:
             self._cooldowns.admit(name, rule, node, loop_time_ns())
         return nodes
+
+    def _note_failure(self, site: SiteState, name: str, rule: LossRule, nodes: list[str]) -> None:
+        # Each attempt may coincide with the network's return, and all lone nodes make their own.
+        is_alone = len(site.present) == 1
+        pause_s = min(_RETRY_S * len(nodes), _MAX_RETRY_S) if is_alone else _RETRY_S
+        self._retry_s |= {(name, node): loop_time() + pause_s for node in nodes}
+        self._turns[name] = turn_after_failure(site, rule, nodes[0])
+
+        lost_for_s = loop_time() - min(site.lost[node] for node in nodes)
+        since = local_time(time.time() - lost_for_s)
+        first = _Undelivered(set(), since, self._report_count(rule.destination))
+        self._undelivered.setdefault(name, first).nodes.update(nodes)
 
     def _confirm(self, site: SiteState, nodes: list[str]) -> bool:
         """Returns whether none of *nodes* answers a request, or is connected to a peer."""
@@ -175,18 +211,15 @@ class LossReporter:
                 self._note_alive(node)
         return alive.isdisjoint(nodes)
 
-    def _notification(self, rule: str, nodes: Sequence[str], *, is_loss: bool) -> Notification:
+    def _notification(
+        self, rule: str, nodes: Sequence[str], text: str, *, is_loss: bool
+    ) -> Notification:
         now = local_time(time.time())
-        if is_loss:
-            losses = describe_losses(self._node.host.absent_nodes(nodes))
-            message = f"Problem at {now:%H:%M}: " + "\n".join(losses)
-        else:
-            message = f"Working again at {now:%H:%M}: {', '.join(nodes)}"
         return Notification(
             rule=rule,
             node=self._node.name,
             time=now,
             event="problem" if is_loss else "resolved",
             title=f"Node {nodes[0]}" if len(nodes) == 1 else f"{len(nodes)} nodes",
-            message=message,
+            message=f"{'Problem' if is_loss else 'Working again'} at {now:%H:%M}: {text}",
         )

@@ -256,25 +256,18 @@ class SitePresence(NodeService):
         offline = self._member.peer_requests.offline().keys() - self._joined_s.keys()
         for absent in self.absent_nodes(offline):
             name = absent.node
-            if not self._needs_alarm(absent):
-                continue
-            since_s[name] = self._left_s.get(name, self._arrival_s + _STARTING_S)
-            has_crashed = name in self._left_s and not self._known[name].has_stopped
-            if absent.shared and not absent.cameras and not has_crashed:
-                # Other nodes run its cameras while it restarts.
-                since_s[name] = (
-                    self._left_s.get(name, self._arrival_s) + STANDBY_RESTART_NS / SECOND
-                )
-        return since_s
-
-    def _needs_alarm(self, absent: AbsentNode) -> bool:
-        if not absent.shared or absent.cameras:
             # A node that was gone before the register began may have been retired long ago.
-            return absent.is_lost and absent.node in self._known
+            if not absent.is_lost or not (absent.shared or name in self._known):
+                continue
 
-        # Up to release 0.8, a node sends no profile, and reports the standbys of its cameras.
-        view = self._agent.node.host.shared_cameras().get(absent.shared[0])
-        return view is None or view.owner not in self._joined_s.keys() - self._profiles.keys()
+            known = self._known.get(name, KnownNode())
+            has_crashed = name in self._left_s and not (known.has_stopped or known.is_optional)
+            if absent.shared and not absent.cameras and not has_crashed:
+                restart_s = STANDBY_RESTART_NS / SECOND  # other nodes run its cameras meanwhile
+                since_s[name] = self._left_s.get(name, self._arrival_s) + restart_s
+            else:
+                since_s[name] = self._left_s.get(name, self._arrival_s + _STARTING_S)
+        return since_s
 
     def _note_alive(self, name: str) -> None:
         with self._lock:

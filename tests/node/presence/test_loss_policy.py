@@ -5,7 +5,7 @@ import secrets
 import pytest
 
 from edgesdk.errors import MessageError
-from edgesdk.node.presence.policy import SiteState, due_losses, due_returns
+from edgesdk.node.presence.policy import SiteState, due_losses, due_returns, turn_after_failure
 from edgesdk.node.presence.profile import LossRule, NodeProfile, pack_profile, unpack_profile
 from edgesdk.support.snapshot import CameraLabel
 
@@ -32,7 +32,7 @@ def test_the_first_node_reports_a_loss_once_it_has_lasted():
         [LossRule("mail", 10)],
         [LossRule("phone", 600)],
         [LossRule("phone", 1, ("y",))],
-        [LossRule("phone", 10, has_failed=True)],
+        [LossRule("phone", 10, turn=1)],
     ],
 )
 def test_a_later_node_reports_what_the_first_would_not(rules_of_first):
@@ -67,6 +67,17 @@ def test_returns_wait_briefly_for_each_other():
 def test_a_node_leaves_its_own_return_to_another():
     assert due_returns(state(10, "a"), PHONE, {"a"}) == []
     assert due_returns(state(10, "b"), PHONE, {"a"}) == ["a"]
+
+
+def test_nodes_that_cannot_deliver_take_turns_and_the_successful_one_reports_the_return():
+    rules = {name: [PHONE] for name in "abc"}
+    for name in "abca":
+        site = state(15, name, lost={"x": 0}, rules=rules)
+        assert due_losses(site, rules[name][0], ()) == ["x"]
+        rules[name] = [LossRule("phone", 10, turn=turn_after_failure(site, rules[name][0], "x"))]
+
+    site = state(100, "b", returned={"x": 90}, rules=rules)
+    assert due_returns(site, rules["b"][0], {"x"}) == ["x"]
 
 
 def test_a_huge_profile_is_shortened_and_a_damaged_one_refused():

@@ -62,6 +62,8 @@ def test_a_board_that_stays_off_after_a_restart_of_the_site_is_reported_and_show
 
 def test_a_removed_board_and_a_managed_machine_are_not_missed(nodes):
     start(nodes, a="", b=CAMERA, c="")
+    site = nodes.get("a", "/cluster/activity").json()["site"]
+    assert (site["headline"], site["cameras"][0]["state"]) == ("3 of 3 nodes work", "unused")
     nodes.running["c"].agent.assign(None)
     wait_for(lambda: presence(nodes, "a")._known["c"].is_optional, "the profile", skip_s=1)
     for name in "cb":
