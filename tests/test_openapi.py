@@ -242,9 +242,12 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
 
         request_marks(client, folder / "north-state")
 
+        south = nodes.nodes["south"].node.host
+        wait_for(lambda: south.absent_nodes(["far"])[0].cameras, "the profile of far")
         nodes.running["far"].close()
+        wait_for(lambda: client.get("/pool").json()["membership"]["absent"], "its loss", every=0.1)
         period = OwnerPeriod("yard", "far", START // 10**6, START // 10**6 + 1000)
-        nodes.nodes["south"].node.host.owner_periods = lambda: [period]
+        south.owner_periods = lambda: [period]
         wait_for(lambda: client.get("/past/events").json()["missing"], "its period", every=0.1)
 
 

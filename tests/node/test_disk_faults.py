@@ -77,7 +77,7 @@ def card(tmp_path):
 @pytest.fixture
 def notifications(monkeypatch):
     sent = []
-    monkeypatch.setattr(Notifier, "_send", lambda self, notification: sent.append(notification))
+    monkeypatch.setattr(Notifier, "send", lambda self, notification: sent.append(notification))
     return sent
 
 

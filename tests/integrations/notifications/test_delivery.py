@@ -311,7 +311,7 @@ def test_the_last_attempt_outlasts_an_outage(service, rule_for, url, status, has
 
 def test_silent_peers_use_up_all_attempts_but_the_last(service, rule_for, monkeypatch):
     asked = []
-    monkeypatch.setattr(relay, "_nodes_of", lambda node, rule: {"a", "b", "c", "d"})
+    monkeypatch.setattr(relay, "nodes_of_rule", lambda node, rule: {"a", "b", "c", "d"})
     peers = relay.Relay(None, lambda peer, body: asked.append(body) or "unanswered")
     service.status = lambda topic, body: 503
     rule = rule_for("http://{}/owner", relay=peers.send)

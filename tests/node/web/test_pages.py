@@ -95,7 +95,7 @@ def test_no_other_site_may_read_or_embed_responses(server):
 def test_the_page_loads_nothing_from_elsewhere(server):
     page = get(server, "/").text
     loaded = re.findall(r'(?:src|rel="stylesheet" href)="([^"]*)"', page)
-    assert sorted(loaded) == ["/page.css", "/page.js", "/viewer.css"]
+    assert sorted(loaded) == ["/live.css", "/page.css", "/page.js", "/viewer.css"]
     for path in loaded:
         answer = get(server, path)
         assert answer.status_code == 200
