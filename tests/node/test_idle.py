@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -42,9 +44,14 @@ def sizes(camera):
     return camera.apply(size)
 
 
-def context_switches(pid: int) -> int:
-    tasks = [status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status")]
-    return sum(int(re.findall(r"\nvoluntary\S+\s+(\d+)", task)[0]) for task in tasks)
+def context_switches(pid: int) -> Counter:
+    """Counts by thread, so that a thread that ends does not offset the switches of the others."""
+    switches = Counter()
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            status = (thread / "status").read_text()
+            switches[thread.name] = int(re.findall(r"\nvoluntary\S+\s+(\d+)", status)[0])
+    return switches
 
 
 @pytest.mark.cold_start
@@ -60,7 +67,7 @@ def test_an_idle_agent_has_no_frequent_poll(tmp_path: Path) -> None:
         def has_quiet_second() -> bool:
             before, start = context_switches(agent.pid), time.monotonic()
             time.sleep(1)
-            return context_switches(agent.pid) - before < 8 * (time.monotonic() - start)
+            return (context_switches(agent.pid) - before).total() < 8 * (time.monotonic() - start)
 
         try:
             assert any("is up" in line for line in agent.stderr)

@@ -104,6 +104,7 @@ OTHER = {
     "cluster.min_jpeg_quality": 85,
     "cluster.edits_from": "attic",
     "cluster.authority": "b",
+    "cluster.optional": True,
     "serve.frigate": ["tcp://127.0.0.1:2"],
     "serve.http": "127.0.0.1:2",
     "serve.model": "b",
