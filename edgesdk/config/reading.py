@@ -92,7 +92,7 @@ def without_defaults(value: Any) -> Any:
         return {name: without_defaults(item) for name, item in value.items()}
     if isinstance(value, Duration):
         return format_duration(value)
-    return list(value) if isinstance(value, tuple) else value
+    return list(map(without_defaults, value)) if isinstance(value, tuple) else value
 
 
 def read_value(kind: type[Any], value: Any) -> Any:

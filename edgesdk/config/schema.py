@@ -94,6 +94,12 @@ _Names = Annotated[
     Meta(description='a list of names, such as ["porch"]'),
 ]
 _FRAMES = '"node", "site" or "cluster"'
+PlaceName = Annotated[str, _text("a place's name", 200, r"^[^\x00-\x1f\x7f]+\Z")]
+Occupancy = Annotated[int, _integer_range(0, 10**6, "a whole number from 0 to 1000000")]
+_RESET_TIME = _text(
+    'a time from "00:00" to "23:59" in quotes, or "off"',
+    pattern=r"^(([01]?[0-9]|2[0-3]):[0-5][0-9]|off)\Z",
+)
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,7 +223,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
             ``"site"`` or ``"cluster"``.
         keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
             Default: no recording.
-        place: Its location, for an application's ``where`` query.
+        place: Its location. It groups cameras in the web UI, in a rule's cooldown, and in an
+            application's ``where`` query.
         title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
         nodes: The nodes of the cluster that share this RTSP, HTTP or client camera, such as
             ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
@@ -477,6 +484,10 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
         cooldown: After a notification, report nothing else of that camera for this long.
         image: Attach the event's frame, unless the camera's ``frames`` setting restricts it.
         problems: Report cameras and applications that fail and recover, instead of objects.
+        cooldown_per: With ``"place"``, the cooldown covers all cameras with the same ``place``,
+            also on other nodes.
+        place: Report the occupancy of this ``[places.NAME]``, instead of objects.
+        above: With ``place``: report when its occupancy exceeds this number.
     """
 
     url: Annotated[str, OnReload.AT_ONCE]
@@ -492,10 +503,62 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
     cooldown: Annotated[Delay | None, OnReload.AT_ONCE] = None
     image: Annotated[Flag, OnReload.AT_ONCE] = True
     problems: Annotated[Flag, OnReload.AT_ONCE] = False
+    cooldown_per: Annotated[
+        Literal["camera", "place"], Meta(description='"camera" or "place"'), OnReload.AT_ONCE
+    ] = "camera"
+    place: Annotated[PlaceName | None, OnReload.AT_ONCE] = None
+    above: Annotated[Occupancy | None, OnReload.AT_ONCE] = None
 
     def covers(self, camera: str) -> bool:
         """Returns whether the rule applies to *camera*."""
-        return self.cameras is None or camera in self.cameras
+        return self.place is None and (self.cameras is None or camera in self.cameras)
+
+
+class DoorConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """One door of a place.
+
+    Attributes:
+        camera: The camera's name. It may be another node's.
+        line: The name of one of its lines.
+        inward: The line's direction that leads into the place: ``"in"`` or ``"out"``.
+        node: The camera's node, if several nodes have a camera of that name.
+    """
+
+    camera: Name
+    line: Annotated[str, _text("a line's name", 200)]
+    inward: Annotated[Literal["in", "out"], Meta(description='"in" or "out"')] = "in"
+    node: Name | None = None
+
+
+class PlaceZoneConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """One zone of a place.
+
+    Attributes:
+        camera: The camera's name. It may be another node's.
+        zone: The name of one of its zones.
+        area: Any name. Zones with the same area give their maximum, and areas add up. Default: the
+            zone is an area of its own.
+        node: The camera's node, if several nodes have a camera of that name.
+    """
+
+    camera: Name
+    zone: Annotated[str, _text("a zone's name", 200)]
+    area: Annotated[str, _text("a name", 200)] | None = None
+    node: Name | None = None
+
+
+class PlaceConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """A place whose occupancy this node estimates, from either its ``doors`` or its ``zones``.
+
+    Attributes:
+        reset: With doors: the local time at which the occupancy is set to 0 each day, or ``"off"``.
+        classes: With doors: count only objects of these classes. Default: all.
+    """
+
+    doors: Annotated[tuple[DoorConfig, ...], Meta(max_length=64), OnReload.AT_ONCE] = ()
+    zones: Annotated[tuple[PlaceZoneConfig, ...], Meta(max_length=64), OnReload.AT_ONCE] = ()
+    reset: Annotated[str, _RESET_TIME, OnReload.AT_ONCE] = "04:00"
+    classes: Annotated[_Names, OnReload.AT_ONCE] = ()
 
 
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -545,6 +608,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     emulated: EmulatedConfig | None = None
     home_assistant: Annotated[HomeAssistantConfig | None, OnReload.AT_ONCE] = None
     notifications: Annotated[dict[Name, NotificationConfig], OnReload.AT_ONCE] = {}
+    places: Annotated[dict[PlaceName, PlaceConfig], OnReload.AT_ONCE] = {}
 
     @property
     def effective_authority(self) -> str | None:

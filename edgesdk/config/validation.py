@@ -31,7 +31,7 @@ from edgesdk.support.listen import (
 from edgesdk.support.redaction import redact_url, split_url
 from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml.places import KeyPath
-from edgesdk.support.toml.structs import ErrorList, nearest
+from edgesdk.support.toml.structs import ErrorList, dotted, nearest
 
 _MAX_PORT = 65535
 
@@ -97,6 +97,8 @@ def misplaced_key_hint(path: KeyPath) -> str:
     key = str(path[-1])
     if key == "min_jpeg_quality":
         return "it belongs in the table [cluster]"
+    if key in ("limit", "above", "max", "capacity") and path[0] == "places":
+        return "a limit is the key above in a [notifications.NAME] with this place"
     if key in ("model", "models") and path[0] not in ("serve", "emulated"):
         return "a detector, or a list of them, is the key model in [apps.NAME.params]"
     if key.partition(".")[0] in ("edge", "frozen"):
@@ -127,6 +129,9 @@ def check_config(config: Config, errors: ErrorList) -> None:
         _check_application(name, config, errors)
     for name in config.notifications:
         _check_notification(name, config, errors)
+        _check_limit(name, config, errors)
+    for name in config.places:
+        _check_place(name, config, errors)
 
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
@@ -200,6 +205,54 @@ def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
         if rule.problems and getattr(rule, key):
             message = f"notifications.{name}.{key} selects objects, so it excludes problems = true"
             errors.add((*path, key), f"{message}; write two rules")
+
+    if rule.cooldown_per == "place" and (rule.problems or not rule.cooldown):
+        needed = 'a rule about objects with a cooldown, such as cooldown = "2m"'
+        errors.add((*path, "cooldown_per"), f"notifications.{name}.cooldown_per needs {needed}")
+
+
+def _check_limit(name: str, config: Config, errors: ErrorList) -> None:
+    rule = config.notifications[name]
+    path = ("notifications", name)
+    if rule.place is None:
+        if rule.above is not None:
+            message = f"notifications.{name}.above needs place, the name of a [places.NAME] table"
+            errors.add((*path, "above"), message)
+        return
+
+    if rule.above is None:
+        errors.add(
+            (*path, "place"),
+            f"notifications.{name}.place needs a limit, such as above = 20; for one alarm per "
+            'visitor, write cooldown_per = "place" instead',
+        )
+    elif rule.place not in config.places:
+        expected = f"the name of a [places.NAME] table; {nearest(rule.place, config.places)}"
+        errors.add_value((*path, "place"), rule.place, expected)
+
+    for key in ("cameras", "classes", "zones", "lines", "directions", "problems"):
+        if getattr(rule, key):
+            message = f"notifications.{name}.place reports an occupancy, so it excludes {key}"
+            errors.add((*path, key), f"{message}; write two rules")
+
+
+def _check_place(name: str, config: Config, errors: ErrorList) -> None:
+    place = config.places[name]
+    path = ("places", name)
+    if bool(place.doors) == bool(place.zones):
+        example = 'doors = [{ camera = "front", line = "entrance" }]'
+        errors.add(path, f"[{dotted(path)}] needs either doors or zones, such as {example}")
+    if place.zones and place.classes:
+        remedy = "set classes in the applications of the zones' cameras"
+        errors.add((*path, "classes"), f"{dotted(path)}.classes applies only to doors; {remedy}")
+
+    lines = [(door.node, door.camera, door.line) for door in place.doors]
+    zones = [(zone.node, zone.camera, zone.zone) for zone in place.zones]
+    for key, entries in (("doors", lines), ("zones", zones)):
+        for index, entry in enumerate(entries):
+            if entry in entries[:index]:
+                entry_path = (*path, key, index)
+                errors.add(entry_path, f"{dotted(entry_path)} is listed twice; remove one")
 
 
 def _check_shared_camera(name: str, config: Config, errors: ErrorList) -> None:

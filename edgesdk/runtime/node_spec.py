@@ -294,6 +294,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
         "[serve]": config.serve is not None,
         "[home_assistant]": config.home_assistant is not None,
         "[notifications]": bool(config.notifications),
+        "[places]": bool(config.places),
         "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
     }

@@ -206,7 +206,7 @@ def _with_updated_header(cached: CachedEvents) -> CachedEvents:
         zones=frozenset(zone for event in summary.events for zone in event.zones),
         crossings=crossings,
         tracks=len(summary.events) - crossings,
-        outline=replace(summary, events=summary.open_tracks(), peaks=peaks),
+        outline=replace(summary, events=summary.open_tracks(), peaks=peaks, levels={}),
         counts={output: in_slots(log) for output, log in logs.items()},
     )
     return CachedEvents(header, summary, logs)

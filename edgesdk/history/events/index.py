@@ -359,6 +359,10 @@ class EventIndex:
         """Returns the log of each line and zone in *files*."""
         return self._cached_events(files).logs
 
+    def zone_levels(self, files: ResultFiles) -> Mapping[str, list[tuple[int, int]]]:
+        """Returns the ``levels`` of the :class:`EventSummary` of *files*."""
+        return self._cached_events(files).summary.levels
+
     def header(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
         """Returns the current header of *files*. *upcoming* are folders that are needed next."""
         header = self._headers.get(files) or read_header(files)

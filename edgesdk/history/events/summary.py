@@ -16,6 +16,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from edgesdk.history.events.levels import joined_levels, zone_levels
+
 if TYPE_CHECKING:
     from edgesdk.history.events.zones import ZoneReport
 
@@ -161,6 +163,8 @@ class EventSummary(msgspec.Struct, frozen=True):
     """Holds the events of *frames* results, from *first* to *last*.
 
     *peaks* has time and count of the frame with the most objects in each :data:`PEAK_US`.
+    *levels* has, by zone, the times at which the number of objects in it has changed, and that
+    number. The caches of releases up to 0.8 lack it.
     """
 
     frames: int = 0
@@ -169,6 +173,7 @@ class EventSummary(msgspec.Struct, frozen=True):
     restarted: bool = False
     events: list[StoredEvent] = []
     peaks: list[tuple[int, int]] = []
+    levels: dict[str, list[tuple[int, int]]] = {}
 
     def is_continued_by(self, after: EventSummary) -> bool:
         """Returns whether tracks can last from this summary into the next."""
@@ -208,6 +213,7 @@ def summarise(results: ResultColumns) -> EventSummary:
         restarted=bool(runs[0] != runs[-1]),
         events=events,
         peaks=highest(peaks, PEAK_US),
+        levels=zone_levels(results),
     )
 
 
@@ -331,6 +337,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
         restarted=early.restarted or late.restarted or not same_tracker,
         events=events,
         peaks=highest([*early.peaks, *late.peaks], PEAK_US),
+        levels=joined_levels(early.levels, late.levels),
     )
 
 

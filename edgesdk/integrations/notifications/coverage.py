@@ -33,7 +33,7 @@ def rule_warnings(rules: Rules, plans: Iterable[ExecutionPlan]) -> list[str]:
     all_outputs = [output for plan in plans for output in _tracked_outputs(plan)]
     warnings = []
     for name, rule in rules.items():
-        if not rule.problems:
+        if not rule.problems and rule.place is None:
             outputs = [output for output in all_outputs if rule.covers(output.camera)]
             warnings += [f"notifications.{name}{fault}" for fault in _faults(rule, outputs)]
     return warnings

@@ -16,14 +16,14 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     """Holds one message, as a web server receives it. *title* is the camera's, or the node's name.
 
     *time* is local, with its UTC offset. *earlier* counts the notifications that it stands for
-    besides its own.
+    besides its own. Only the event ``exceeded`` has a *place* and its *occupancy*.
     """
 
     id: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
     rule: str
     node: str
     time: datetime
-    event: Literal["appeared", "entered", "crossed", "problem", "resolved", "test"]
+    event: Literal["appeared", "entered", "crossed", "problem", "resolved", "exceeded", "test"]
     camera: str | None = None
     title: str
     message: str
@@ -34,6 +34,8 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     track_id: int | None = None
     earlier: int = 0
     jpeg: bytes | None = None
+    place: str | msgspec.UnsetType = msgspec.UNSET
+    occupancy: int | msgspec.UnsetType = msgspec.UNSET
 
 
 def local_time(unix_s: float) -> datetime:

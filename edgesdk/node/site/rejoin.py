@@ -130,6 +130,8 @@ def _without_shared_settings(config: Config, editor: str) -> dict[tuple[str, ...
         selects_cameras = app.cameras is None and has_own_cameras
         narrow("apps", name, app.cameras, must_stay=needs_own_code or selects_cameras)
     for name, rule in config.notifications.items():
+        if rule.place is not None:
+            continue
         is_local = is_loopback_url(rule.url) or (rule.problems and config.serve is not None)
         narrow("notifications", name, rule.cameras, must_stay=is_local and rule.cameras is None)
 
