@@ -64,6 +64,8 @@ class RecordedCamera(Struct):
     node: str
     name: str
     title: str
+    place: str = ""
+    is_shared: bool = False
 
 
 MissingPeriod = TypedDict("MissingPeriod", {"camera": str, "node": str, "from": float, "to": float})

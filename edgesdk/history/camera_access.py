@@ -86,6 +86,11 @@ class CameraAccess:
             titles[folder] = camera.title if camera else ""
         return titles
 
+    def place(self, folder: str) -> str:
+        """Returns the place of the camera in *folder*; empty if it is not configured any more."""
+        camera = self._camera(folder)
+        return camera.place if camera else ""
+
     def refusal(self, folder: str, caller: str | None) -> str:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""
         if caller is None:

@@ -83,6 +83,7 @@ def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents])
         if node != event.node and abs(event.start_us - first.end_us) < _HANDOVER_US:
             first.end_us = max(first.end_us, event.end_us)
             first.zones = sorted({*first.zones, *event.zones})
+            first.identity = event.identity or first.identity
         else:
             first = event
             joined.append(event)
@@ -113,11 +114,14 @@ def _without_repeated_tracks(
     return kept
 
 
-def _cameras(pages: Mapping[str, NodeEvents]) -> list[dict[str, str]]:
+def _cameras(pages: Mapping[str, NodeEvents]) -> list[dict[str, object]]:
     """Lists the cameras of all nodes, and a shared one once."""
-    cameras: dict[tuple[str, str], dict[str, str]] = {}
+    cameras: dict[tuple[str, str], dict[str, object]] = {}
     for node, page in pages.items():
         for name, title in (page.cameras or {}).items():
-            key = name, "" if name in page.shared else node
-            cameras.setdefault(key, {"node": node, "name": name, "title": title})
+            is_shared = name in page.shared
+            key = name, "" if is_shared else node
+            camera = cameras.setdefault(key, {"node": node, "name": name, "title": title})
+            camera["place"] = camera.get("place") or (page.places or {}).get(name, "")
+            camera["is_shared"] = is_shared
     return list(cameras.values())

@@ -125,11 +125,14 @@ class HistoryOperations:
 
     def _events(self, query: EventQuery, caller: str | None) -> NodeEvents:
         titles = self._access.titles(self._archive.cameras(), caller)
+        places = {name: self._access.place(name) for name in titles}
         cameras = [name for name in titles if query.camera in ("", name)]
+        cameras = [name for name in cameras if query.place in ("", places[name])]
         page = self._index.search(query, cameras, self._access.node)
 
         for event in page.events:
             event.title = titles[event.camera]
+            event.place = places[event.camera]
         for (camera, _), events in _by_hour(page.events, lambda event: event.best_us).items():
             self._mark_recorded(camera, events, caller)
         with suppress(OSError):  # unreadable marks must not hide the events
@@ -151,6 +154,7 @@ class HistoryOperations:
             duplicates=self._access.duplicate_periods(),
             source=self._access.owner,
             repeated=repeated,
+            places=places,
         )
 
     def _mark_recorded(self, camera: str, events: list[EventRow], caller: str | None) -> None:

@@ -38,6 +38,8 @@ class NodeEvents(msgspec.Struct):
     *shared* names the cameras that have ``nodes``, and *duplicates* the periods in which the node
     ran one at the same time as a node that kept it, if either has release 0.5. Later releases have
     a *source*, and name the other sources that have the *repeated* crossings, by event id.
+    *places* has the place of each camera. It is None in the replies of releases that ignore the
+    filters by place and identity.
     """
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
@@ -50,6 +52,17 @@ class NodeEvents(msgspec.Struct):
     duplicates: list[OwnerPeriod] = []
     source: BoundedName | None = None
     repeated: dict[str, list[BoundedName]] = {}
+    places: dict[BoundedName, BoundedName] | None = None
+
+    def ignored_filter(self, query: EventQuery) -> str:
+        """Returns a filter of *query* that the node's release lacks; empty if there is none."""
+        if self.cameras is None:
+            return ""
+        if query.zone and self.zones is None:
+            return "zone"
+        if query.place and self.places is None:
+            return "place"
+        return "identity" if query.identity and self.places is None else ""
 
 
 @dataclass(frozen=True, eq=False)

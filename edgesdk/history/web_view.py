@@ -39,7 +39,6 @@ _MAX_CLIP_PART_S = 4.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
 _NO_MARKS = "its release cannot take marks from other nodes or learn from them; upgrade it"
-_NO_ZONES = "its release cannot filter by zone; upgrade it"
 
 
 class _PeerRequest(msgspec.Struct):
@@ -300,12 +299,16 @@ class HistoryPage:
         query = EVENTS.read_body(body)
         pages, absent = self._ask_all(EVENTS, query)
         for node, page in list(pages.items()):
-            if query.zone and page.zones is None and page.cameras is not None:
-                absent[node] = _NO_ZONES
+            if ignored := page.ignored_filter(query):
+                absent[node] = f"its release cannot filter by {ignored}; upgrade it"
                 del pages[node]
 
         span = query.start_us / 1000, query.end_us / 1000
         missing = missing_periods(self._owner_periods(), absent, query.camera, span)
+        if query.place:
+            place_of = self._access().place
+            missing = [gap for gap in missing if place_of(gap["camera"]) in ("", query.place)]
+
         own_name = self._access().node
         return {**merge_events(pages, absent, query.limit, own_name), "missing": missing}
 

@@ -34,6 +34,7 @@ from edgesdk.history.events.cache import (
     summarise_apart,
     updated,
 )
+from edgesdk.history.events.crossing_tracks import CrossingTracks
 from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
 from edgesdk.history.events.summary import (
     HIDDEN_US,
@@ -81,6 +82,8 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     camera: _Text = ""
     label: _Text = ""
     zone: _Text = ""
+    place: _Text = ""
+    identity: _Text = ""
     kind: Literal["", "track", "crossing"] = ""
     start_us: _Time = 0
     end_us: _Time = LATEST_US
@@ -89,7 +92,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     def selects(self, event: StoredEvent) -> bool:
         """Returns whether *event* has the class, kind and start time that are sought. Its zones
-        are complete only once it is joined with other hours and applications."""
+        and identity are final only once it is joined with other hours and applications."""
         return (
             self.start_us <= event.start_us < min(self.end_us, self.before[0] + 1)
             and self.kind in ("", "crossing" if event.crossing else "track")
@@ -104,6 +107,8 @@ class EventRow(msgspec.Struct, kw_only=True):
     line of a crossing, and *zones* the outputs whose polygons a track entered. *video* is
     ``recorded``, ``none``, or ``private`` if the camera's ``frames`` setting keeps it from the
     requesting node. *is_wrong* says that its track is marked as wrong, or as *correct_label*.
+    *place* is its camera's current one. Events with the same *identity*, unless that is empty,
+    possibly show the same person.
     """
 
     id: _Text
@@ -125,6 +130,8 @@ class EventRow(msgspec.Struct, kw_only=True):
     video: Literal["recorded", "none", "private"] = "none"
     is_wrong: bool = False
     correct_label: _Text = ""
+    place: _Text = ""
+    identity: _Text = ""
 
     @property
     def position(self) -> Position:
@@ -340,10 +347,14 @@ class EventIndex:
             header, summary, _ = self._cached_events(files)
 
         outline_at = cache(partial(self._outline, files))
+        tracks = CrossingTracks(summary.events)
         for event in summary.events:
             if not query.selects(event):
                 continue
-            if not any(earlier.is_continued_by(event) for earlier in earlier_events):
+            if track := tracks.track_of(event):
+                whole_track = _with_continuations(track, header.outline, hour_us, outline_at)
+                yield replace(event, identity=whole_track.identity)
+            elif not any(earlier.is_continued_by(event) for earlier in earlier_events):
                 yield _with_continuations(event, header.outline, hour_us, outline_at)
 
     def _outline(self, current: ResultFiles, hour_us: int) -> EventSummary:
@@ -535,7 +546,7 @@ def _with_continuations(
     hour_us: int,
     outline_at: Callable[[int], EventSummary],
 ) -> StoredEvent:
-    """Returns *event* with the end and the zones that its track has in the following hours."""
+    """Returns *event* with the end, zones and identity that its track has in later hours."""
     part = event
     while part in outline.events:
         hour_us += HOUR_US
@@ -546,12 +557,15 @@ def _with_continuations(
 
         outline = next_outline
         part = next_part
-        event = replace(event, end_us=part.end_us, zones=tuple(sorted({*event.zones, *part.zones})))
+        zones = tuple(sorted({*event.zones, *part.zones}))
+        identity = part.identity or event.identity
+        event = replace(event, end_us=part.end_us, zones=zones, identity=identity)
     return event
 
 
 def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[EventRow]:
-    """Returns the *matches* in the query's zone after the previous page, in order and each once."""
+    """Returns the *matches* with the query's zone and identity after the previous page, in order
+    and each once."""
     rows_by_key: dict[tuple[object, ...], EventRow] = {}
     for files, event in matches:
         # Applications that share a tracker report the same track. Without a box, an equal id in
@@ -560,10 +574,12 @@ def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[Eve
         key = _camera(files), lines, event.track, event.start_us, event.box or event.zones
         row = rows_by_key.setdefault(key, _row(node, files, event))
         row.zones = bounded_names([*row.zones, *event.zones])
+        row.identity = row.identity or event.identity[:_MAX_TEXT_LENGTH]
 
     rows = []
     for row in rows_by_key.values():
-        if row.position < query.before and (not query.zone or query.zone in row.zones):
+        has_zone = not query.zone or query.zone in row.zones
+        if row.position < query.before and has_zone and query.identity in ("", row.identity):
             rows.append(row)
     return sorted(rows, key=lambda row: row.position, reverse=True)
 

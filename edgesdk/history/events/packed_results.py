@@ -41,6 +41,7 @@ _KIND_OF_FIELDS = {
     frozenset({"now", "total"}): "zone_count",
     frozenset({"tracks", "now", "mean", "max"}): "dwell",
 }
+_IDENTIFIED = StructType({"items": ListType(StructType({"identity": "VARCHAR"}, ""))}, "")
 _TRACKERS = msgspec.json.Decoder(list[TrackerOutputs])
 
 
@@ -225,9 +226,10 @@ class PackedResults:
     def _sightings(self, output: str, frame_of: Column) -> Sightings:
         items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
         corners = ", ".join(f"coalesce(item.box[{index}], 0)" for index in range(1, 5))
+        tracked_items = f"({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
         arrays = self._run(
             f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
-            f"{corners} FROM ({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
+            f"{corners} FROM {tracked_items}"
         )
 
         rows, track, label, score, *box = arrays.fetchnumpy().values()
@@ -237,7 +239,13 @@ class PackedResults:
             [codes.setdefault(name, len(codes)) for name in label.tolist()], np.int64
         )
         columns = frame_of[rows], track, label_codes, score, np.stack(box, axis=1)
-        return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
+        ordered_columns = [np.asarray(column)[order] for column in columns]
+
+        identities = None
+        if _includes(self._types[output], _IDENTIFIED):
+            selected = self._run(f"SELECT coalesce(item.identity, '') AS text FROM {tracked_items}")
+            identities = np.asarray(selected.fetchnumpy()["text"])[order]
+        return Sightings._make((*ordered_columns, list(codes), identities))
 
     def _columns_of_kinds(self, kinds: Sequence[str]) -> list[str]:
         """Returns the columns with the fields of one of the built-in *kinds*, and perhaps more."""

@@ -7,7 +7,10 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from edgesdk.history.events.cache import ResultFiles
+from edgesdk.history.events.crossing_tracks import CrossingTracks
 from edgesdk.history.events.result_columns import ResultLine, columns_of, decode_lines
 from edgesdk.history.events.summary import HIDDEN_FRAMES, HIDDEN_US, StoredEvent, summarise
 from edgesdk.support.time_units import MICROSECOND
@@ -37,7 +40,15 @@ def events_since(hours: Sequence[ResultFiles], since_us: int) -> list[StoredEven
         return None
     if results is None:
         return None
-    return [event for event in summarise(columns_of(results)).events if event.start_us >= since_us]
+
+    events = summarise(columns_of(results)).events
+    tracks = CrossingTracks(events)
+    recent_events = []
+    for event in events:
+        if event.start_us >= since_us:
+            track = tracks.track_of(event) or event
+            recent_events.append(replace(event, identity=track.identity))
+    return recent_events
 
 
 def _results_since(hours: Sequence[ResultFiles], since_ns: int) -> list[ResultLine] | None:

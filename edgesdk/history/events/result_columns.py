@@ -39,6 +39,7 @@ class StoredItem(msgspec.Struct, gc=False):
     score: float = 0.0
     label: str = ""
     track_id: _Number | None = None
+    identity: Any = None  # a custom attribute of that name may have any type
 
 
 class _Crossing(msgspec.Struct, gc=False):
@@ -223,6 +224,7 @@ def zone_reports(
 
 def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
     codes: dict[str, int] = {}
+    identities = [item.identity if isinstance(item.identity, str) else "" for _, item in rows]
     return Sightings(
         np.array([frame for frame, _ in rows]),
         np.array([item.track_id for _, item in rows]),
@@ -230,6 +232,7 @@ def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
         np.array([item.score for _, item in rows]),
         np.array([item.box for _, item in rows]),
         list(codes),
+        np.array(identities, object) if any(identities) else None,
     )
 
 

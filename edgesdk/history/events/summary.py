@@ -39,7 +39,7 @@ class Sightings(NamedTuple):
     """Holds the tracked objects of one output, one per row.
 
     *frame* indexes :class:`ResultColumns`, *label* indexes *labels*, and *box* is ``[n, 4]`` in
-    pixels.
+    pixels. *identity* has texts, which are empty for an object that is not identified.
     """
 
     frame: Column
@@ -48,6 +48,7 @@ class Sightings(NamedTuple):
     score: Column
     box: Column
     labels: list[str]
+    identity: Column | None = None
 
 
 class Mention(NamedTuple):
@@ -124,7 +125,7 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     *outputs* are those that reported it. *best_us* is the frame with its highest *score*, and *box*
     its place there, in fractions of the frame. *votes* counts its frames by class. *before* and
     *after* count the summary's frames on either side, and are -1 beyond a restart. *zones* are
-    those that the track entered, sorted by name.
+    those that the track entered, sorted by name. *identity* is the last one that the track had.
     """
 
     crossing: bool
@@ -140,6 +141,7 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     before: int = _BEYOND_RESTART
     after: int = _BEYOND_RESTART
     zones: tuple[str, ...] = ()
+    identity: str = ""
 
     @property
     def label(self) -> str:
@@ -241,9 +243,17 @@ def _track_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
                 events.append(_track_event(results, runs, output, sightings, rows))
             else:
                 events[index] = replace(events[index], outputs=(*events[index].outputs, output))
+            if identity := _last_identity(sightings, rows):
+                events[index] = replace(events[index], identity=identity)
             event_of_row[rows] = index
         earlier_outputs.append((sightings, event_of_row))
     return events
+
+
+def _last_identity(sightings: Sightings, rows: Column) -> str:
+    if sightings.identity is None:
+        return ""
+    return str(next(filter(None, sightings.identity[rows[::-1]]), ""))
 
 
 def _counter_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
@@ -252,7 +262,7 @@ def _counter_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
     for mention in results.mentions:
         event = _counter_event(results, runs, mention)
         if event is not None:
-            events[_identity(event)] = event
+            events[_duplicate_key(event)] = event
     return list(events.values())
 
 
@@ -307,7 +317,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
     in_shared_frame = set()
     for event in early.events:
         if event.start_us == late.first.utc_us:
-            in_shared_frame.add(_identity(event))
+            in_shared_frame.add(_duplicate_key(event))
 
     events = []
     merged_ids = set()
@@ -317,7 +327,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
             open_tracks.remove(first_part)
             merged_ids.add(id(first_part))
             events.append(_merge_events(first_part, event))
-        elif _identity(event) not in in_shared_frame:
+        elif _duplicate_key(event) not in in_shared_frame:
             before = _BEYOND_RESTART
             if same_tracker and not early.restarted and event.before != _BEYOND_RESTART:
                 before = event.before + early.frames - shared_frames
@@ -356,7 +366,7 @@ def _may_be_hidden(frames: int, apart_us: int) -> bool:
     return frames != _BEYOND_RESTART and (frames <= HIDDEN_FRAMES or apart_us <= HIDDEN_US)
 
 
-def _identity(event: StoredEvent) -> tuple[Any, ...]:
+def _duplicate_key(event: StoredEvent) -> tuple[Any, ...]:
     """Returns a key for duplicates. A track is one event in all outputs; each line has its own."""
     return event.outputs if event.crossing else (), event.track, event.start_us, event.direction
 
@@ -512,4 +522,5 @@ def _merge_events(early: StoredEvent, late: StoredEvent) -> StoredEvent:
         votes=dict(Counter(early.votes) + Counter(late.votes)),
         before=early.before,
         after=late.after,
+        identity=late.identity or early.identity,
     )

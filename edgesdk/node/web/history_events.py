@@ -20,6 +20,7 @@ from edgesdk.support.web.views import HistoryView
 
 _CSV_PAGE_ROWS = 5000
 _MAX_CSV_ROWS = 100_000
+_QUERY_KEYS = ("camera", "place", "label", "zone", "identity", "kind", "limit")
 _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
 _DETAILS = ("direction", "track", "score", "application", "output", "zones")
 
@@ -35,15 +36,17 @@ def event_routes(history: HistoryView) -> list[Route]:
         in milliseconds since the Unix epoch. ``limit=`` is the page size, 50 by default. Until
         ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
         pages. ``missing`` lists the periods in which an absent node ran a shared camera.
+        ``place=`` selects the cameras with that place, and ``identity=`` the events with that
+        identity. A node whose release lacks a filter is listed in ``absent``.
         """
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
     @reporting
     async def events_csv(request: Request) -> Response:
         """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
-        ``/past/events``: ``camera=``, ``label=``, ``zone=``, ``kind=``, ``from=`` and ``to=``.
-        ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC. If the list is
-        incomplete, its last rows say why.
+        ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``, ``identity=``, ``kind=``,
+        ``from=`` and ``to=``. ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC.
+        If the list is incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE_ROWS}
         first_page = await run_in_threadpool(history.call, "events", query)
@@ -75,9 +78,7 @@ def event_routes(history: HistoryView) -> list[Route]:
 
 def _query(request: Request) -> dict[str, Any]:
     parameters = request.query_params
-    query: dict[str, Any] = {
-        n: parameters[n] for n in ("camera", "label", "zone", "kind", "limit") if n in parameters
-    }
+    query: dict[str, Any] = {key: parameters[key] for key in _QUERY_KEYS if key in parameters}
     for name, field in (("from", "start_us"), ("to", "end_us")):
         if (value_ms := time_ms(request, name)) is not None:
             query[field] = value_ms * 1000
