@@ -1,4 +1,4 @@
-"""Sends the identities that left this node's cameras to the nodes likely to see them next.
+"""Announces the people on this node's cameras to the nodes likely to see them too, or next.
 
 Only embeddings are sent, never images. If the application runs re-identification on both nodes, an
 identity expires on the receiver at the same time as on the sender. Other nodes reply that the
@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from edgesdk.cluster.transport.endpoint import Caller, Peer
 from edgesdk.errors import EdgeError, WireError
-from edgesdk.graph.identity.directory import Person
+from edgesdk.graph.identity.directory import Person, PersonSighting, unit
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.time_units import SECOND
@@ -34,12 +34,18 @@ _Seconds = Annotated[float, Meta(ge=0, le=86400)]
 
 
 class _Departed(msgspec.Struct, frozen=True, array_like=True):
-    """A person who left *camera* *seconds* ago. *embeddings* are little-endian float16."""
+    """A person whom *camera* last saw *seconds* ago. *embeddings* are little-endian float16.
+
+    A report replaces the earlier one with its *key*. Releases up to 0.8 neither send nor read
+    *key* and *is_in_view*.
+    """
 
     name: Annotated[str, Meta(pattern="^[0-9a-f]{10}$")]
     camera: _Camera
     seconds: _Seconds
     embeddings: Annotated[list[Annotated[bytes, Meta(max_length=8192)]], Meta(max_length=6)]
+    key: Annotated[str, Meta(max_length=32)] = ""
+    is_in_view: bool = False
 
 
 class _Departures(msgspec.Struct, frozen=True, array_like=True):
@@ -107,7 +113,14 @@ class IdentityExchange:
             now = time.time_ns()
             for person, embeddings in people:
                 seen_ns = now - int(person.seconds * SECOND)
-                directory.meet(person.name, embeddings, origin_prefix + person.camera, seen_ns)
+                directory.meet(
+                    person.name,
+                    embeddings,
+                    origin_prefix + person.camera,
+                    seen_ns,
+                    key=person.key,
+                    is_in_view=person.is_in_view,
+                )
             arrivals = [
                 arrival for arrival in directory.arrived if arrival[0].startswith(origin_prefix)
             ]
@@ -119,7 +132,7 @@ class IdentityExchange:
         return arrived
 
     def send_departures(self) -> None:
-        """Sends new departures to the peers with a known transition from that camera."""
+        """Sends new and changed sightings to the peers with a known transition from that camera."""
         for key in list(self._identities().directories):
             departures = self._collect_departures(key)
             if departures:
@@ -134,8 +147,8 @@ class IdentityExchange:
             identities = self._identities()
             now = time.time_ns()
             travel = identities.directories[key].travel
-            for person in identities.departed(key, now):
-                departed = _pack_person(person, now)
+            for person, sighting in identities.announce(key, now):
+                departed = _pack_sighting(person, sighting, now)
                 cameras = None if person.is_explored else travel.next_places(departed.camera)
                 nodes = None
                 if cameras is not None:  # another node's camera is named NODE/CAMERA
@@ -184,12 +197,13 @@ class IdentityExchange:
             self.send_departures()
 
 
-def _pack_person(person: Person, now_ns: int) -> _Departed:
-    # Always local, or the person would already have been sent.
-    last = max(person.sightings, key=lambda embedding: embedding.seen_ns)
-    embeddings = [vector.astype("<f2").tobytes() for vector in person.embeddings]
-    seconds = max(0, now_ns - last.seen_ns) / SECOND
-    return _Departed(person.name, last.camera, seconds, embeddings)
+def _pack_sighting(person: Person, sighting: PersonSighting, now_ns: int) -> _Departed:
+    is_in_view = sighting.announced is not None and sighting.announced.is_in_view
+    # The next node may not know the person's earlier sightings, so a departure includes them.
+    vectors = [unit(np.mean(sighting.embeddings, axis=0))] if is_in_view else person.embeddings
+    embeddings = [vector.astype("<f2").tobytes() for vector in vectors]
+    seconds = max(0, now_ns - sighting.seen_ns) / SECOND
+    return _Departed(person.name, sighting.camera, seconds, embeddings, sighting.key, is_in_view)
 
 
 def _unpack_embedding(data: bytes) -> Any:

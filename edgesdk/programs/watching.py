@@ -13,6 +13,7 @@ from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE, with_weak_
 from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 
 _WEAK_SCORE = 0.1
+_DEFAULT_EMBEDDER = "person-reid-large"
 
 Fraction = Annotated[
     float, Meta(ge=0, le=1, description="a fraction of the frame from 0 to 1, not pixels")
@@ -62,6 +63,7 @@ def watch(
     ignore: Mapping[AreaName, Polygon] = MappingProxyType({}),
     ignore_motion: Mapping[AreaName, Polygon] = MappingProxyType({}),
     moving_camera: bool = False,
+    identify: bool | str = False,
 ) -> dict[str, Any]:
     """Watch: tracks people or other objects, and counts them in zones and across lines."""
     for name in zones.keys() & lines.keys():
@@ -90,6 +92,11 @@ def watch(
     tracks = detections.track(low=low, high=score, start=start, moving_camera=moving_camera)
 
     outputs: dict[str, Any] = {"tracks": tracks, "objects": tracks.count()}
+    if identify and "person" in map(str.casefold, names):
+        # Counters keep the plain tracks, so that neither they nor a recount need the embedder.
+        # Each camera usually has an application of its own, hence the group.
+        embedder = _DEFAULT_EMBEDDER if identify is True else identify
+        outputs["tracks"] = tracks.identify(embedder, classes="person", group="watch")
     for name, polygon in zones.items():
         outputs[name] = tracks.zone_count(polygon=polygon)
     for name, line in lines.items():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakSet
@@ -36,8 +36,14 @@ _EXPLORE_ONE_IN = 64
 # Only each person's latest sightings are kept, because lighting changes.
 _MAX_SIGHTINGS = 6
 _MAX_PEOPLE = 10_000
-# The most departures, and the most arrivals, that are reported to peers at a time.
+# The most sightings, and the most arrivals, that are reported to peers at a time.
 _MAX_REPORTS = 100
+# A person who stays in view is announced again at this interval. Without another announcement or
+# frame, they count as present for a little longer than that.
+_REFRESH_NS = 10 * SECOND
+_PRESENCE_NS = 15 * SECOND
+# Time enough for a peer to receive an announcement, adopt its name and announce that.
+_PEER_REACTION_NS = 3 * SECOND
 
 
 class _Transition(NamedTuple):
@@ -48,16 +54,44 @@ class _Transition(NamedTuple):
     seconds: float
 
 
+class Announcement(NamedTuple):
+    """Describes the state of a sighting that is sent to peers."""
+
+    name: str
+    embedding_count: int
+    is_in_view: bool
+    seen_ns: int
+
+    def adds_to(self, earlier: Announcement | None) -> bool:
+        """Returns whether peers that have received *earlier* need this one too."""
+        if earlier is None or earlier._replace(seen_ns=self.seen_ns) != self:
+            return True
+        return self.seen_ns - earlier.seen_ns >= _REFRESH_NS
+
+
 @dataclass(eq=False, slots=True)
 class PersonSighting:
     """Records a track on *camera*, from *entered_ns* to *seen_ns*, with its unit-length
     *embeddings*.
+
+    Attributes:
+        key: Names it in announcements, so that a later one replaces an earlier one.
+        present_until_ns: For a peer's sighting, until when the person is presumed to be in view.
+        announced: For a local sighting, its latest announcement.
     """
 
     camera: str
     entered_ns: int
     seen_ns: int
     embeddings: list[Vector] = field(default_factory=list)
+    key: str = ""
+    present_until_ns: int = 0
+    announced: Announcement | None = None
+
+    @property
+    def is_remote(self) -> bool:
+        """Returns whether it is from a peer, whose cameras are named NODE/CAMERA."""
+        return "/" in self.camera
 
     def overlaps(self, other: PersonSighting) -> bool:
         """Returns whether both were in one view at the same time, which makes them different
@@ -71,13 +105,12 @@ class PersonSighting:
 class Person:
     """Records a known person.
 
-    *announced_ns* is the time up to which peers have been informed. *cameras* lists every camera
-    that may have seen them, including those before the latest *sightings*.
+    *cameras* lists every camera that may have seen them, including those before the latest
+    *sightings*.
     """
 
     name: str
     sightings: list[PersonSighting] = field(default_factory=list)
-    announced_ns: int = 0
     cameras: set[str] = field(default_factory=set)
 
     @property
@@ -95,6 +128,10 @@ class Person:
         """Returns whether they are matched on all cameras, so that new transitions are learnt."""
         return int(self.name, 16) % _EXPLORE_ONE_IN == 0
 
+    def is_in_view_of_peer(self, now_ns: int) -> bool:
+        """Returns whether the camera of a peer sees them at *now_ns*."""
+        return any(now_ns < sighting.present_until_ns for sighting in self.sightings)
+
 
 @dataclass(eq=False, slots=True)
 class _Track:
@@ -105,12 +142,14 @@ class _Track:
         embedding_sum: The sum of the embeddings that have arrived since the last such frame. It has
             several terms only if every frame is embedded.
         person: Its identity, once that is decided.
+        waiting_since_ns: Since when it has waited for a peer to adopt its name.
     """
 
     sighting: PersonSighting
     sample_times_ns: list[int] = field(default_factory=list)
     embedding_sum: Vector | float = 0.0
     person: Person | None = None
+    waiting_since_ns: int | None = None
 
     def gain(self, now_ns: int) -> float:
         """Returns the value of another embedding: 1 for the first, less for each later one, and
@@ -119,6 +158,27 @@ class _Track:
             return 0.0
         since_sample_ns = now_ns - self.sample_times_ns[-1] if self.sample_times_ns else SECOND
         return min(1.0, since_sample_ns / SECOND) / (1 + len(self.sample_times_ns)) ** 2
+
+    def waits_for_peer(self, match: Person | None, now_ns: int) -> bool:
+        """Returns whether it keeps its name for now, although it looks like *match*.
+
+        Two nodes that have each named a person would swap the names, so the lower name stays. The
+        wait is limited, since the peer may never learn of this track.
+        """
+        if (
+            match is None
+            or self.person is None
+            or self.person.name >= match.name
+            or self.sighting.announced is None
+            or len(match.sightings) > 1
+            or not match.is_in_view_of_peer(now_ns)
+        ):
+            self.waiting_since_ns = None
+            return False
+
+        if self.waiting_since_ns is None:
+            self.waiting_since_ns = now_ns
+        return now_ns - self.waiting_since_ns < _PEER_REACTION_NS
 
 
 class IdentityDirectory:
@@ -147,47 +207,81 @@ class IdentityDirectory:
         self._cameras: WeakSet[CameraIdentities] = WeakSet()
         self.arrived: deque[tuple[str, str, float]] = deque(maxlen=_MAX_REPORTS)
         """Transitions from the cameras of peers that have not yet been reported to them."""
+        self.last_frames_ns: dict[str, int] = {}
+        """The time of each local camera's latest frame."""
 
     def connect(self, camera: CameraIdentities) -> None:
         """Registers *camera*, so that its tracks expire."""
         self._cameras.add(camera)
 
-    def departed(self, now_ns: int) -> list[Person]:
-        """Returns up to a hundred people who have left all views since the last call."""
-        people = [
-            person
-            for person in self.people.values()
-            if person.announced_ns < person.last_ns < now_ns - SECOND
-        ]
-        people = people[:_MAX_REPORTS]
-        for person in people:
-            person.announced_ns = person.last_ns
-        return people
+    def announce(self, now_ns: int) -> list[tuple[Person, PersonSighting]]:
+        """Returns up to a hundred local sightings that have changed since the last call, and
+        updates their ``announced``."""
+        changed: list[tuple[Person, PersonSighting]] = []
+        for person, sighting in self._sightings():
+            if sighting.is_remote or len(changed) == _MAX_REPORTS:
+                continue
 
-    def meet(self, name: str, embeddings: Sequence[Vector], camera: str, seen_ns: int) -> None:
-        """Records a person whom a peer's *camera* last saw at *seen_ns*. Ignores the report unless
-        it has embeddings, all of one shape."""
-        if len({embedding.shape for embedding in embeddings}) == 1:
-            person = self.add(name, PersonSighting(camera, seen_ns, seen_ns, list(embeddings)))
-            person.announced_ns = person.last_ns
+            # Frames may be late or held by a gate, so only a later frame shows a departure.
+            seen_ns = sighting.seen_ns
+            absent_ns = self.last_frames_ns.get(sighting.camera, now_ns) - seen_ns
+            is_in_view = absent_ns <= SECOND and now_ns - seen_ns < _PRESENCE_NS
+            state = Announcement(person.name, len(sighting.embeddings), is_in_view, seen_ns)
+            if state.adds_to(sighting.announced):
+                sighting.announced = state
+                changed.append((person, sighting))
+        return changed
 
-    def find(self, sighting: PersonSighting) -> Person | None:
-        """Returns the person whose other sightings best match *sighting*, or None. Learns the
-        transition.
-        """
-        match = self._best_match(sighting)
-        if match is not None and sighting not in match.sightings:
-            for transition in _transitions(match.sightings, sighting):
-                self.travel.observe(*transition)
-                if "/" in transition.origin:  # a peer's camera is named NODE/CAMERA
-                    self.arrived.append(transition)
-        return match
+    def _sightings(self) -> Iterator[tuple[Person, PersonSighting]]:
+        for person in self.people.values():
+            for sighting in person.sightings:
+                yield person, sighting
 
-    def _best_match(self, sighting: PersonSighting) -> Person | None:
+    def meet(
+        self,
+        name: str,
+        embeddings: Sequence[Vector],
+        camera: str,
+        seen_ns: int,
+        *,
+        key: str = "",
+        is_in_view: bool = False,
+    ) -> None:
+        """Records a person whom a peer's *camera* last saw at *seen_ns*, in place of its earlier
+        report with that *key*. Ignores the report unless it has embeddings, all of one shape."""
+        if len({embedding.shape for embedding in embeddings}) != 1:
+            return
+
+        sighting = PersonSighting(camera, seen_ns, seen_ns, list(embeddings), key)
+        if is_in_view:
+            sighting.present_until_ns = seen_ns + _PRESENCE_NS
+
+        for person, known in self._sightings() if key else ():
+            if known.key == key and known.camera == camera:
+                if person.name == name:
+                    person.sightings[person.sightings.index(known)] = sighting
+                    return
+                self.remove(person, known)
+                break
+        self.add(name, sighting)
+
+    def in_view_of_peers(self, now_ns: int) -> list[Person]:
+        """Returns the people whom the camera of a peer sees at *now_ns*."""
+        return [person for person in self.people.values() if person.is_in_view_of_peer(now_ns)]
+
+    def learn_transitions(self, person: Person, sighting: PersonSighting) -> None:
+        """Learns the way that *person* took to their new *sighting*."""
+        for transition in _transitions(person.sightings, sighting):
+            self.travel.observe(*transition)
+            if "/" in transition.origin:  # a peer's camera is named NODE/CAMERA
+                self.arrived.append(transition)
+
+    def best_match(self, sighting: PersonSighting, people: Iterable[Person]) -> Person | None:
+        """Returns the one of *people* whose other sightings best match *sighting*, or None."""
         vector = np.mean(sighting.embeddings, axis=0)
         match = None
         best_score = self.similarity.threshold
-        for person in self.people.values():
+        for person in people:
             gallery = [known for known in person.sightings if known is not sighting]
             if not self._is_candidate(person, gallery, sighting):
                 continue
@@ -249,10 +343,14 @@ def _transitions(
 ) -> Iterator[_Transition]:
     """Yields the transition to *sighting* from each sighting in a person's *gallery* that ended
     within a second of the latest. There are several if views overlap."""
-    last_ns = max(known.seen_ns for known in gallery)
-    for known in gallery:
-        if known.seen_ns > last_ns - SECOND:
-            travel_s = max(0, sighting.entered_ns - known.seen_ns) / SECOND
+    ends_ns = [
+        sighting.seen_ns if sighting.seen_ns < known.present_until_ns else known.seen_ns
+        for known in gallery
+    ]
+    last_ns = max(ends_ns)
+    for known, end_ns in zip(gallery, ends_ns, strict=True):
+        if end_ns > last_ns - SECOND:
+            travel_s = max(0, sighting.entered_ns - end_ns) / SECOND
             yield _Transition(known.camera, sighting.camera, travel_s)
 
 
@@ -265,6 +363,7 @@ class CameraIdentities:
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
         self._tokens = 1.0
         self._last_frame_ns = 0
+        self._compared_with_peers_ns = 0
         self._camera = camera
         self._directory = directory
         self._tracks: dict[int, _Track] = {}
@@ -281,9 +380,12 @@ class CameraIdentities:
     def due(self, tracks: Sequence[int], now_ns: int) -> list[int]:
         """Takes the ids of all *tracks* in view, and returns the indices of those to embed."""
         self._directory.forget(now_ns)
+        self._directory.last_frames_ns[self._camera] = now_ns
         for track_id in tracks:
             if track_id not in self._tracks:
-                self._tracks[track_id] = _Track(PersonSighting(self._camera, now_ns, now_ns))
+                key = self._new_name(track_id, now_ns)
+                sighting = PersonSighting(self._camera, now_ns, now_ns, key=key)
+                self._tracks[track_id] = _Track(sighting)
             self._tracks[track_id].sighting.seen_ns = now_ns
 
         indices = self._tracks_to_embed([self._tracks[track_id] for track_id in tracks], now_ns)
@@ -321,7 +423,27 @@ class CameraIdentities:
             track = self._tracks.get(track_id)
             if track is not None:
                 self._add_embedding(track_id, track, unit(vector), now_ns)
+
+        if abs(now_ns - self._compared_with_peers_ns) >= SECOND // 2:
+            self._compared_with_peers_ns = now_ns
+            self._compare_with_peers(tracks, now_ns)
         return [self._identity_of(track_id) for track_id in tracks]
+
+    def skip(self, tracks: Sequence[int], now_ns: int) -> None:
+        """Records that the *tracks* that were :meth:`due` got no embedding, so they stay due."""
+        for track_id in tracks:
+            track = self._tracks.get(track_id)
+            if track is not None and now_ns in track.sample_times_ns:
+                track.sample_times_ns.remove(now_ns)
+
+    def _compare_with_peers(self, tracks: Sequence[int], now_ns: int) -> None:
+        """Matches the unmatched ones of *tracks* with the people in view of peers, who may have
+        been announced after a track's last embedding."""
+        people = self._directory.in_view_of_peers(now_ns)
+        for track_id in tracks if people else ():
+            track = self._tracks.get(track_id)
+            if track and track.person and track.person.sightings == [track.sighting]:
+                self._decide(track_id, track, people, now_ns)
 
     def _identity_of(self, track_id: int) -> str | None:
         track = self._tracks.get(track_id)
@@ -342,19 +464,24 @@ class CameraIdentities:
 
         is_unmatched = track.person is None or len(track.person.sightings) == 1
         if is_unmatched or len(embeddings) <= _EMBEDDINGS_UNTIL_FINAL:
-            self._decide(track_id, track, now_ns)
+            self._decide(track_id, track, self._directory.people.values(), now_ns)
 
-    def _decide(self, track_id: int, track: _Track, now_ns: int) -> None:
-        """Assigns *track* to the best matching person, or to a new one."""
+    def _decide(self, track_id: int, track: _Track, people: Iterable[Person], now_ns: int) -> None:
+        """Assigns *track* to the best match among *people*, or to a new person."""
         current_person = track.person
         sighting = track.sighting
-        match = self._directory.find(sighting)
+        match = self._directory.best_match(sighting, people)
+        if track.waits_for_peer(match, now_ns):
+            return
+
         if current_person is not None:
             is_first_sighting = sighting in current_person.sightings[:1]
             if match is current_person or (match is None and is_first_sighting):
                 return
             self._directory.remove(current_person, sighting)
 
+        if match is not None:
+            self._directory.learn_transitions(match, sighting)
         name = match.name if match else self._new_name(track_id, now_ns)
         track.person = self._directory.add(name, sighting)
 

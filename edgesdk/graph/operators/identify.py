@@ -6,6 +6,7 @@ connects both operators. Without one, they select no crops and assign no identit
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -16,16 +17,24 @@ from edgesdk.graph.identity.directory import CameraIdentities
 from edgesdk.graph.identity.similarity import Vector
 from edgesdk.values import Detections, Embedding
 
-__all__ = ["Identify", "TrackSample"]
+__all__ = ["SKIPPED", "Identify", "TrackSample"]
+
+SKIPPED = object()
+"""Replaces the embeddings for which an overloaded node had no time."""
 
 
 class TrackSample:
     """Selects the tracks to embed in this frame: each a few times while it is in view."""
 
-    def __init__(self, **_: Any) -> None:
+    def __init__(self, *, classes: Sequence[str] = (), **_: Any) -> None:
         self.identities: CameraIdentities | None = None
+        self._classes = {name.casefold() for name in classes}
 
     def step(self, tracks: Detections, info: FrameInfo) -> Detections:
+        if self._classes:
+            is_wanted = [label.casefold() in self._classes for label in tracks.labels]
+            tracks = tracks.select(np.flatnonzero(is_wanted))
+
         due_rows = []
         if self.identities is not None:
             due_rows = self.identities.due(_ids_of(tracks), info.capture_utc_ns)
@@ -43,10 +52,15 @@ class Identify:
         self, tracks: Detections, sample: Detections, embeddings: Any, info: FrameInfo
     ) -> Detections:
         """*sample* has the tracks that :class:`TrackSample` selected, and *embeddings* has the
-        embedder's output for them."""
+        embedder's output for them, or is :data:`SKIPPED`."""
         names: list[str | None] = [None] * len(tracks)
         if self.identities is not None:
-            vectors = dict(zip(_ids_of(sample), _vectors(embeddings, len(sample)), strict=True))
+            vectors: dict[int, Vector] = {}
+            sampled_ids = _ids_of(sample)
+            if embeddings is SKIPPED:
+                self.identities.skip(sampled_ids, info.capture_utc_ns)
+            else:
+                vectors = dict(zip(sampled_ids, _vectors(embeddings, len(sample)), strict=True))
             names = self.identities.identify(_ids_of(tracks), vectors, info.capture_utc_ns)
         return tracks.with_attribute(self._name, tuple(names))
 

@@ -363,6 +363,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         everywhere: bool = False,
         name: str = "identity",
         pad: float = 0.0,
+        classes: Sequence[str] | str | None = None,
+        group: str | None = None,
     ) -> TrackStream:
         """Re-identifies people across the application's cameras.
 
@@ -380,6 +382,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             everywhere: Embed every frame and compare with every identity, as a baseline.
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
+            classes: The classes to identify; None means all. Other tracks have a null identity.
+            group: A name under which applications share their identities, if their embedder and
+                settings are equal. With None, each application has its own.
 
         Examples:
             >>> identified = tracks.identify("person-reid-large", memory="2m")
@@ -387,12 +392,17 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         memory_ns = check.seconds("identify", "memory", memory, high=86400)
         if similarity is not None:
             similarity = check.number("identify", "similarity", similarity, low=-1, high=1)
-        params = {
+        params: dict[str, Any] = {
             "memory_ns": memory_ns,
             "similarity": similarity,
             "everywhere": bool(everywhere),
             "name": _column_name("identify", name),
         }
+        # These are absent by default, so that they change no operator id.
+        if classes is not None:
+            params["classes"] = check.names("identify", "classes", classes)
+        if group is not None:
+            params["group"] = check.text("identify", "group", group, "a name")
         padding = check.number("identify", "pad", pad, low=0, high=2)
 
         custom = embedder if isinstance(embedder, Operator) else None

@@ -12,7 +12,12 @@ from pathlib import Path
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.graph.identity.directory import CameraIdentities, IdentityDirectory, Person
+from edgesdk.graph.identity.directory import (
+    CameraIdentities,
+    IdentityDirectory,
+    Person,
+    PersonSighting,
+)
 from edgesdk.graph.identity.travel import TravelTimes
 from edgesdk.graph.operators.identify import Identify, TrackSample
 from edgesdk.graph.plan import PlannedOperator
@@ -81,11 +86,11 @@ class NodeIdentities:
         for key in self._files:  # only live cameras: recordings have their own timeline
             self.directories[key].forget(time.time_ns())
 
-    def departed(self, key: str, now_ns: int) -> list[Person]:
-        """Returns the people who have just left this node's views and may be shared with peers."""
+    def announce(self, key: str, now_ns: int) -> list[tuple[Person, PersonSighting]]:
+        """Returns this node's new and changed sightings that may be shared with peers."""
         return [
-            person
-            for person in self.directories[key].departed(now_ns)
+            (person, sighting)
+            for person, sighting in self.directories[key].announce(now_ns)
             if not any(map(self._privacy.is_restricted, person.cameras))
         ]
 
@@ -125,7 +130,8 @@ def _read_travel(file: Path | None) -> TravelTimes:
 def _directory_key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
     """Returns the key of a directory.
 
-    It is the same on every camera and node for one application with the same embedder and settings.
+    It is the same on every camera and node for one application, or one group of applications, with
+    the same embedder and settings.
     """
     custom = embedder.custom
     if custom is None:
@@ -133,7 +139,6 @@ def _directory_key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
     else:
         embedder_id = f"{custom.name} {custom.version} {custom.source}"
     params: Mapping[str, object] = identify.params
-    data = msgspec.json.encode(
-        [min(identify.applications), embedder_id, dict(params)], order="sorted"
-    )
+    owner = params.get("group") or min(identify.applications)
+    data = msgspec.json.encode([owner, embedder_id, dict(params)], order="sorted")
     return hashlib.sha256(data).hexdigest()

@@ -111,3 +111,77 @@ def test_malformed_news_are_refused(wrong: Any) -> None:
     site.add("a")
     with pytest.raises(WireError, match="malformed identities"):
         site.nodes["a"].answer(SimpleNamespace(node_id="b"), wrong)  # type: ignore[arg-type]
+
+
+class Yard:
+    """Two nodes whose cameras overlap, on a mock clock."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_ns = 1000 * SECOND
+        clock = SimpleNamespace(time_ns=lambda: self.now_ns)
+        monkeypatch.setattr(IdentityExchange.__module__ + ".time", clock)
+        self.site = Site()
+        self.nodes = {node: self.site.add(node) for node in "ab"}
+        self.views = {
+            node: CameraIdentities(node, identities.directories[APPLICATION])
+            for node, identities in self.nodes.items()
+        }
+
+    def show(self, nodes: str, seconds: int) -> list[str | None]:
+        """Shows somebody in red to *nodes*, and returns the names that they give in the end."""
+        for _ in range(seconds):
+            self.now_ns += SECOND
+            names = []
+            for node, view in self.views.items():
+                tracks = [1] if node in nodes else []
+                embeddings = {1: RED} if view.due(tracks, self.now_ns) else {}
+                names += view.identify(tracks, embeddings, self.now_ns)
+            for exchange in self.site.nodes.values():
+                exchange.send_departures()
+        return names
+
+
+@pytest.mark.parametrize("lead_s", [0, 1, 5, 100])
+def test_nodes_agree_on_a_person_in_view(monkeypatch: pytest.MonkeyPatch, lead_s: int) -> None:
+    yard = Yard(monkeypatch)
+    if lead_s:
+        yard.show("a", lead_s)
+    first, second = yard.show("ab", 3)
+    assert first == second
+    assert yard.show("ab", 20) == [first, first]
+
+    for identities in yard.nodes.values():
+        (person,) = identities.directories[APPLICATION].people.values()
+        assert (person.name, len(person.sightings)) == (first, 2)
+
+
+def test_traffic_is_bounded_and_ends_when_the_person_leaves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    yard = Yard(monkeypatch)
+    yard.show("a", 60)
+    yard.show("", 2)
+    assert sum(len(body[1]) for _, body in yard.site.asked) <= 13
+
+    yard.site.asked.clear()
+    yard.show("", 100)
+    assert yard.site.asked == []
+
+
+@pytest.mark.parametrize(("private", "public"), ["ab", "ba"])
+def test_a_private_camera_adopts_names_and_announces_nobody(
+    monkeypatch: pytest.MonkeyPatch, private: str, public: str
+) -> None:
+    yard = Yard(monkeypatch)
+    monkeypatch.setattr(yard.nodes[private]._privacy, "is_restricted", lambda camera: True)
+    first, second = yard.show("ab", 8)
+    assert first == second
+    assert public not in dict(yard.site.asked)
+
+
+def test_a_departure_without_a_key_is_accepted() -> None:
+    site = Site()
+    yard = site.add("a")
+    body = [APPLICATION, [["0123456789", "door", 9.0, [RED.astype("<f2").tobytes()]]]]
+    site.nodes["a"].answer(SimpleNamespace(node_id="b"), body)  # type: ignore[arg-type]
+    assert walk(yard, "yard", 1) == "0123456789"

@@ -1,0 +1,51 @@
+"""The parameter ``identify`` of ``watch``, with a mock detector and a mock embedder."""
+
+import numpy as np
+import pytest
+
+import edgesdk as edge
+from edgesdk.programs import watch, watching
+from edgesdk.testing import ScriptedDetector
+
+
+@edge.operator(version=1)
+def alike(image: np.ndarray, tracks: edge.Detections) -> list:
+    return [[1.0, 0.0]] * len(tracks)
+
+
+@pytest.fixture(autouse=True)
+def mock_embedder(monkeypatch):
+    monkeypatch.setattr(watching, "_DEFAULT_EMBEDDER", alike)
+
+
+def run(classes=("person", "car"), **params):
+    script = [
+        [("person", (x, 80, x + 60, 200)), ("car", (x, 10, x + 70, 60))] for x in range(10, 250, 8)
+    ]
+    detector = ScriptedDetector(script)
+    app = detector.replace_in(watch).with_params(
+        classes=classes,
+        zones={"right": [[0.6, 0], [1, 0], [1, 1], [0.6, 1]]},
+        lines={"middle": [[0.5, 1], [0.5, 0]]},
+        **params,
+    )
+    return list(edge.run(app, detector.frames(320, 240), fps=5))
+
+
+def test_it_names_only_people_and_changes_no_track_or_count():
+    results = run(identify=True)
+    for result, plain in zip(results, run(), strict=True):
+        assert result["tracks"].boxes.tolist() == plain["tracks"].boxes.tolist()
+        assert "identity" not in plain["tracks"].attributes
+        for output in ("objects", "right", "middle"):
+            assert result[output].fields == plain[output].fields
+
+    items = results[-1]["tracks"].to_json()["items"]
+    assert {item["label"]: bool(item["identity"]) for item in items} == {
+        "person": True,
+        "car": False,
+    }
+
+
+def test_without_people_it_needs_no_embedder():
+    assert run(classes="car", identify="absent")[-1]["middle"].fields["in"] == 1
