@@ -32,6 +32,7 @@ nav:
       - start/watch-cameras.md
       - start/camera-placement.md
       - start/counts.md
+      - start/occupancy.md
       - start/notifications.md
       - start/second-machine.md
       - start/many-boards.md

@@ -261,8 +261,15 @@ def request_marks(client: httpx.Client, state: Path) -> None:
 
 
 def request_edit(contract: Contract, folder: Path) -> None:
-    with closing(MockCamera()) as camera, start_node(write_shop(folder, camera)) as node:
-        client = contract.client(node.url)
+    with closing(MockCamera()) as camera, ExitStack() as stack:
+        file = write_shop(folder, camera)
+        place = '[places.shop]\ndoors = [{ camera = "door", line = "gate" }]'
+        file.write_text(f"{file.read_text()}\n{place}\n")
+        client = contract.client(stack.enter_context(start_node(file)).url)
+        client.post("/past/places", json={"place": "shop", "occupancy": 2}).raise_for_status()
+        for name in ("places", "counts"):
+            client.get(f"/past/{name}").raise_for_status()
+
         revision = client.get("/cameras/door/watch").json()["revision"]
         edit = {"revision": revision, "params": {"score": 0.6}}
         client.put("/cameras/door/watch", json=edit).raise_for_status()

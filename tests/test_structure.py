@@ -50,6 +50,7 @@ ALLOWED = {
     "deployment": RUNTIME | {"cluster", "history"},
     "node.sharing": RUNTIME | {"balance", "cluster"},
     "node.presence": RUNTIME | {"balance", "cluster", "integrations", "node.sharing"},
+    "node.places": RUNTIME | {"cluster", "history", "integrations"},
     "node.site": RUNTIME | {"cluster", "deployment", "node.sharing"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
@@ -58,7 +59,8 @@ ALLOWED = {
     "node.tour": RUNTIME | {"cluster", "history", "node.host", "node.site"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
-    | {"node.diagnostics", "node.presence", "node.sharing", "node.site", "node.web", "support.web"},
+    | {"node.diagnostics", "node.places", "node.presence", "node.sharing", "node.site"}
+    | {"node.web", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
     "fleet": FLEET | {"fleet.profiling", "fleet.providers"},

@@ -84,7 +84,9 @@ def _nested_table(field: msgspec.structs.FieldInfo, path: str) -> tuple[Any, str
     kinds = (kind, *typing.get_args(kind))
     child = next((kind for kind in kinds if hasattr(kind, "__struct_fields__")), None)
     named = ".NAME" if child is not None and typing.get_origin(kind) is dict else ""
-    return child, f"{path}.{field.name}{named}".lstrip(".")
+    name = f"{path}.{field.name}{named}".lstrip(".")
+    is_array = child is not None and typing.get_origin(kind) is tuple
+    return child, f"[{name}]" if is_array else name
 
 
 def _reload_effects(struct: Any, path: str) -> Iterator[tuple[str, OnReload]]:
@@ -92,7 +94,7 @@ def _reload_effects(struct: Any, path: str) -> Iterator[tuple[str, OnReload]]:
     for field in msgspec.structs.fields(struct):
         effect = effects_of(struct)[field.name]
         child, name = _nested_table(field, path)
-        if child is None:
+        if child is None or name.startswith("["):  # an array of tables changes as a whole
             if name != "schema":  # it has only one value
                 yield f"`{name}`", effect
             continue

@@ -12,6 +12,7 @@ from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.events.marks import EventMark, MarkedTrack
 from edgesdk.history.mark_operations import CameraLearning, LearningAction
+from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus
 from edgesdk.history.sql.tables import QueryResult
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.video.overlay import Overlay
@@ -218,6 +219,7 @@ REQUESTS: dict[str, Any] = {
     "POST /past/verdicts": NewAnnotation,
     "POST /past/marks": EventMark,
     "POST /past/learning": LearningAction,
+    "POST /past/places": OccupancyCorrection,
     "POST /past/query": str,
     "POST /past/query.csv": str,
     # The body is ignored, but generated clients send the required content type only with one.
@@ -232,6 +234,8 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "PUT /cameras/{camera}/watch": {200: WatchSettings},
     "GET /past/counts": {200: CountReport},
     "GET /past/counts.csv": {200: "text/csv"},
+    "GET /past/places": {200: list[PlaceStatus]},
+    "POST /past/places": {200: list[PlaceStatus]},
     "GET /pool": {200: PoolDocument},
     "GET /preview/{name}.{kind}": {200: ["image/jpeg", "multipart/x-mixed-replace"]},
     "GET /previews": {200: "multipart/form-data"},

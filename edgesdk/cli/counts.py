@@ -65,18 +65,27 @@ def counts(
             "counts.",
         ),
     ] = None,
+    place: Annotated[
+        str, Option(metavar="NAME", help="Only this place. With --csv, prints its own columns.")
+    ] = "",
+    occupancy: Annotated[
+        int | None,
+        Option("--set", metavar="N", min=0, help="With --place, on its node: set its occupancy."),
+    ] = None,
 ) -> None:
-    """Show how many objects crossed each line and entered each zone, as the page Counts does.
+    """Show the occupancy of each place and the counts of each line and zone, as Counts does.
 
     \b
     Example:
       edgesdk counts --config node.toml
       edgesdk counts --config node.toml --from 30d --csv
+      edgesdk counts --config node.toml --place shop --set 12
       edgesdk counts --config node.toml --from 7d --recompute
       edgesdk counts --config node.toml --recompute --model yolox-s
     """
+    from edgesdk.cli.places import set_occupancy
     from edgesdk.cli.site_time import settings_in_site_time
-    from edgesdk.history.counts.report import report_csv
+    from edgesdk.history.counts.report import report_csv, with_only_place
     from edgesdk.support.records import print_line
 
     if as_csv and as_json:
@@ -87,13 +96,22 @@ def counts(
         raise UsageError("--model needs --recompute and a detector: --recompute --model yolox-s")
     if model and as_csv:
         raise UsageError("--csv has columns for one count; use --json with --model")
+    if place and (recompute or camera or name):
+        raise UsageError("--place excludes --camera, --name and --recompute")
 
     settings = settings_in_site_time(config)
+    if occupancy is not None:
+        set_occupancy(settings, place, occupancy)
     query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
     # A new line has no stored counts, but the camera's others show when counting was unreliable.
     stored_query = query | {"name": ""} if recompute else query
     report = None if history else _from_cluster(settings, stored_query)
     report = report or _from_folder(settings, history, stored_query)
+    if place:
+        report = with_only_place(report, place)
+    if recompute:
+        report.places.clear()  # they follow the stored counts
+
     other = None
     if model:
         from edgesdk.cli.recount import compared_reports
@@ -123,7 +141,9 @@ def counts(
     elif other is not None:
         _print_comparison(report, other, model_name)
     elif as_csv:
-        sys.stdout.buffer.writelines(report_csv(report))
+        sys.stdout.buffer.writelines(report_csv(report, of_places=bool(place)))
+        if report.places and not place:
+            print("For the figures of a place, add --place NAME.", file=sys.stderr)
     else:
         _print_report(report)
 
@@ -183,8 +203,11 @@ def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
 
 def _print_report(report: CountReport) -> None:
     from edgesdk.cli.display import print_table
+    from edgesdk.cli.places import print_place
 
-    if not report.counters:
+    for place in report.places:
+        print_place(place, _labels(report), report.time_zone)
+    if not report.counters and not report.places:
         print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
     for counter in report.counters:
         rows = []
@@ -214,9 +237,12 @@ def _print_comparison(report: CountReport, other: CountReport, model: str) -> No
 
 def _labelled(report: CountReport, counter: CounterReport) -> list[tuple[str, CountFigures]]:
     """Returns the figures of each period and of the total, each with the label of its row."""
+    return [*zip(_labels(report), counter.periods, strict=True), ("total", counter.total)]
+
+
+def _labels(report: CountReport) -> list[str]:
     length = len("2000-01-01") if report.step == "day" else len("2000-01-01 00:00")
-    labels = [start[:length].replace("T", " ") for start, _ in report.periods]
-    return [*zip(labels, counter.periods, strict=True), ("total", counter.total)]
+    return [start[:length].replace("T", " ") for start, _ in report.periods]
 
 
 def _row(

@@ -56,7 +56,8 @@ def doctor(
     config: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Also check that this node configuration fits into the memory."
+            metavar="FILE",
+            help="Also check this configuration's places, and that it fits into the memory.",
         ),
     ] = None,
 ) -> None:
@@ -79,12 +80,19 @@ def doctor(
         raise typer.BadParameter("--peer requires --cluster BUNDLE")
 
     needed_bytes = None
+    place_checks = []
     if config is not None:
+        from edgesdk.config import load_config
         from edgesdk.node.check import check_node
+        from edgesdk.node.places.check import check_places
 
-        needed_bytes = check_node(config).memory
+        settings = load_config(config)
+        checked = check_node(settings)
+        needed_bytes = checked.memory
+        place_checks = check_places(settings, checked.warnings)
 
     document = examine(conformance=report, needed_bytes=needed_bytes)
+    document["findings"] += place_checks
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
     if as_json:

@@ -22,8 +22,8 @@ from edgesdk.errors import EdgeError, ModelNotFound, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.place import format_user_error
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.history.counts.logs import TimeSpan, spans_without
-from edgesdk.history.counts.node_counts import SECOND_US, planned_counters
+from edgesdk.history.counts.logs import SECOND_US, TimeSpan, spans_without
+from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.counts.silences import CounterName

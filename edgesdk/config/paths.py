@@ -15,6 +15,11 @@ SITE_FOLDER = "site"
 """The folder in a node's state for shared cameras, and the keys of ``invite --config``."""
 
 
+def places_file(node: NodeConfig) -> Path:
+    """Returns the database of the node's places, which exists once it has had one."""
+    return state_directory(node) / "places.sqlite"
+
+
 def state_directory(config: NodeConfig) -> Path:
     """Returns ``[node] state``, or ``$XDG_STATE_HOME/edgesdk``; does not create it."""
     if config.state:

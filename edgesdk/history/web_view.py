@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
     from edgesdk.history.counts.report import CountReport
     from edgesdk.history.operation_body import ClipChunk, OperationBody
     from edgesdk.history.operations import HistoryOperations
@@ -91,6 +92,7 @@ class HistoryPage:
             "counts_csv": self._counts_csv,
             "csv": self._csv,
             "learning": self._learning,
+            "places": lambda body: self._places(node, body.get("correction")),
         }
         if operation in reports:
             return reports[operation](body)
@@ -249,6 +251,39 @@ class HistoryPage:
             return self._loaded
 
     def _run(self, operation: str, body: object, caller: str | None) -> object:
+        from edgesdk.history.view_requests import COUNTS
+
+        reply = self._run_on_history(operation, body, caller)
+        if operation == COUNTS.name:  # a node without a history may have places too
+            return self._with_places(COUNTS.read_body(body), COUNTS.read_reply(reply))
+        return reply
+
+    def _with_places(self, request: CountRequest, counts: NodeCounts) -> NodeCounts:
+        if not request.with_places or not request.steps:
+            return counts
+
+        today = request.periods[0]
+        try:
+            if self._node is not None and (places := self._node.host.places()):
+                return replace(counts, places=places.reports(today, request.steps))
+            if self._config is not None and self._root is not None and counts.complete:
+                from edgesdk.history.places.offline import stored_reports
+
+                reports = stored_reports(self._config, self._root, today, request.steps)
+                return replace(counts, places=reports)
+        except EdgeError as error:
+            return replace(counts, notes=[str(error), *counts.notes])
+        return counts
+
+    def _places(self, node: str, correction: object) -> object:
+        places = None if self._node is None else self._node.host.places()
+        if places is None:
+            raise UsageError("only edgesdk agent computes places")
+        if node not in ("", self._access().node):
+            self._require_cluster(node)
+        return places.statuses(node, correction)
+
+    def _run_on_history(self, operation: str, body: object, caller: str | None) -> object:
         from edgesdk.history.view_requests import BY_NAME, CHANGES
 
         _, operations = self._load()
@@ -319,20 +354,27 @@ class HistoryPage:
         """
         from edgesdk.history.counts.node_counts import CountRequest
         from edgesdk.history.counts.periods import CountQuery, report_periods
-        from edgesdk.history.counts.report import merge_counts
+        from edgesdk.history.counts.report import merge_counts, with_only_place
         from edgesdk.history.operation_body import converted
         from edgesdk.history.view_requests import COUNTS
 
         query = converted(body, CountQuery)
         now_s = time.time()
         periods = report_periods(query, now_s)
-        request = CountRequest(periods.requested(), query.camera, query.name, picks_copies=True)
+        with_places = bool(query.place) or not (query.camera or query.name)
+        request = CountRequest(
+            periods.requested(),
+            query.camera,
+            query.name,
+            picks_copies=True,
+            with_places=with_places,
+        )
         answers, absent = self._ask_all(COUNTS, request, waits=waits)
 
         report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)
         if not report.counters and not self.has_history:
             report.notes.append(_NO_HISTORY)
-        return report
+        return with_only_place(report, query.place) if query.place else report
 
     def _counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
         from edgesdk.history.counts.report import report_csv
@@ -341,4 +383,4 @@ class HistoryPage:
         report = self.counts(body)
         while not report.complete and time.monotonic() < deadline_s:
             report = self.counts(body)  # each request continues where the last one stopped
-        return report_csv(report)
+        return report_csv(report, of_places=bool(body.get("place")))

@@ -41,7 +41,8 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
         models: The models that the node would load.
         downloads: Those of them that it would download first.
         warnings: The cameras that nothing uses, the notification rules that cannot fire, the
-            accelerators that would stay idle, and a lack of memory.
+            unknown doors and zones of places, the accelerators that would stay idle,
+            and a lack of memory.
         memory: An estimate of the bytes that the node needs, if its cameras have 1080p.
     """
 
@@ -96,6 +97,10 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         raise ConfigError("\n".join(errors.lines))
 
     warnings = config_warnings(config, config.cameras, own_rules, _plans(applications))
+    if config.places:
+        from edgesdk.node.places.check import local_warnings
+
+        warnings += local_warnings(config, _plans(applications))
     warnings += accelerator_warnings(attached_accelerators(backends), cards.values(), registry)
     for name, app in applications.items():
         for model in app.unknown_models:

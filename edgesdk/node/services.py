@@ -26,6 +26,7 @@ from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
 from edgesdk.node.memory_releaser import MemoryReleaser
+from edgesdk.node.places.service import PlaceService
 from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
@@ -82,6 +83,7 @@ class NodeServices(NodeHost):
         self._member: Member | None = None
         self._sharing: CameraSharing | None = None
         self._presence: SitePresence | None = None
+        self._places: PlaceService | None = None
         self._count_exchange: CountExchange | None = None
         self._without_cluster = ""  # why a node with [cluster] is no member
         self._started: list[NodeService] = []
@@ -146,14 +148,16 @@ class NodeServices(NodeHost):
             MemoryReleaser(),
             self._idle_accelerators,
         ]
-        if agent.standing:  # a trial run may use only a part of the file
-            services.append(self._config_warnings)
+        notifier = self._notifications.notifier
         if member is not None:
             from edgesdk.node.presence.service import SitePresence
 
-            notifier = self._notifications.notifier
             self._presence = SitePresence(agent, member, notifier, self._problems)
             services.append(self._presence)
+        if agent.standing:  # a trial run may use only a part of the file
+            self._places = PlaceService(node, member, self._presence, notifier)
+            services += [self._config_warnings, self._places]
+        if member is not None:
             services += self._create_sharing(member)  # last, so that it hands over first
         return services
 
@@ -253,6 +257,9 @@ class NodeServices(NodeHost):
     def count_exchange(self) -> CountExchange | None:
         return self._count_exchange
 
+    def places(self) -> PlaceService | None:
+        return self._places
+
     def sharing_warnings(self) -> tuple[str, ...]:
         return () if self._sharing is None else self._sharing.warnings
 
@@ -261,6 +268,7 @@ class NodeServices(NodeHost):
             *self._config_warnings.current(),
             *self._idle_accelerators.current(),
             *self._notifications.warnings(),
+            *(() if self._places is None else self._places.warnings()),
         )
 
     def disk_problems(self) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
+    from edgesdk.history.places.report import PlaceReport, PlaceStatus
     from edgesdk.sinks import Sink
     from edgesdk.support.snapshot import (
         AbsentNode,
@@ -63,6 +64,21 @@ class CountCopier(Protocol):
     def answer(self, caller: str, body: Any) -> Any: ...
 
 
+class NodePlaces(Protocol):
+    """Gives the figures of places; see ``node.places``. Only the first method never raises."""
+
+    def last_statuses(self) -> Mapping[str, PlaceStatus]:
+        """Returns the occupancy of this node's places, without waiting."""
+
+    def statuses(self, node: str = "", correction: Any = None) -> list[PlaceStatus]:
+        """Returns that on *node*, by default this one, after an untrusted OccupancyCorrection."""
+
+    def reports(
+        self, today: tuple[int, int], steps: Sequence[tuple[int, int]]
+    ) -> list[PlaceReport]:
+        """Returns the figures of this node's places in periods of Unix seconds."""
+
+
 class NodeHost:
     """What a node needs from the layer above it. These are the answers for a node without services.
 
@@ -109,6 +125,10 @@ class NodeHost:
 
     def count_exchange(self) -> CountCopier | None:
         """Returns what copies their counts, if the node has a history and is in a cluster."""
+        return None
+
+    def places(self) -> NodePlaces | None:
+        """Returns what computes the occupancy of places, unless this is a trial run."""
         return None
 
     def sharing_warnings(self) -> tuple[str, ...]:

@@ -44,6 +44,12 @@ FIRST = {
 ISOLATED = {"apps": {"site": {"app": "app.py:first", "fps": 2}}}
 BROKER = {"home_assistant": {"mqtt": "mqtts://a"}}
 RULE = {"notifications": {"phone": {"url": "http://a"}}}
+COOLDOWN = {"notifications": {"phone": {"url": "http://a", "cooldown": "1m"}}}
+ZONES = {"zones": [{"camera": "door", "zone": "a"}]}
+LIMIT = {
+    "places": {"shop": {"doors": [{"camera": "door", "line": "a"}]}, "hall": ZONES},
+    "notifications": {"phone": {"url": "http://a", "place": "shop", "above": 1}},
+}
 # By key: another value, and what the first configuration needs for that value to be valid.
 OTHER = {
     "node.name": "b",
@@ -136,13 +142,28 @@ OTHER = {
     "notifications.phone.cooldown": ("2m", RULE),
     "notifications.phone.image": (False, RULE),
     "notifications.phone.problems": (True, RULE),
+    "notifications.phone.cooldown_per": ("place", COOLDOWN),
+    "notifications.phone.place": ("hall", LIMIT),
+    "notifications.phone.above": (2, LIMIT),
+    "places.shop.doors": ([{"camera": "door", "line": "b"}], LIMIT),
+    "places.shop.zones": ([{"camera": "door", "zone": "b"}], {"places": {"shop": ZONES}}),
+    "places.shop.reset": ("off", LIMIT),
+    "places.shop.classes": (["car"], LIMIT),
 }
-ENTRY_NAMES = {"cameras": "door", "apps": "site", "models": "detector", "notifications": "phone"}
+ENTRY_NAMES = {
+    "cameras": "door",
+    "apps": "site",
+    "models": "detector",
+    "notifications": "phone",
+    "places": "shop",
+}
 
 
 def struct_in(kind):
     if hasattr(kind, "__struct_fields__"):
         return kind
+    if typing.get_origin(kind) is tuple:  # an array of tables changes as a whole
+        return None
     return next(filter(None, map(struct_in, typing.get_args(kind))), None)
 
 

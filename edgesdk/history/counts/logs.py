@@ -6,21 +6,26 @@ Times are UTC microseconds, as in packed results.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal
 
 import msgspec
 import numpy as np
 
 from edgesdk.history.events.summary import Column, CounterKind, EventSummary, ResultColumns, row_of
 
+SECOND_US = 1_000_000
 SLOT_US = 900_000_000
 """The resolution of stored counts. All time zones differ from UTC by a multiple of it."""
 HOUR_US = 4 * SLOT_US
 LONGEST_PAUSE_US = 65_000_000
 """Between two results of a still scene. ``watch`` analyses a frame every 10 s."""
+TOLERATED_GAP_S = 15
+"""A restart, and the pause between two results of a still scene."""
 DIRECTIONS = ("in", "out")
 _KIND_SEPARATOR = "\0"
 
 TimeSpan = tuple[int, int]
+CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
 
 
 class CounterLog(msgspec.Struct, frozen=True, array_like=True):

@@ -21,6 +21,7 @@ from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_da
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
+    SECOND_US,
     SLOT_US,
     CounterLog,
     SlotCounts,
@@ -33,6 +34,7 @@ from edgesdk.history.counts.logs import (
 from edgesdk.history.counts.silences import CounterName
 from edgesdk.history.events.cache import ResultFiles
 from edgesdk.history.events.summary import Column, CounterKind
+from edgesdk.history.places.report import PlaceReport
 from edgesdk.history.store.hour_folders import days_of, hours_of
 from edgesdk.support.time_units import DAY, MICROSECOND
 
@@ -43,7 +45,6 @@ if TYPE_CHECKING:
     from edgesdk.history.store.archive import Archive
 
 MAX_PERIODS = 4000
-SECOND_US = 1_000_000
 
 _DAY_US = DAY // MICROSECOND
 _SLOTS_PER_DAY = _DAY_US // SLOT_US
@@ -59,12 +60,19 @@ class CountRequest(msgspec.Struct, frozen=True):
     """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all.
 
     A node that *picks_copies* knows that answers include each other. Release 0.5 adds them up.
+    A request *with_places* has the periods of ``ReportPeriods.requested``.
     """
 
     periods: Annotated[list[tuple[_UnixTime, _UnixTime]], Meta(max_length=MAX_PERIODS)]
     camera: _Text = ""
     name: _Text = ""
     picks_copies: bool = False
+    with_places: bool = False
+
+    @property
+    def steps(self) -> list[tuple[int, int]]:
+        both_weeks = self.periods[3:]
+        return both_weeks[: len(both_weeks) // 2]
 
 
 class PeriodFigures(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +117,7 @@ class NodeCounts(msgspec.Struct, frozen=True):
     counters: list[NodeCounter] = []
     complete: bool = True
     notes: list[_Text] = []
+    places: list[PlaceReport] = []
 
 
 @dataclass

@@ -22,13 +22,14 @@ UnixPeriod = tuple[int, int]
 
 class CountQuery(msgspec.Struct, frozen=True, kw_only=True):
     """Selects the days from *first* to *last*, which default to today, and one *camera* and *name*
-    or all. *step* defaults to hours for up to two days."""
+    or all, or else one *place*. *step* defaults to hours for up to two days."""
 
     first: date | None = msgspec.field(default=None, name="from")
     last: date | None = msgspec.field(default=None, name="to")
     step: Literal["hour", "day"] | None = None
     camera: Annotated[str, Meta(max_length=1000)] = ""
     name: Annotated[str, Meta(max_length=1000)] = ""
+    place: Annotated[str, Meta(max_length=1000)] = ""
 
 
 class ReportPeriods(NamedTuple):

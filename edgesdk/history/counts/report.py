@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 import numpy as np
 
-from edgesdk.history.counts.logs import DIRECTIONS
-from edgesdk.history.counts.node_counts import SECOND_US, NodeCounter, NodeCounts, overlaps
+from edgesdk.errors import UsageError
+from edgesdk.graph.place import did_you_mean
+from edgesdk.history.counts.logs import DIRECTIONS, SECOND_US, TOLERATED_GAP_S, CountMark
+from edgesdk.history.counts.node_counts import NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.origins import TIME_COLUMNS, HeldCounter, MergedCounter, merged_counters
 from edgesdk.history.counts.periods import ReportPeriods, with_offset
 from edgesdk.history.events.summary import Column, CounterKind
+from edgesdk.history.places.report import PlaceReport, places_csv
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
 
-CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
-
-_TOLERATED_GAP_S = 15  # a restart, and the pause between two results of a still scene
 _CSV_COLUMNS = ("start", "end", "camera", "name", "class", "in", "out", "status")
 
 
@@ -91,6 +91,7 @@ class CountReport(msgspec.Struct, kw_only=True):
     complete: bool
     absent: dict[str, str]
     notes: list[str]
+    places: list[PlaceReport] = []
 
 
 def merge_counts(
@@ -138,8 +139,10 @@ def merge_counts(
     _distinguish(counters)
 
     notes = []
+    places = []
     for node, answer in answers.items():
         notes += [f"{node}: {note}" for note in answer.notes[:5]]
+        places += [place for place in answer.places if len(place.periods) == len(periods.steps)]
 
     now = datetime.fromtimestamp(now_s).astimezone()
     return CountReport(
@@ -153,7 +156,18 @@ def merge_counts(
         complete=is_complete,
         absent=dict(absent),
         notes=notes,
+        places=sorted(places, key=lambda place: (place.name, place.node)),
     )
+
+
+def with_only_place(report: CountReport, name: str) -> CountReport:
+    """Returns *report* without its lines, zones and other places. Raises UsageError."""
+    places = [place for place in report.places if place.name == name]
+    if not places and report.complete:
+        remedy = did_you_mean(name, [place.name for place in report.places])
+        remedy = remedy or "; it needs a [places.NAME] table on a node that is running"
+        raise UsageError("; ".join([f"there is no place {name!r}{remedy}", *report.notes]))
+    return msgspec.structs.replace(report, counters=[], places=places)
 
 
 def _merged_answers(
@@ -225,7 +239,7 @@ def _figures(
         marks: list[CountMark] = []
         if is_pending[index]:
             marks.append("pending")
-        elif not is_known or missing_s > _TOLERATED_GAP_S:
+        elif not is_known or missing_s > TOLERATED_GAP_S:
             gap_mark: CountMark = "partly analysed" if is_known else "not analysed"
             marks.append("node off" if is_elsewhere[index] else gap_mark)
         if unreliable_us[index]:
@@ -260,8 +274,10 @@ def _distinguish(counters: Sequence[CounterReport]) -> None:
             counter.name += f" ({counter.kind})"
 
 
-def report_csv(report: CountReport) -> Iterator[bytes]:
+def report_csv(report: CountReport, *, of_places: bool = False) -> Iterator[bytes]:
     """Yields the file in chunks. It has a row for every period, counter and class."""
+    if of_places:
+        return places_csv(report.places, report.periods)
     return csv_chunks(_CSV_COLUMNS, _rows(report))
 
 

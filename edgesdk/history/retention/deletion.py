@@ -41,6 +41,7 @@ from edgesdk.history.store.ownership import FolderMark, read_mark
 from edgesdk.history.store.values import STORED_WITHIN_NS, FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
+from edgesdk.support.stores import FOLDER_MARK
 from edgesdk.support.time_units import HOUR, MICROSECOND, SECOND
 
 if TYPE_CHECKING:
@@ -114,6 +115,9 @@ def forget_span(
         note_span()
     erasure = _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
     note_span()
+    if erasure:
+        with suppress(OSError):  # places then copy their doors' counts again
+            os.utime(archive.root / FOLDER_MARK)
     return erasure
 
 

@@ -15,6 +15,7 @@ from edgesdk.integrations.object_events import EVENT_TYPES
 from edgesdk.integrations.problems import StreamName, camera_problems, stream_problem
 
 if TYPE_CHECKING:
+    from edgesdk.history.places.report import PlaceStatus
     from edgesdk.support.snapshot import NodeSnapshot, PoolView
 
 
@@ -34,6 +35,7 @@ class NodeDetails:
         today: The values of those *numbers* that count since midnight.
         without_owner: Why nobody runs a shared camera, by its name.
         of_nodes: The problems of the nodes that a shared camera lists, by its name.
+        places: The node's places by name, with None for one that is not computed yet.
     """
 
     numbers: Mapping[str, tuple[StreamName, Quantity]] = field(default_factory=dict)
@@ -48,12 +50,13 @@ class NodeDetails:
     today: Mapping[str, int] = field(default_factory=dict)
     without_owner: Mapping[str, str] = field(default_factory=dict)
     of_nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    places: Mapping[str, PlaceStatus | None] = field(default_factory=dict)
 
     def of_camera(self, camera: str) -> NodeDetails:
         """Returns what concerns the device of a shared *camera*."""
         details = self._where(lambda name: name == camera)
         of_nodes = {camera: self.of_nodes.get(camera, ())}
-        return replace(details, load=None, without_owner={}, of_nodes=of_nodes)
+        return replace(details, load=None, without_owner={}, of_nodes=of_nodes, places={})
 
     def without(self, cameras: Collection[str]) -> NodeDetails:
         """Returns what concerns the node's device, if *cameras* have devices of their own."""
@@ -176,6 +179,16 @@ def components(
                 "img_t": image_topic(device, camera),
             }
 
+    for place in details.places:
+        by_key[f"{_key(place)}_place"] = {
+            **_MEASURED,
+            "name": f"{place} occupancy",
+            "ic": "mdi:account-group",
+            "val_tpl": f"{{{{ {_lookup('occupancy', place)} }}}}",
+            "json_attr_t": state_topic(device),
+            "json_attr_tpl": f"{{{{ ({_lookup('places', place)} or {{}}) | tojson }}}}",
+        }
+
     for component in by_key.values():
         component["avty_t"] = availability_topic(device)
 
@@ -284,7 +297,25 @@ def home_assistant_state(
     state |= _alarms(now, details, problems)
     if details.zones:
         state["occupied"] = {zone: zone in details.occupied for zone in details.zones}
+    if details.places:
+        state |= _place_state(details.places)
     return state | {"outputs": outputs}
+
+
+def _place_state(places: Mapping[str, PlaceStatus | None]) -> dict[str, Any]:
+    occupancy: dict[str, int | None] = dict.fromkeys(places)
+    attributes = {}
+    for status in filter(None, places.values()):
+        occupancy[status.name] = status.occupancy
+        attributes[status.name] = {
+            "estimate": True,
+            "incomplete": bool(status.marks),
+            "reason": "; ".join(status.problems),
+            "visitors_today": status.visitors_today,
+            "peak_today": status.peak_today,
+            "removed_by_last_reset": status.removed,
+        }
+    return {"occupancy": occupancy, "places": attributes}
 
 
 def _alarms(

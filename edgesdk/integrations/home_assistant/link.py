@@ -120,6 +120,9 @@ class HomeAssistantLink:
         for listed in node.host.listed_nodes().values():
             for camera in listed.cameras:
                 of_nodes.setdefault(camera, []).extend(listed.problems)
+
+        places = node.host.places()
+        statuses = {} if places is None else places.last_statuses()
         return NodeDetails(
             numbers={**planned_numbers(plan), **totals.numbers},
             custom=custom_outputs(plan),
@@ -133,6 +136,7 @@ class HomeAssistantLink:
             today=totals.today,
             without_owner={name: view.problem for name, view in shared.items() if view.problem},
             of_nodes=of_nodes,
+            places={name: statuses.get(name) for name in spec.config.places},
         )
 
     def _totals(self, plan: ExecutionPlan) -> NodeDetails:

@@ -16,7 +16,7 @@ from edgesdk.support.snapshot import CameraLabel
 
 _PREFIX = bytes((PROFILE_KIND, VERSION))
 _MAX_UNPACKED_BYTES = 1 << 16
-_LISTS = ("cameras", "rules", "notified", "stopped", "shared")
+_LISTS = ("cameras", "rules", "notified", "stopped", "shared", "subscribed")
 
 
 class LossRule(msgspec.Struct, frozen=True, array_like=True):
@@ -44,6 +44,8 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
         notified: The losses and returns that the destinations of its rules have received.
         stopped: The nodes that it knows to have been shut down cleanly.
         shared: The shared cameras that list it.
+        subscribed: The cameras whose counts its places need.
+        session: Changes whenever the nodes of those cameras must begin to send them anew.
     """
 
     cameras: tuple[CameraLabel, ...] = ()
@@ -53,6 +55,8 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
     notified: tuple[ProblemEntry, ...] = ()
     stopped: tuple[str, ...] = ()
     shared: tuple[str, ...] = ()
+    subscribed: tuple[str, ...] = ()
+    session: int = 0
 
 
 def pack_profile(profile: NodeProfile) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -50,6 +51,10 @@ class SitePresence(NodeService):
         notifier: Callable[[], Notifier | None],
         notified: ProblemLog,
     ) -> None:
+        self.on_subscription: Callable[[], None] = lambda: None
+        """Is called on the transport's thread when a peer's places need cameras."""
+        self._subscribed: tuple[str, ...] = ()
+        self._session = 0
         self._agent = agent
         self._member = member
         self._notifier = notifier
@@ -125,6 +130,25 @@ class SitePresence(NodeService):
             self._update(name, last_seen=last_seen, has_stopped=is_leaving or departure.is_orderly)
         self._loop.wake()
 
+    def subscribe(self, cameras: Iterable[str]) -> None:
+        """Asks the peers that have any of *cameras* to begin to send their counts."""
+        with self._lock:
+            self._subscribed = tuple(cameras)
+            self._session = secrets.randbits(32)
+        self._loop.wake()
+
+    def subscriptions(self) -> dict[str, tuple[int, tuple[str, ...]]]:
+        """Returns the session and the cameras of each connected peer that has subscribed."""
+        profiles = self._profiles.copy().items()
+        return {name: (one.session, one.subscribed) for name, one in profiles if one.subscribed}
+
+    def cameras_by_node(self) -> dict[str, list[str]]:
+        """Returns the own and shared cameras of each peer, connected or not."""
+        cameras = {}
+        for name, known in self._known.copy().items():
+            cameras[name] = [*(camera.name for camera in known.cameras), *known.shared]
+        return cameras
+
     def absent_nodes(self, names: Iterable[str]) -> list[AbsentNode]:
         """See :meth:`NodeHost.absent_nodes`."""
         absent = []
@@ -174,6 +198,8 @@ class SitePresence(NodeService):
         for entry in profile.notified:
             if entry.subject.startswith(LOSS_PREFIX):
                 self._notified.merge(entry)
+        if profile.subscribed:
+            self.on_subscription()
         self._loop.wake()
 
     def _interval_s(self) -> float:
@@ -211,7 +237,14 @@ class SitePresence(NodeService):
 
         is_optional = self._agent.is_managed or bool(config.cluster and config.cluster.optional)
         rules = () if self._reporter is None else tuple(self._reporter.rules().values())
-        return NodeProfile(tuple(cameras), is_optional, rules=rules, shared=tuple(shared))
+        return NodeProfile(
+            tuple(cameras),
+            is_optional,
+            rules=rules,
+            shared=tuple(shared),
+            subscribed=self._subscribed,
+            session=self._session,
+        )
 
     def _announce(self, profile: NodeProfile) -> None:
         """Sends *profile* to the peers that lack it. Requires the lock."""

@@ -9,9 +9,8 @@ from functools import partial
 import numpy as np
 
 from edgesdk.history.counts.days import DayCounts, add_hour
-from edgesdk.history.counts.logs import CounterLog, TimeSpan, in_slots
+from edgesdk.history.counts.logs import SECOND_US, CounterLog, TimeSpan, in_slots
 from edgesdk.history.counts.node_counts import (
-    SECOND_US,
     NodeCounter,
     NodeCounts,
     node_counters,

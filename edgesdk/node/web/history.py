@@ -7,19 +7,23 @@ from typing import Any
 
 import msgspec
 from starlette.concurrency import run_in_threadpool
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from edgesdk.errors import PortalError
 from edgesdk.node.web.editing import MAY_EDIT, NO_RIGHT, account_of
 from edgesdk.node.web.history_clips import clip_routes
 from edgesdk.node.web.history_counts import count_routes
 from edgesdk.node.web.history_events import event_routes
-from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
+from edgesdk.node.web.history_requests import (
+    ask_node,
+    csv_download,
+    posted,
+    reporting,
+    require_editor,
+    time_ms,
+)
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.web.sign_in import check_origin
 from edgesdk.support.web.views import HistoryView
 
 log = logging.getLogger(__name__)
@@ -125,7 +129,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
         # Released programs annotate single frames of this node with the token.
         is_plain = operation == "annotate" and not (body.get("event") or body.get("correct_label"))
         if node or not is_plain or "user" in request.scope:
-            _require_editor(request)
+            require_editor(request)
 
         reply = await run_in_threadpool(history.call, operation, body, node)
         action = body["action"] if operation == "learn" else f"{operation} as {body['verdict']}"
@@ -179,12 +183,3 @@ def _mark_routes(history: HistoryView) -> list[Route]:
         Route("/past/learning", learning),
         Route("/past/learning", learn, methods=["POST"]),
     ]
-
-
-def _require_editor(request: Request) -> None:
-    if not request.scope.get(MAY_EDIT, True):
-        raise HTTPException(403, f"{NO_RIGHT}\n")
-    try:
-        check_origin(request)
-    except PortalError as error:
-        raise HTTPException(error.status, f"{error}\n") from None

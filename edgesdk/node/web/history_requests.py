@@ -13,7 +13,9 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from edgesdk.errors import EdgeError, UsageError
+from edgesdk.errors import EdgeError, PortalError, UsageError
+from edgesdk.node.web.editing import MAY_EDIT, NO_RIGHT
+from edgesdk.support.web.sign_in import check_origin
 from edgesdk.support.web.spreadsheet import CSV_MEDIA_TYPE
 from edgesdk.support.web.views import HistoryView
 
@@ -77,3 +79,13 @@ def csv_download(name: str, chunks: Iterable[bytes]) -> Response:
     """Returns a CSV file. *chunks* is consumed outside the event loop."""
     headers = {"Content-Disposition": f'attachment; filename="{name}"'}
     return StreamingResponse(chunks, media_type=CSV_MEDIA_TYPE, headers=headers)
+
+
+def require_editor(request: Request) -> None:
+    """Raises HTTPException without the right to edit, or for a request from another origin."""
+    if not request.scope.get(MAY_EDIT, True):
+        raise HTTPException(403, f"{NO_RIGHT}\n")
+    try:
+        check_origin(request)
+    except PortalError as error:
+        raise HTTPException(error.status, f"{error}\n") from None

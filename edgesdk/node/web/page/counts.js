@@ -5,6 +5,7 @@
 import { svg } from "/chart.js";
 import { element, readJson, showNavigation } from "/common.js";
 import { drawCounts } from "/counts_chart.js";
+import { countText, drawPlace, figure, showPlaces } from "/counts_places.js";
 import { showTable } from "/counts_table.js";
 import { whenVisible } from "/live_images.js";
 
@@ -33,6 +34,7 @@ import { whenVisible } from "/live_images.js";
  * @property {"hour" | "day"} step
  * @property {[string, string][]} periods
  * @property {Counter[]} counters
+ * @property {import("/counts_places.js").Place[]} places
  * @property {boolean} complete
  * @property {Record<string, string>} absent
  * @property {string[]} notes
@@ -70,7 +72,6 @@ const knownNodes = new Set();
 
 const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
 const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
-const countText = (/** @type {number | null} */ count) => (count === null ? "–" : count.toLocaleString("en"));
 
 /** @param {number} seconds */
 function durationText(seconds) {
@@ -109,13 +110,13 @@ function figuresText(counter, figures) {
 }
 
 /**
- * @param {string} number
- * @param {string} caption
+ * @param {Report} shown
+ * @param {number} index
  */
-function figure(number, caption) {
-  const box = element("div");
-  box.append(element("b", "", number), element("span", "", caption));
-  return box;
+function periodText(shown, index) {
+  const [start, end] = shown.periods[index];
+  const hours = shown.step === "hour" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
+  return `${longDayFormat.format(dateOf(start))}${hours}`;
 }
 
 /**
@@ -184,9 +185,7 @@ function cardOf(counter, shown, labels) {
   });
 
   const showPeriod = (/** @type {number} */ index) => {
-    const [start, end] = shown.periods[index];
-    const hours = shown.step === "hour" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
-    reading.textContent = `${longDayFormat.format(dateOf(start))}${hours}: ${comparison(counter.periods[index], counter.previous[index])}`;
+    reading.textContent = `${periodText(shown, index)}: ${comparison(counter.periods[index], counter.previous[index])}`;
   };
   const card = element("article", "counter");
   card.append(heading, totalsOf(counter, shown), element("p", "unreliable", doubts && `${doubts[0].toUpperCase()}${doubts.slice(1)}.`), chart, reading);
@@ -200,6 +199,11 @@ function showCounters() {
     const isClock = shown.step === "hour" && shown.from === shown.to;
     return isClock ? clockOf(start) : dayFormat.format(dateOf(start));
   });
+  for (const place of shown.places) {
+    const names = labels.map((_, index) => periodText(shown, index));
+    drawPlace(place, { labels, names, isToday: shown.from === shown.today, query }, marksText);
+  }
+
   const cards = shown.counters.map((counter) => cardOf(counter, shown, labels));
   byId("counters").replaceChildren(...cards.map(([card]) => card));
   showTable(shown.counters.map(({ title, name, kind, node, total }, index) => ({
@@ -209,7 +213,7 @@ function showCounters() {
   for (const [, drawChart] of cards) drawChart();
 
   byId("key").hidden = cards.length === 0;
-  byId("empty").hidden = cards.length > 0 || !shown.complete;
+  byId("empty").hidden = cards.length + shown.places.length > 0 || !shown.complete;
   byId("zone").textContent = `Time zone: ${shown.time_zone}`;
 }
 
@@ -279,6 +283,7 @@ async function refresh() {
     report = response;
     siteToday = response.today;
     showFilters(response);
+    showPlaces(response.places);
     showCounters();
     const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
     showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
@@ -290,6 +295,7 @@ async function refresh() {
     if (ownNumber !== requestNumber) return;
     report = null; // old figures must not pass for those of the new period
     byId("counters").replaceChildren();
+    showPlaces([]);
     showTable([]);
     showNotes([/** @type {Error} */ (error).message]);
   }

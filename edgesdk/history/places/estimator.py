@@ -1,0 +1,227 @@
+"""Keeps the figures of one node's places in step with their doors and zones.
+
+Every figure is a function of the stored results and corrections. So crossings that arrive late, as
+from a node that was off, count as if they had been there in time. Times are UTC microseconds.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from edgesdk.config import Config, PlaceConfig
+from edgesdk.errors import UsageError
+from edgesdk.graph.place import did_you_mean
+from edgesdk.history.counts.logs import HOUR_US, SECOND_US, SLOT_US, TimeSpan
+from edgesdk.history.counts.periods import CountQuery, UnixPeriod, report_periods
+from edgesdk.history.places import occupancy
+from edgesdk.history.places.logs import (
+    CopyCursor,
+    CounterState,
+    CounterUpdate,
+    PlaceCounter,
+    analysed_until,
+    counters_of,
+)
+from edgesdk.history.places.occupancy import PlaceSlot, Tally
+from edgesdk.history.places.problems import SiteCameras, counter_problem
+from edgesdk.history.places.report import (
+    OccupancyCorrection,
+    PlaceFigures,
+    PlaceReport,
+    PlaceStatus,
+    period_figures,
+    place_status,
+)
+from edgesdk.history.places.store import PlaceStore
+
+_BATCH_US = 24 * HOUR_US
+_REFRESH_US = 10 * SECOND_US  # divides a minute, so that a reset shows at once
+_CLOCK_ERROR_US = 10 * SECOND_US  # a node whose clock is further off reports that
+
+
+class PlaceDefinition(msgspec.Struct, frozen=True):
+    """Holds all that a place's figures depend on, besides the stored data."""
+
+    place: PlaceConfig
+    counters: list[PlaceCounter]
+    time_zone: str
+
+
+def definitions_of(config: Config, own_name: str) -> dict[str, PlaceDefinition]:
+    time_zone = f"{time.tzname} {time.timezone}"
+    definitions = {}
+    for name, place in config.places.items():
+        definitions[name] = PlaceDefinition(place, counters_of(place, config, own_name), time_zone)
+    return definitions
+
+
+class OccupancyEstimator:
+    """Computes the places of *node* in *store*. Thread-safe. Methods raise HistoryError.
+
+    Attributes:
+        statuses: By place, as of the last :meth:`refresh`. Replaced, never mutated.
+    """
+
+    def __init__(self, store: PlaceStore, node: str) -> None:
+        self.store = store
+        self.definitions: Mapping[str, PlaceDefinition] = {}
+        self.counters: Sequence[PlaceCounter] = ()
+        self.statuses: Mapping[str, PlaceStatus] = {}
+        self._node = node
+        self._states: dict[str, dict[PlaceCounter, CounterState]] = {}  # by node
+        self._recent: dict[str, list[PlaceSlot]] = {}  # those that are not stored yet, by place
+        self._refreshed: object = None
+        self._refreshed_us = 0
+
+    def define(self, definitions: Mapping[str, PlaceDefinition]) -> None:
+        texts = {name: msgspec.json.encode(one).decode() for name, one in definitions.items()}
+        counters = [counter for one in definitions.values() for counter in one.counters]
+        with self.store.transaction():
+            self.store.define(texts)
+            self.definitions = definitions
+            self.counters = list(dict.fromkeys(counters))
+
+    def wanted_from(self, node: str, sender: str) -> list[tuple[PlaceCounter, CopyCursor]]:
+        """Returns the counters that *node*, which has the id *sender*, may have."""
+        counters = [counter for counter in self.counters if counter.node in ("", node)]
+        with self.store.transaction():
+            return [(counter, self.store.cursor(counter, sender)) for counter in counters]
+
+    def take(self, node: str, update: CounterUpdate) -> None:
+        """Stores an update from *node*, unless no place needs it."""
+        with self.store.transaction():
+            if update.counter not in self.counters or update.counter.node not in ("", node):
+                return
+            changed_us = self.store.add(node, update)
+            self._states.setdefault(node, {})[update.counter] = update.state
+            for name, definition in self.definitions.items():
+                if changed_us is not None and update.counter in definition.counters:
+                    self.store.discard_slots(name, changed_us - SLOT_US)
+
+    def disconnect(self, node: str) -> bool:
+        """Forgets the states from *node*, and returns whether there were any. Never waits."""
+        return self._states.pop(node, None) is not None
+
+    def correct(self, correction: OccupancyCorrection, now_us: int) -> None:
+        """Also raises UsageError."""
+        name = correction.place
+        if name not in self.definitions:
+            remedy = did_you_mean(name, self.definitions) or "; see [places] in its configuration"
+            raise UsageError(f"node {self._node} has no place {name!r}{remedy}")
+        if not self.definitions[name].place.doors:
+            raise UsageError(f"place {name!r} counts what its zones show, so it cannot be set")
+        with self.store.transaction():
+            self.store.add_correction(name, now_us - 1, correction.occupancy)
+
+    def refresh(self, site: SiteCameras, now_us: int, seconds: float = math.inf) -> None:
+        """Updates the figures, and spends about *seconds* on the past of each place."""
+        with self.store.transaction():
+            inputs = self.store.version(), site, list(self._states), now_us // _REFRESH_US
+            if inputs == self._refreshed:
+                return
+
+            self._refreshed_us = now_us
+            today = report_periods(CountQuery(step="day"), now_us / SECOND_US).today
+            statuses = {}
+            for name, definition in self.definitions.items():
+                problems = []
+                is_behind = False
+                for counter in definition.counters:
+                    states = self._states_of(counter)
+                    is_behind |= any(state and state.is_behind for state in states.values())
+                    if problem := counter_problem(counter, states, site):
+                        problems.append(problem)
+
+                recent = [] if is_behind else self._advance(name, now_us, seconds)
+                tally = recent[-1].tally if recent else None
+                self._recent[name] = recent
+
+                status = place_status(name, self._node, definition.place, tally, problems)
+                (figures,) = self._figures(status, [today])
+                status.visitors_today = figures.came_in
+                status.peak_today = figures.peak
+                statuses[name] = status
+            self.statuses = statuses
+            self._refreshed = inputs
+
+    def _states_of(self, counter: PlaceCounter) -> dict[str, CounterState | None]:
+        return {node: self._states.get(node, {}).get(counter) for node in self.store.nodes(counter)}
+
+    def _advance(self, name: str, now_us: int, seconds: float) -> list[PlaceSlot]:
+        """Stores the slots that updates of this hour cannot change, and returns the later ones;
+        none if *seconds* do not suffice."""
+        settled_us = now_us - now_us % HOUR_US - SLOT_US
+        if last := self.store.last_slot(name, settled_us):
+            start_us = last.start_us + SLOT_US
+            tally = last.tally
+        elif (first_us := self.store.first_us(name, self.definitions[name].counters)) is not None:
+            tally = Tally(min(first_us, now_us - 1))
+            start_us = tally.since_us - tally.since_us % SLOT_US
+        else:
+            return []
+
+        deadline_s = time.monotonic() + seconds
+        while start_us < settled_us:
+            end_us = min(start_us + _BATCH_US, settled_us)
+            for slot in self._slots(name, tally, (start_us, end_us), now_us):
+                self.store.add_slot(name, slot)
+                tally = slot.tally
+            start_us = end_us
+            if start_us < settled_us and time.monotonic() > deadline_s:
+                return []
+        return self._slots(name, tally, (start_us, now_us), now_us)
+
+    def _slots(self, name: str, tally: Tally, period: TimeSpan, now_us: int) -> list[PlaceSlot]:
+        place = self.definitions[name].place
+        histories = []
+        for counter in self.definitions[name].counters:
+            history = self.store.history(counter, period)
+            states = self._states_of(counter).values()
+            if period[1] == now_us and any(state and state.is_analysed for state in states):
+                history = analysed_until(history, now_us + _CLOCK_ERROR_US)
+            histories.append(history)
+
+        steps = []
+        if place.doors:
+            steps += occupancy.reset_steps(place.reset, period)
+            steps += self.store.corrections(name, period)
+            counted = occupancy.door_steps(place, histories)
+        else:
+            counted = occupancy.zone_steps(place, histories, period[0])
+        for step in sorted(counted, key=lambda step: step.time_us):
+            is_ahead = now_us <= step.time_us < now_us + _CLOCK_ERROR_US
+            steps.append(step._replace(time_us=now_us - 1) if is_ahead else step)
+        return occupancy.place_slots(steps, histories, tally, period)
+
+    def reports(self, today: UnixPeriod, steps: Sequence[UnixPeriod]) -> list[PlaceReport]:
+        """Returns the figures as of the last :meth:`refresh`. There must be some *steps*."""
+        reports = []
+        with self.store.transaction():
+            for status in self.statuses.values():
+                total, *periods = self._figures(status, [(steps[0][0], steps[-1][1]), *steps])
+                (of_today,) = self._figures(status, [today])
+                fields = msgspec.structs.asdict(status)
+                reports.append(PlaceReport(today=of_today, total=total, periods=periods, **fields))
+        return reports
+
+    def _figures(self, status: PlaceStatus, periods: Sequence[UnixPeriod]) -> list[PlaceFigures]:
+        """The first of the *periods* includes the others."""
+        now_us = self._refreshed_us
+        recent = self._recent[status.name]
+        first_us, last_us = (unix_s * SECOND_US for unix_s in periods[0])
+        stored_period = first_us, min(last_us, recent[0].start_us) if recent else last_us
+        slots = self.store.slots(status.name, stored_period) + recent
+        starts_us = [slot.start_us for slot in slots]
+
+        figures = []
+        for period in periods:
+            start_us, end_us = (unix_s * SECOND_US for unix_s in period)
+            inside = slots[bisect_left(starts_us, start_us) : bisect_left(starts_us, end_us)]
+            length_us = max(0, min(end_us, now_us) - start_us)
+            figures.append(period_figures(inside, length_us, status, is_current=now_us < end_us))
+        return figures

@@ -1,0 +1,177 @@
+"""Keeps the places in a running node's configuration up to date, and reports their limits."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.config.paths import places_file
+from edgesdk.config.schema import DEFAULT_RESULTS_NS
+from edgesdk.history.counts.logs import HOUR_US
+from edgesdk.history.operation_body import converted
+from edgesdk.history.places.estimator import OccupancyEstimator, definitions_of
+from edgesdk.history.places.logs import OWN_NODE, CounterUpdate
+from edgesdk.history.places.problems import SiteCameras
+from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus
+from edgesdk.history.places.store import PlaceStore
+from edgesdk.integrations.notifications.message import local_time
+from edgesdk.node.places.limits import LimitWatch
+from edgesdk.node.places.sender import CounterSender
+from edgesdk.support.background import BackgroundLoop, loop_time, loop_time_ns
+from edgesdk.support.time_units import DAY, MICROSECOND
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.integrations.notifications.notifier import Notifier
+    from edgesdk.node.presence.service import SitePresence
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+_STEP_S = 1.0
+_GATHER_S = 0.1
+_COMPUTING_S = 0.5  # per step and place, while months of the past are computed
+_MEETING_S = 30.0  # for the peers to name their cameras and send their counts
+_MIN_RETENTION_NS = 2 * DAY  # reaches back beyond the last reset
+
+
+class PlaceMonitor:
+    """Runs the places of *node*, whose history is in *root*. Thread-safe. Raises EdgeError."""
+
+    def __init__(
+        self,
+        node: Node,
+        root: Path | None,
+        member: Member | None,
+        presence: SitePresence | None,
+        notifier: Callable[[], Notifier | None],
+    ) -> None:
+        self.warnings: list[str] = []
+        self._node = node
+        self._member = member
+        self._presence = presence
+        self._notifier = notifier
+        self._name = node.name if member is None else member.credentials.node_id
+        self._met_s = loop_time() + _MEETING_S
+        self._rules = node.config.notifications
+        self._expired_hour = 0
+        self._refreshing = threading.Lock()
+
+        self._store = PlaceStore(places_file(node.config.node))
+        self.estimator = OccupancyEstimator(self._store, self._name)
+        with self._store.transaction():
+            self._limits = LimitWatch(self._store.alarms())
+        self.estimator.define(definitions_of(node.config, self._name))
+
+        self._loop = BackgroundLoop(
+            "places",
+            self._step,
+            lambda: _STEP_S if node.config.places else None,
+            gather_s=_GATHER_S,
+            on_stop=self._store.close,
+        )
+        ask_wanted = partial(self.estimator.wanted_from, OWN_NODE)
+        self._sender = CounterSender(node, root, ask_wanted, partial(self.take, OWN_NODE))
+        self._loop.start()
+
+    def reload(self) -> bool:
+        """Returns whether a place has changed."""
+        self._rules = self._node.config.notifications  # only now can the notifier send them
+        definitions = definitions_of(self._node.config, self._name)
+        if definitions == self.estimator.definitions:
+            return False
+        self.estimator.define(definitions)
+        self._expired_hour = 0
+        self._sender.restart()
+        self._loop.wake()
+        return True
+
+    def close(self) -> None:
+        self._sender.close()
+        self._loop.stop(_GATHER_S)
+
+    def remote_cameras(self) -> list[str]:
+        """Returns the cameras whose counts a peer may have."""
+        return sorted({one.camera for one in self.estimator.counters if one.node != OWN_NODE})
+
+    def take(self, node: str, update: Any) -> None:
+        """Takes an untrusted CounterUpdate from *node*."""
+        self.estimator.take(node, converted(update, CounterUpdate))
+        self._loop.wake()
+
+    def correct(self, correction: Any) -> None:
+        """Applies an untrusted OccupancyCorrection."""
+        self.estimator.correct(converted(correction, OccupancyCorrection), _now_us())
+
+    def refresh(self) -> list[PlaceStatus]:
+        with self._refreshing:  # an earlier time would hide a correction
+            self.estimator.refresh(self._site_cameras(), _now_us(), _COMPUTING_S)
+            return list(self.estimator.statuses.values())
+
+    def last_statuses(self) -> Mapping[str, PlaceStatus]:
+        """Never waits. There are none while they cannot be computed."""
+        return {} if self._loop.problem else self.estimator.statuses
+
+    def _site_cameras(self) -> SiteCameras:
+        nodes: dict[str, set[str]] = {}
+        for name, camera in self._node.spec.cameras.items():
+            listed = camera.nodes or (self._name,)
+            nodes[name] = {OWN_NODE if node == self._name else node for node in listed}
+        if self._member is None or self._presence is None:
+            return SiteCameras(nodes)
+
+        for node, cameras in self._presence.cameras_by_node().items():
+            for name in cameras:
+                nodes.setdefault(name, set()).add(node)
+        return SiteCameras(nodes, {OWN_NODE, *(peer.node_id for peer in self._member.peers())})
+
+    def _step(self) -> None:
+        self._expire()
+        statuses = self.refresh()
+        self._report_limits()
+        if self._member is not None and loop_time() < self._met_s:
+            return
+
+        warnings = [f"places.{one.name}: {fault}" for one in statuses for fault in one.faults]
+        for warning in warnings:
+            if warning not in self.warnings:
+                log.warning("%s", warning)
+        self.warnings = warnings
+
+    def _expire(self) -> None:
+        hour = _now_us() // HOUR_US
+        if hour == self._expired_hour:
+            return
+
+        history = self._node.config.history
+        retention_ns = max((history and history.results) or DEFAULT_RESULTS_NS, _MIN_RETENTION_NS)
+        with self._store.transaction():
+            oldest_us = hour * HOUR_US - retention_ns // MICROSECOND
+            self._store.expire(oldest_us, self.estimator.counters)
+        self._expired_hour = hour
+
+    def _report_limits(self) -> None:
+        notifier = self._notifier()
+        if notifier is None:
+            return
+
+        # After a restart, the entrance's crossings may arrive before those of the exit.
+        statuses = {}
+        for name, status in self.estimator.statuses.items():
+            if loop_time() >= self._met_s or {"pending", "node off"}.isdisjoint(status.marks):
+                statuses[name] = status
+
+        now = local_time(time.time())
+        for notification in self._limits.update(self._rules, statuses, loop_time_ns(), now):
+            notifier.send(notification)
+        with self._store.transaction():
+            self._store.set_alarms(self._limits.reported)
+
+
+def _now_us() -> int:
+    return time.time_ns() // MICROSECOND

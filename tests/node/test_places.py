@@ -1,0 +1,50 @@
+"""A place on one node follows a zone of another node's camera."""
+
+# ruff: noqa: F811 - pytest finds the imported fixtures by their names
+
+import json
+
+import pytest
+
+from edgesdk.config import load_config
+from edgesdk.node.places.check import check_places
+from tests.integrations.home_assistant.mock_camera import PORCH, STREET
+from tests.integrations.home_assistant.test_publisher import broker, site  # noqa: F401
+from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+PLACES = """places.hall.zones = [{ camera = "door", zone = "floor" }]
+places.typo.zones = [{ camera = "door", zone = "flor" }]
+"""
+ZONE = "params = { zones = { floor = [[0, 0], [1, 0], [1, 1], [0, 1]] },"
+
+
+def test_a_place_follows_a_peer_through_its_restart(nodes, site):
+    nodes.write("a", PLACES + f'home_assistant.mqtt = "{site.url}"')
+    nodes.write("b", nodes.door(nodes=()).replace("params = {", ZONE) + 'history.path = "history"')
+    nodes.start("a")
+    nodes.start("b")
+
+    def wait_for_hall(name, occupancy, marks):
+        def has_figure():
+            places = nodes.get(name, "/past/counts").json()["places"]
+            return places and (places[0]["occupancy"], places[0]["marks"]) == (occupancy, marks)
+
+        wait_for(has_figure, f"an occupancy of {occupancy} on {name}", every=0.2)
+
+    def published():
+        states = [json.loads(text) for topic, text in list(site.log) if topic.endswith("/state")]
+        return [state["occupancy"]["hall"] for state in states if "occupancy" in state]
+
+    wait_for_hall("b", 1, [])
+    wait_for(lambda: 1 in published(), "the sensor")
+    config = load_config(nodes.folder / "a.toml")
+    wait_for(lambda: "'floor'" in check_places(config, [])[-1].next_step, every=0.2)
+
+    nodes.running["b"].close()
+    wait_for_hall("a", None, ["node off"])
+    nodes.camera.people = [PORCH, STREET]
+    nodes.start("b")
+    wait_for_hall("a", 2, [])
