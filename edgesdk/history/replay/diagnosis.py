@@ -131,6 +131,8 @@ class _Walk:
         for planned in self._plan.operators:
             if index not in planned.inputs or planned.gives not in ("detections", "tracks"):
                 continue
+            if planned.kind == "track_sample":  # it only chooses crops, and loses no object
+                continue
             value = self._values.get(planned.index)
             if value is None:
                 if planned.custom is not None:

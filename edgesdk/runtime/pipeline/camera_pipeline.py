@@ -19,6 +19,7 @@ from typing import Any
 
 from edgesdk.core.sampling import periods_between
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.identify import SKIPPED, Identify
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
@@ -382,6 +383,11 @@ class CameraPipeline:
 
     def _start_stage(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         """Runs *stage*, or passes it to an executor, a thread or the queue of a stateful stage."""
+        # Tracks and their alarms must not be lost because the embedder had no time.
+        lacks_embeddings = isinstance(stage.step, Identify) and isinstance(inputs[-1], Missing)
+        if lacks_embeddings and inputs[-1].end.state == "dropped":
+            inputs = [*inputs[:-1], SKIPPED]
+
         missing = _first_missing(inputs)
         uses_executor = stage.index in self.ports and (not stage.own or self._is_routed(stage))
         if stage.own and missing is None and not self._admit_custom(task, stage, uses_executor):
