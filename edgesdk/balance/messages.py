@@ -53,6 +53,8 @@ LIVE_TRAFFIC_KIND = 9
 """The kind of the messages for bulk transfers, which it does not read either."""
 PROFILE_KIND = 10
 """The kind of the messages with which a site reports lost nodes."""
+ALARM_KIND = 11
+"""The kind of the messages with which nodes agree on one alarm for a place."""
 _KIND_MAX = 0x7F
 
 # The verdicts of an offer reply.

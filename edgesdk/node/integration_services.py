@@ -12,6 +12,7 @@ from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
     from edgesdk.integrations.home_assistant.link import HomeAssistantLink
     from edgesdk.integrations.notifications.notifier import Notifier
@@ -122,6 +123,10 @@ class NotificationService(NodeService):
         if self._notifier is not None:
             self._notifier.close()
 
+    def peer_left(self, peer: Peer) -> None:
+        if self._notifier is not None:
+            self._notifier.place_alarms.peer_left(peer)
+
     def notifier(self) -> Notifier | None:
         return self._notifier
 
@@ -146,12 +151,27 @@ class NotificationService(NodeService):
         assert self._member is not None
         return self._member.peer_requests.ask(node, _RELAY, notification)
 
+    def _written_name(self, rule: str) -> str:
+        """Removes the editor's name, which a shared rule gets beside a local one of its name."""
+        if self._member is None or "." not in rule:
+            return rule
+
+        connected = [peer.node_id for peer in self._member.peers()]
+        for node in (*connected, *self._member.peer_requests.offline()):
+            name = rule.removesuffix(f".{node}")
+            if name != rule and name in self._agent.node.config.notifications:
+                return name
+        return rule
+
     def _create_notifier(self) -> Notifier | None:
         if not self._agent.node.config.notifications or not self._agent.standing:
             return None
         from edgesdk.integrations.notifications.notifier import Notifier
 
-        return Notifier(self._agent.node, self._notified, self._ask_peer if self._member else None)
+        ask_peer = self._ask_peer if self._member else None
+        return Notifier(
+            self._agent.node, self._notified, ask_peer, self._member, self._written_name
+        )
 
 
 def check_notifications(config: Config) -> None:

@@ -76,7 +76,8 @@ class NotificationWriter(RecordWriter):
 
     *restored* are the entries that an earlier writer has left, and *outages* has its
     :meth:`outages`. *relay* is ``Relay.send``. *save* is called before each attempt to store
-    :meth:`unsent`, so that an interrupted attempt counts too.
+    :meth:`unsent`, so that an interrupted attempt counts too. *on_outcome* gets the id of a
+    notification after each attempt, and whether it is delivered.
 
     Any part of a URL may be its secret, so only the scheme is ever shown. Raises ConfigError.
 
@@ -98,6 +99,7 @@ class NotificationWriter(RecordWriter):
         outages: Mapping[str, Silence] | None = None,
         relay: Callable[[Notification, set[str]], bool] | None = None,
         save: Callable[[], None] = lambda: None,
+        on_outcome: Callable[[str, bool], None] = lambda _id, _is_delivered: None,
     ) -> None:
         scheme, _, rest = url.partition("://")
         self.target = f"{scheme}://{HIDDEN}"
@@ -108,6 +110,7 @@ class NotificationWriter(RecordWriter):
         self._name = name
         self._relay = relay
         self._save = save
+        self._on_outcome = on_outcome
         self._progress = {
             one.notification.id: _Progress(one.receipts, one.unanswered) for one in restored
         }
@@ -374,6 +377,7 @@ class NotificationWriter(RecordWriter):
             elif isinstance(error, OutcomeUnknown):
                 progress = _Progress(progress.receipts, progress.unanswered + 1)
             self._progress[entry.id] = progress
+            self._on_outcome(entry.id, False)
 
         if abandoned:
             self._warn_of_giving_up(
@@ -402,6 +406,7 @@ class NotificationWriter(RecordWriter):
         for entry in group:
             self._ended.add(entry.id)
             self._progress.pop(entry.id, None)
+            self._on_outcome(entry.id, not refusal)
             if refusal:
                 report.refused[entry.sequence] = refusal
             else:

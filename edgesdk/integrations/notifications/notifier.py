@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,6 +21,8 @@ from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detaile
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter, Unsent
 from edgesdk.integrations.notifications.message import Notification, event_message, local_time
+from edgesdk.integrations.notifications.place_alarms import PlaceAlarms
+from edgesdk.integrations.notifications.place_cooldowns import Alarm
 from edgesdk.integrations.notifications.relay import AskPeer, Relay
 from edgesdk.integrations.notifications.rules import (
     Cooldowns,
@@ -41,6 +43,7 @@ from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
     from edgesdk.graph.frames import FrameView
     from edgesdk.runtime import Node
     from edgesdk.runtime.delivery.results import FrameResult, ResultOrigin
@@ -69,10 +72,18 @@ class Notifier:
 
     Create it before the node starts, so that it sees the first results. The dispatcher only copies
     an image; this class's thread encodes it, and each sink's thread sends. Not thread-safe.
-    With *ask_peer*, other nodes send what this one cannot.
+    With *ask_peer*, other nodes send what this one cannot. The peers of *member* share the
+    cooldowns of places, and *written_name* returns a rule's name in the file that defines it.
     """
 
-    def __init__(self, node: Node, notified: ProblemLog, ask_peer: AskPeer | None = None) -> None:
+    def __init__(
+        self,
+        node: Node,
+        notified: ProblemLog,
+        ask_peer: AskPeer | None = None,
+        member: Member | None = None,
+        written_name: Callable[[str], str] = lambda name: name,
+    ) -> None:
         self._node = node
         self._notified = notified
         self._ask_peer = ask_peer
@@ -83,6 +94,8 @@ class Notifier:
         self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
         self._delays: defaultdict[StreamName, EventDelay] = defaultdict(EventDelay)
         self._cooldowns = Cooldowns()
+        self._written_name = written_name
+        self.place_alarms = PlaceAlarms(member)
         self._failures = FailureTracker()
         self._problems = ProblemWatch(notified)
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
@@ -134,6 +147,7 @@ class Notifier:
             outages=self._backlog.outages,
             relay=relay,
             save=self._save_backlog,
+            on_outcome=self.place_alarms.note_outcome,
         )
         outbox = Outbox(BACKLOG)
         for notification, *_ in restored:
@@ -161,6 +175,7 @@ class Notifier:
     def close(self) -> None:
         """Stops. The node closes the sinks."""
         self._loop.stop()
+        self.place_alarms.close()
         self._save_backlog()
 
     def warnings(self) -> list[str]:
@@ -201,12 +216,36 @@ class Notifier:
             unix_s = record.captured.utc_ns / SECOND
             if not is_within_hours(rule, local_time(unix_s)):
                 continue
-            if not self._cooldowns.admit(name, rule, camera, time.monotonic_ns()):
-                continue
+
             has_image = rule.image and self._node.privacy.allows(camera, None)
             view = origin.view if has_image else None
             notification = self._of_event(name, camera, event, unix_s)
-            when_detailed(view, partial(self._queue, notification, view, event.box))
+            config = self._node.spec.cameras.get(camera)
+            if rule.cooldown_per == "place" and config is not None and config.place:
+                written_name = self._written_name(name)
+                alarm = self.place_alarms.alarm_for(notification, written_name, rule, config.place)
+                if alarm is not None:
+                    when_detailed(view, partial(self._hold, alarm, notification, view, event.box))
+            elif self._cooldowns.admit(name, rule, camera, time.monotonic_ns()):
+                when_detailed(view, partial(self._queue, notification, view, event.box))
+
+    def _hold(
+        self,
+        alarm: Alarm,
+        notification: Notification,
+        view: FrameView | None,
+        box: list[float] | None,
+    ) -> None:
+        image = None if view is None else marked_copy(view, [box])
+        self.place_alarms.submit(alarm, partial(self._send_held, notification, image))
+
+    def _send_held(self, notification: Notification, image: NDArray[np.uint8] | None) -> None:
+        destination = self._destinations.get(notification.rule)
+        if (
+            destination is None or destination.writer.is_down
+        ):  # its next attempt may be a minute off
+            self.place_alarms.note_outcome(notification.id, False)
+        self.send(notification, image)
 
     def _of_event(self, rule: str, camera: str, event: ObjectEvent, unix_s: float) -> Notification:
         attributes = event.attributes

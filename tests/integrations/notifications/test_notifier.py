@@ -9,18 +9,24 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
+from functools import partial
 
+import msgspec
 import pytest
 from aiosmtpd.controller import Controller
 
 from edgesdk import start_node
+from edgesdk.config import NotificationConfig
+from edgesdk.config.schema import Delay
 from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification, local_time
+from edgesdk.integrations.notifications.place_alarms import PlaceAlarms
 from edgesdk.sinks import Sink
-from edgesdk.sinks.outbox import Outbox, OutboxLimits
+from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.listen import free_port
 from edgesdk.support.records import encode
+from edgesdk.support.time_units import HOUR
 from tests.integrations.home_assistant.mock_camera import PORCH, STREET, MockCamera, people_in
 from tests.integrations.notifications.test_delivery import MockService
 from tests.node.shop import PORCH_ZONE, write_shop
@@ -133,6 +139,29 @@ def test_a_reload_adds_rules_and_restricts_images(tmp_path, camera, server):
     assert (first["event"], first["camera"], first["class"]) == ("appeared", "door", "person")
     assert people_in(base64.b64decode(first["jpeg"])) == {PORCH}
     assert second["jpeg"] is None
+
+
+@pytest.mark.parametrize(("status", "count"), [(200, 1), (400, 2)])
+def test_a_place_s_second_alarm_waits_for_the_outcome_of_the_first(server, caplog, status, count):
+    server.status = status
+    config = NotificationConfig(url=server.url, cooldown=Delay(HOUR), cooldown_per="place")
+    alarms = PlaceAlarms(None)
+    writer = NotificationWriter("yard", server.url, on_outcome=alarms.note_outcome)
+    attempts = []
+
+    def send(notification):
+        attempts.append(notification.camera)
+        writer.deliver([OutboxEntry(0, notification.id, "", msgspec.json.encode(notification))])
+
+    fields = {"rule": "yard", "node": "a", "time": local_time(0), "title": "", "message": ""}
+    with closing(writer), closing(alarms):
+        for name in "gate", "shed":
+            notification = Notification(event="appeared", camera=name, **fields)
+            if alarm := alarms.alarm_for(notification, "yard", config, "Yard"):
+                alarms.submit(alarm, partial(send, notification))
+        wait_for(lambda: len(attempts) >= count and not alarms._senders, "the decisions")
+    assert len(attempts) == count
+    assert "place alarms" not in caplog.text
 
 
 TRACKER = """
