@@ -1,6 +1,7 @@
 // The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
 
 import { element, showNavigation } from "/common.js";
+import { relatedLinks } from "/event_links.js";
 import { markTools } from "/event_marks.js";
 import { EventPlayer } from "/event_player.js";
 import { refreshLearning } from "/learning.js";
@@ -9,6 +10,7 @@ import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const MAX_MISSING_NOTES = 10;
 const PAGE_SIZE = 48;
+const IDENTITY_NOTE = "These events possibly show the same person. They are matched by appearance, which is often wrong in a crowd.";
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
   events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count(), zone_count(), dwell() or line_count()."],
@@ -32,6 +34,7 @@ function filters() {
   const timeOf = (input, extra) => input.value && String(Math.max(0, new Date(input.value).getTime() + extra));
   return {
     camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: fields.kind.value,
+    place: fields.place.value, identity: fields.identity.value,
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
 }
@@ -39,11 +42,21 @@ function filters() {
 function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
-  for (const name of ["camera", "label", "zone", "kind"]) fields[name].value = given.get(name) ?? "";
+  if (given.get("place")) fields.place.add(new Option(given.get("place"), given.get("place")));
+  for (const name of ["camera", "place", "label", "zone", "identity", "kind"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
   }
+}
+
+function offerPlaces(page) {
+  const chosen = fields.place.value;
+  const places = [...new Set([chosen, ...page.cameras.map((camera) => camera.place)])].filter(Boolean);
+  places.sort((a, b) => a.localeCompare(b, [], { numeric: true }));
+  fields.place.replaceChildren(fields.place.options[0], ...places.map((place) => new Option(place, place)));
+  fields.place.value = chosen;
+  fields.place.parentElement.hidden = !places.length;
 }
 
 function offerChoices(page) {
@@ -110,17 +123,18 @@ function card(event, page) {
     zones.append(...event.zones.map((zone) => element("span", "", zone)));
     button.append(zones);
   }
-  button.addEventListener("click", () => open(event, source));
+  button.addEventListener("click", () => open(event, source, page));
   const item = element("li");
   item.append(button);
   if (event.box && (event.video === "recorded" || event.is_wrong)) item.append(markTools(event));
   return item;
 }
 
-function open(event, source) {
+function open(event, source, page) {
   const [start, end] = [event.start_us / 1000, event.end_us / 1000];
   byId("about").textContent = summaryOf(event);
   byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
+  byId("related").replaceChildren(...relatedLinks(event, page));
   byId("marking").replaceChildren(event.video === "recorded" ? markTools(event) : "");
   byId("event").showModal();
   pauseThumbnails(true);
@@ -165,6 +179,7 @@ async function loadPage() {
       if (mine !== request) return;
       append(page);
       offerChoices(page);
+      offerPlaces(page);
       showNotes([...Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`), ...page.notes]);
       showNotes(page.missing.slice(-MAX_MISSING_NOTES).map((period) => missingText(period)));
       next = page.next;
@@ -189,7 +204,7 @@ function search() {
   byId("empty").hidden = byId("more").hidden = true;
   byId("events").replaceChildren();
   notes.clear();
-  showNotes([]);
+  showNotes(applied.identity ? [IDENTITY_NOTE] : []);
   next = day = null;
   refreshLearning(applied.camera);
   loadPage();
