@@ -1,4 +1,4 @@
-"""``edgesdk deploy``, ``undeploy``, ``apps`` and ``cameras``: applications across a cluster."""
+"""``edgesdk deploy``, ``undeploy`` and ``apps``: applications across a cluster."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Annotated, TextIO
 from typer import Argument, Exit, Option
 
 from edgesdk import deployment
+from edgesdk.cli.cameras import Patterns, Where, cameras
 from edgesdk.cli.display import print_table, progress_display
 from edgesdk.cli.options import Bundle, Json, Params, Peers, duration_option
 from edgesdk.deployment.health import WATCH_S
@@ -18,18 +19,7 @@ from edgesdk.support.durations import format_size
 from edgesdk.support.records import print_line
 from edgesdk.support.toml.structs import format_value
 
-Patterns = Annotated[
-    list[str] | None,
-    Option("--cameras", metavar="PATTERN", help="Camera names, such as 'door*'. Repeatable."),
-]
-Where = Annotated[
-    str,
-    Option(
-        metavar="SQL",
-        help="A condition on name, node, place, width, height, fps and codec, or a SELECT of "
-        "camera names. Stored results are tables.",
-    ),
-]
+__all__ = ["apps", "cameras", "deploy", "undeploy"]
 
 
 def deploy(
@@ -163,30 +153,6 @@ def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> No
     for node, warnings in report.exposed.items():
         for warning in warnings:
             print(f"{node}: warning: {warning}")
-
-
-def cameras(
-    cameras: Patterns = None,
-    where: Where = "",
-    bundle: Bundle = None,
-    peer: Peers = None,
-    as_json: Json = False,
-) -> None:
-    """List the cluster's cameras, or those that match.
-
-    \b
-    Example:
-      edgesdk cameras --where "place = 'hall' AND width >= 1280"
-    """
-    report = deployment.list_cameras(deployment.connect(bundle, peer), cameras or (), where)
-    if as_json:
-        print_line(report)
-        return
-    columns = ("name", "node", "place", "width", "height", "fps", "codec")
-    print_table(
-        columns, [[getattr(camera_row, name) for name in columns] for camera_row in report.cameras]
-    )
-    _print_notes(report.missing)
 
 
 def _print_notes(notes: Mapping[str, str]) -> None:

@@ -95,6 +95,11 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         exchange = node().host.count_exchange()
         return None if exchange is None else exchange.answer(*request)
 
+    def tracks(request: tuple[str, Any]) -> Any:
+        from edgesdk.history.overlaps.site_tracks import answer_tracks
+
+        return answer_tracks(root, node(), *request)
+
     return {
         "history.copies": Verb(copies, for_nodes=True, max_bytes=_COPIES_BYTES, with_caller=True),
         "history.recipients": Verb(recipients, for_nodes=True, with_caller=True),
@@ -103,6 +108,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         ),
         "history.segment": Verb(segment, for_nodes=True),
         "history.counts": Verb(counts, for_nodes=True, with_caller=True),
+        "history.tracks": Verb(tracks, for_nodes=True, with_caller=True),
         "history.view": Verb(view, for_nodes=True, max_bytes=_VIEW_BYTES, with_caller=True),
         "history.fill": Verb(fill, for_nodes=True, max_bytes=_FILL_BYTES),
         "history.query": Verb(query),

@@ -1,0 +1,1 @@
+"""Finds the cameras whose views overlap, from their stored tracks."""
