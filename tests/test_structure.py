@@ -46,7 +46,7 @@ ALLOWED = {
     | {"balance", "graph.identity", "runtime.isolation", "runtime.scripts", "sinks"},
     "cluster": RUNTIME - {"capture"} | {"balance", "graph.identity"},
     "history": RUNTIME | {"runtime.isolation", "sinks", "support.web"},
-    "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
+    "integrations": RUNTIME | {"balance", "cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
     "node.sharing": RUNTIME | {"balance", "cluster"},
     "node.presence": RUNTIME | {"balance", "cluster", "integrations", "node.sharing"},

@@ -187,9 +187,17 @@ def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None
 def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -> CountReport:
     from edgesdk.history.store.location import history_root
     from edgesdk.history.web_view import HistoryPage
+    from edgesdk.node.places.offline import stored_reports
 
-    page = HistoryPage(history_root(settings, folder), lambda: None, config=settings)
-    return _when_complete(lambda: page.counts(query))
+    root = history_root(settings, folder)
+    page = HistoryPage(root, lambda: None, config=settings)
+    report = _when_complete(lambda: page.counts(query))
+    if not query["camera"] and not query["name"]:
+        try:
+            report.places = stored_reports(settings, root, report)
+        except EdgeError as error:
+            report.notes.append(str(error))
+    return report
 
 
 def _when_complete(ask: Callable[[], CountReport]) -> CountReport:

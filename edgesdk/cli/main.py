@@ -45,7 +45,7 @@ COMMANDS = {
     "deploy": ("deploy:deploy", "Deploy an application to a cluster's cameras, or roll it back."),
     "undeploy": ("deploy:undeploy", "Remove a deployed application."),
     "apps": ("deploy:apps", "Show each application's version and state on each node."),
-    "cameras": ("deploy:cameras", "List and select the cameras of a cluster."),
+    "cameras": ("cameras:cameras", "List and select the cameras of a cluster."),
     "graph": ("graph:graph", "Show the operator graph of applications."),
     "counts": ("counts:counts", "Show the counts of lines and zones by hour or day."),
     "query": ("history:query", "Query stored results with SQL."),

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from edgesdk.cli.display import print_table
 from edgesdk.errors import UsageError
 from edgesdk.history.operation_body import converted
-from edgesdk.history.places.offline import store_correction
 from edgesdk.history.places.report import OccupancyCorrection, PlaceReport
+from edgesdk.node.places.offline import store_correction
 
 if TYPE_CHECKING:
     from edgesdk.config import Config

@@ -259,21 +259,13 @@ class HistoryPage:
         return reply
 
     def _with_places(self, request: CountRequest, counts: NodeCounts) -> NodeCounts:
-        if not request.with_places or not request.steps:
+        places = None if self._node is None else self._node.host.places()
+        if places is None or not request.with_places or not request.steps:
             return counts
-
-        today = request.periods[0]
         try:
-            if self._node is not None and (places := self._node.host.places()):
-                return replace(counts, places=places.reports(today, request.steps))
-            if self._config is not None and self._root is not None and counts.complete:
-                from edgesdk.history.places.offline import stored_reports
-
-                reports = stored_reports(self._config, self._root, today, request.steps)
-                return replace(counts, places=reports)
+            return replace(counts, places=places.reports(request.periods[0], request.steps))
         except EdgeError as error:
             return replace(counts, notes=[str(error), *counts.notes])
-        return counts
 
     def _places(self, node: str, correction: object) -> object:
         places = None if self._node is None else self._node.host.places()

@@ -54,7 +54,7 @@ class _Transition(NamedTuple):
     seconds: float
 
 
-class Announcement(NamedTuple):
+class SightingState(NamedTuple):
     """Describes the state of a sighting that is sent to peers."""
 
     name: str
@@ -62,7 +62,7 @@ class Announcement(NamedTuple):
     is_in_view: bool
     seen_ns: int
 
-    def adds_to(self, earlier: Announcement | None) -> bool:
+    def adds_to(self, earlier: SightingState | None) -> bool:
         """Returns whether peers that have received *earlier* need this one too."""
         if earlier is None or earlier._replace(seen_ns=self.seen_ns) != self:
             return True
@@ -86,7 +86,7 @@ class PersonSighting:
     embeddings: list[Vector] = field(default_factory=list)
     key: str = ""
     present_until_ns: int = 0
-    announced: Announcement | None = None
+    announced: SightingState | None = None
 
     @property
     def is_remote(self) -> bool:
@@ -226,7 +226,7 @@ class IdentityDirectory:
             seen_ns = sighting.seen_ns
             absent_ns = self.last_frames_ns.get(sighting.camera, now_ns) - seen_ns
             is_in_view = absent_ns <= SECOND and now_ns - seen_ns < _PRESENCE_NS
-            state = Announcement(person.name, len(sighting.embeddings), is_in_view, seen_ns)
+            state = SightingState(person.name, len(sighting.embeddings), is_in_view, seen_ns)
             if state.adds_to(sighting.announced):
                 sighting.announced = state
                 changed.append((person, sighting))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.logs import CounterLog, SlotCounts, counter_logs, in_slots, joined_logs
+from edgesdk.history.events.levels import joined_levels, zone_levels
 from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
@@ -187,7 +188,8 @@ def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
 
             lines = [previous_line, *new_lines]
             chunk = _summarised(header, columns_of(decode_lines(lines)))
-            summary = joined(summary, chunk.summary)
+            levels = joined_levels(summary.levels, chunk.summary.levels)
+            summary = replace(joined(summary, chunk.summary), levels=levels)
             logs = joined_logs(logs, chunk.logs)
 
             end = header.last_line + sum(map(len, lines))
@@ -213,7 +215,7 @@ def _with_updated_header(cached: CachedEvents) -> CachedEvents:
 
 
 def _summarised(header: CacheHeader, columns: ResultColumns) -> CachedEvents:
-    summary = summarise(columns)
+    summary = replace(summarise(columns), levels=zone_levels(columns))
     return CachedEvents(header, summary, counter_logs(columns, summary))
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
-if TYPE_CHECKING:
-    from edgesdk.history.events.summary import ResultColumns
+from edgesdk.history.events.summary import ResultColumns
 
 Levels = dict[str, list[tuple[int, int]]]
 """By zone: UTC microseconds, and the level from then on. The first item is of the first result."""

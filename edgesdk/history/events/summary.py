@@ -16,8 +16,6 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from edgesdk.history.events.levels import joined_levels, zone_levels
-
 if TYPE_CHECKING:
     from edgesdk.history.events.zones import ZoneReport
 
@@ -166,7 +164,7 @@ class EventSummary(msgspec.Struct, frozen=True):
 
     *peaks* has time and count of the frame with the most objects in each :data:`PEAK_US`.
     *levels* has, by zone, the times at which the number of objects in it has changed, and that
-    number. The caches of releases up to 0.8 lack it.
+    number. Only a cache has it, unless a release up to 0.8 has written that.
     """
 
     frames: int = 0
@@ -215,7 +213,6 @@ def summarise(results: ResultColumns) -> EventSummary:
         restarted=bool(runs[0] != runs[-1]),
         events=events,
         peaks=highest(peaks, PEAK_US),
-        levels=zone_levels(results),
     )
 
 
@@ -347,7 +344,6 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
         restarted=early.restarted or late.restarted or not same_tracker,
         events=events,
         peaks=highest([*early.peaks, *late.peaks], PEAK_US),
-        levels=joined_levels(early.levels, late.levels),
     )
 
 

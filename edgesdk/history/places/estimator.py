@@ -186,7 +186,7 @@ class OccupancyEstimator:
                 history = analysed_until(history, now_us + _CLOCK_ERROR_US)
             histories.append(history)
 
-        steps = []
+        steps: list[occupancy.OccupancyStep] = []
         if place.doors:
             steps += occupancy.reset_steps(place.reset, period)
             steps += self.store.corrections(name, period)

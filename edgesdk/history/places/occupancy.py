@@ -61,7 +61,7 @@ class PlaceSlot(msgspec.Struct, array_like=True):
     peak: int = 0
 
 
-class Step(NamedTuple):
+class OccupancyStep(NamedTuple):
     """Describes the crossings of one instant, or else sets the *occupancy*."""
 
     time_us: int
@@ -71,7 +71,7 @@ class Step(NamedTuple):
     went_out: int = 0
 
 
-def door_steps(place: PlaceConfig, histories: Sequence[CounterHistory]) -> Iterator[Step]:
+def door_steps(place: PlaceConfig, histories: Sequence[CounterHistory]) -> Iterator[OccupancyStep]:
     """Yields the crossings of all doors, without those that a failover has repeated."""
     classes = {name.casefold() for name in place.classes}
     came_in: Counter[int] = Counter()
@@ -83,7 +83,9 @@ def door_steps(place: PlaceConfig, histories: Sequence[CounterHistory]) -> Itera
                 counts[time_us] += 1
 
     for time_us in came_in.keys() | went_out.keys():
-        yield Step(time_us, "crossings", came_in=came_in[time_us], went_out=went_out[time_us])
+        yield OccupancyStep(
+            time_us, "crossings", came_in=came_in[time_us], went_out=went_out[time_us]
+        )
 
 
 def _crossings(history: CounterHistory) -> list[tuple[int, str, str]]:
@@ -97,7 +99,7 @@ def _crossings(history: CounterHistory) -> list[tuple[int, str, str]]:
 
 def zone_steps(
     place: PlaceConfig, histories: Sequence[CounterHistory], start_us: int
-) -> Iterator[Step]:
+) -> Iterator[OccupancyStep]:
     """Yields the sum of the areas' maxima at *start_us*, and whenever a zone changes after it."""
     changes = []
     for index, history in enumerate(histories):
@@ -106,12 +108,14 @@ def zone_steps(
                 changes.append((max(time_us, start_us), index, source, level))
     changes.sort(key=lambda change: change[0])
 
-    yield Step(start_us, "zones")
+    yield OccupancyStep(start_us, "zones")
     areas: dict[str | int, dict[tuple[int, str], int]] = defaultdict(dict)
     for time_us, simultaneous in groupby(changes, key=lambda change: change[0]):
         for _, index, source, level in simultaneous:
             areas[place.zones[index].area or index][index, source] = level
-        yield Step(time_us, "zones", sum(max(levels.values()) for levels in areas.values()))
+        yield OccupancyStep(
+            time_us, "zones", sum(max(levels.values()) for levels in areas.values())
+        )
 
 
 def _levels(history: CounterHistory, source: str) -> Iterator[tuple[int, int]]:
@@ -125,7 +129,7 @@ def _levels(history: CounterHistory, source: str) -> Iterator[tuple[int, int]]:
         yield end_us + 1, 0
 
 
-def reset_steps(reset: str, period: TimeSpan) -> Iterator[Step]:
+def reset_steps(reset: str, period: TimeSpan) -> Iterator[OccupancyStep]:
     """Yields one reset for each day of *period*, also if summer time skips or repeats its time."""
     if reset == "off":
         return
@@ -134,12 +138,15 @@ def reset_steps(reset: str, period: TimeSpan) -> Iterator[Step]:
     day, last_day = (datetime.fromtimestamp(time_us // SECOND_US).date() for time_us in period)
     while day <= last_day:
         unix_s = round(datetime.combine(day, time(hour, minute)).timestamp())
-        yield Step(unix_s * SECOND_US, "reset")
+        yield OccupancyStep(unix_s * SECOND_US, "reset")
         day += timedelta(days=1)
 
 
 def place_slots(
-    steps: Iterable[Step], histories: Sequence[CounterHistory], tally: Tally, period: TimeSpan
+    steps: Iterable[OccupancyStep],
+    histories: Sequence[CounterHistory],
+    tally: Tally,
+    period: TimeSpan,
 ) -> list[PlaceSlot]:
     """Applies the *steps* in *period*, which begins with a slot, to a copy of *tally*."""
     steps_by_slot = defaultdict(list)
@@ -169,7 +176,7 @@ def place_slots(
     return slots
 
 
-def _apply(step: Step, slot: PlaceSlot) -> None:
+def _apply(step: OccupancyStep, slot: PlaceSlot) -> None:
     tally = slot.tally
     if step.time_us > slot.start_us:  # what a reset at the hour removes is not that hour's peak
         slot.peak = max(slot.peak, tally.occupancy)

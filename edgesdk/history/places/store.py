@@ -26,7 +26,7 @@ from edgesdk.history.places.logs import (
     PlaceCounter,
     merged_history,
 )
-from edgesdk.history.places.occupancy import PlaceSlot, Step
+from edgesdk.history.places.occupancy import OccupancyStep, PlaceSlot
 from edgesdk.support.web.sqlite_file import SqliteFile
 
 _SCHEMA = (
@@ -191,10 +191,10 @@ class PlaceStore:
     def discard_slots(self, place: str, start_us: int) -> None:
         self._run("DELETE FROM slots WHERE place = ? AND start_us >= ?", place, start_us)
 
-    def corrections(self, place: str, period: TimeSpan) -> list[Step]:
+    def corrections(self, place: str, period: TimeSpan) -> list[OccupancyStep]:
         query = "SELECT time_us, occupancy FROM corrections WHERE place = ?"
         rows = self._run(f"{query} AND time_us BETWEEN ? AND ?", place, *period)
-        return [Step(time_us, "correction", occupancy) for time_us, occupancy in rows]
+        return [OccupancyStep(time_us, "correction", occupancy) for time_us, occupancy in rows]
 
     def add_correction(self, place: str, time_us: int, occupancy: int) -> None:
         self._run("REPLACE INTO corrections VALUES (?, ?, ?)", place, time_us, occupancy)

@@ -241,9 +241,8 @@ class Notifier:
 
     def _send_held(self, notification: Notification, image: NDArray[np.uint8] | None) -> None:
         destination = self._destinations.get(notification.rule)
-        if (
-            destination is None or destination.writer.is_down
-        ):  # its next attempt may be a minute off
+        # The next attempt of a destination that is down may be a minute off.
+        if destination is None or destination.writer.is_down:
             self.place_alarms.note_outcome(notification.id, False)
         self.send(notification, image)
 

@@ -13,7 +13,7 @@ from edgesdk.errors import MessageError
 from edgesdk.integrations.notifications.place_cooldowns import (
     CONTEST_NS,
     Alarm,
-    Announcement,
+    AlarmClaimMessage,
     PlaceCooldowns,
     cooldown_key,
 )
@@ -80,7 +80,7 @@ class PlaceAlarms:
 
     def _receive(self, peer: Peer, data: bytes) -> None:
         try:
-            message = msgspec.msgpack.decode(data[len(_PREFIX) :], type=Announcement)
+            message = msgspec.msgpack.decode(data[len(_PREFIX) :], type=AlarmClaimMessage)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise MessageError(f"malformed claim of an alarm: {error}") from None
 

@@ -54,7 +54,7 @@ class Alarm(NamedTuple):
         return self.key == other.key and apart_ns < min(self.cooldown_ns, other.cooldown_ns)
 
 
-class Announcement(msgspec.Struct, frozen=True, array_like=True):
+class AlarmClaimMessage(msgspec.Struct, frozen=True, array_like=True):
     """Gives the peers the state of a claim. It has the alarm's age, since nodes share no clock."""
 
     state: _State
@@ -82,7 +82,7 @@ class PlaceCooldowns:
 
     def __init__(self, node: str) -> None:
         self.waiting: dict[str, Alarm] = {}
-        self.announcements: list[Announcement] = []
+        self.announcements: list[AlarmClaimMessage] = []
         self._node = node
         self._claims: dict[tuple[str, str], _Claim] = {}  # by node and alarm
 
@@ -119,7 +119,7 @@ class PlaceCooldowns:
         if claim is not None and (is_delivered or claim.state == "claimed"):
             self._set_state(claim.alarm, "delivered" if is_delivered else "released", now_ns)
 
-    def receive(self, node: str, message: Announcement, now_ns: int) -> None:
+    def receive(self, node: str, message: AlarmClaimMessage, now_ns: int) -> None:
         alarm = Alarm(message.id, message.key, now_ns - message.age_ns, message.cooldown_ns)
         self._store(_Claim(node, alarm, message.state, now_ns))
         if message.state != "claimed":
@@ -162,7 +162,7 @@ class PlaceCooldowns:
 
     def _announce(self, alarm: Alarm, state: _State, now_ns: int) -> None:
         age_ns = max(0, now_ns - alarm.raised_ns)
-        message = Announcement(state, alarm.id, alarm.key, age_ns, alarm.cooldown_ns)
+        message = AlarmClaimMessage(state, alarm.id, alarm.key, age_ns, alarm.cooldown_ns)
         self.announcements.append(message)
 
     def _store(self, claim: _Claim) -> None:

@@ -173,7 +173,9 @@ class PlaceService(NodeService):
         for peer, (session, cameras) in self._presence.subscriptions().items():
             if held_cameras.isdisjoint(cameras):
                 continue
-            old_session, sender = self._senders.pop(peer, None) or (session, self._sender_to(peer))
+            if peer not in self._senders:
+                self._senders[peer] = session, self._sender_to(peer)
+            old_session, sender = self._senders.pop(peer)
             if session != old_session:
                 sender.restart()
             senders[peer] = session, sender

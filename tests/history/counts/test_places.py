@@ -8,6 +8,7 @@ from datetime import datetime
 
 import pytest
 
+from edgesdk.cli.counts import counts
 from edgesdk.config import format_config, parse_config
 from edgesdk.errors import ConfigError, UsageError
 from edgesdk.history.counts.logs import HOUR_US, SECOND_US
@@ -19,7 +20,6 @@ from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus
 from edgesdk.history.places.store import PlaceStore
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.web_view import HistoryPage
 from edgesdk.node.places.limits import LimitWatch
 from edgesdk.support.stores import FOLDER_MARK, mark_folder
 from tests.history.counts.test_counts import DAY, at, site_time_zone, store, use_zone  # noqa: F401
@@ -179,15 +179,15 @@ def test_zones_of_one_area_give_their_maximum(site, tmp_path):
     assert site.status(at("09:02")).occupancy is None
 
 
-def test_a_place_has_its_own_csv_file(tmp_path, monkeypatch):
+def test_a_place_has_its_own_csv_file(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(time, "time_ns", lambda: at("23:00") * SECOND)
     store(tmp_path / "front", at("09:00"), at("10:00"), crossings={at("09:01"): IN})
 
     def rows(text, **query):
-        config = parse_config(f'node.state = "state"\n{text}', directory=tmp_path)
-        page = HistoryPage(tmp_path, lambda: None, config=config)
-        data = b"".join(page.call("counts_csv", {"from": DAY, "to": DAY, **query}))
-        return list(csv.reader(data.decode("utf-8-sig").splitlines()))
+        file = tmp_path / "node.toml"
+        file.write_text(f'node.state = "state"\n{text}')
+        counts(DAY, DAY, config=file, history=tmp_path, as_csv=True, **query)
+        return list(csv.reader(capsys.readouterr().out.splitlines()))
 
     assert rows(DOOR) == rows("")
     assert rows(DOOR, place="shop")[10][2:] == ["shop", "1", "0", "1", "1", ""]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -12,7 +11,8 @@ import msgspec
 from edgesdk.config import Config
 from edgesdk.config.paths import places_file
 from edgesdk.errors import UsageError
-from edgesdk.history.counts.periods import UnixPeriod
+from edgesdk.history.counts.periods import CountQuery, report_periods
+from edgesdk.history.counts.report import CountReport
 from edgesdk.history.places.estimator import OccupancyEstimator, PlaceDefinition, definitions_of
 from edgesdk.history.places.logs import OWN_NODE
 from edgesdk.history.places.problems import SiteCameras
@@ -25,10 +25,11 @@ from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.time_units import MICROSECOND
 
 
-def stored_reports(
-    config: Config, root: Path, today: UnixPeriod, steps: Sequence[UnixPeriod]
-) -> list[PlaceReport]:
-    """Returns the figures from the history *root* and the node's copies. Raises EdgeError."""
+def stored_reports(config: Config, root: Path, report: CountReport) -> list[PlaceReport]:
+    """Returns the places in the periods of *report*, from the history *root* and the node's copies.
+
+    Raises EdgeError.
+    """
     file = _store_file(config, root)
     if file is None and not config.places:
         return []
@@ -43,7 +44,10 @@ def stored_reports(
             while update := reader.read(now_us):
                 estimator.take(OWN_NODE, update)
         estimator.refresh(SiteCameras(dict.fromkeys(config.cameras, (OWN_NODE,))), now_us)
-        return estimator.reports(today, steps)
+
+        query = CountQuery(first=report.first, last=report.last, step=report.step)
+        periods = report_periods(query, time.time())
+        return estimator.reports(periods.today, periods.steps[: len(report.periods)])
 
 
 def store_correction(config: Config, correction: OccupancyCorrection) -> None:
