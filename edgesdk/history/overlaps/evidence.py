@@ -17,10 +17,11 @@ from edgesdk.history.overlaps.homography import squared_errors, step_errors
 from edgesdk.history.overlaps.steps import TICKS_PER_S, Array, TrackSteps
 
 _MIN_STEPS = 30
-_MIN_TRACKS = 4
+_MIN_PASSES = 4
 _MIN_TRACK_STEPS = 2
+_MIN_PASS_STEPS = 20  # in a track with several passes; jitter also lengthens a path
 _MIN_SHARE = 0.35
-_CHANCE_TRACKS = 1.8
+_CHANCE_PASSES = 1.8
 _REPEATED_SHARE = 0.35
 _ROUGH_TOLERANCE = 2 * TOLERANCE  # the homography was not fitted to the repetitions
 _MIN_LAG_TICKS = 4 * TICKS_PER_S  # a slow walker is still at the same place before that
@@ -91,12 +92,25 @@ def _evidence(
 
 
 def _is_enough(matches: list[TrackSteps], share: float) -> bool:
-    """Some homography fits a few tracks by chance, so fewer tracks need a larger *share*."""
+    """Some homography fits a few passes by chance, so fewer passes need a larger *share*."""
     step_count = min(len(steps.ticks) for steps in matches)
-    track_count = min(map(_track_count, matches))
-    if step_count < _MIN_STEPS or track_count < _MIN_TRACKS:
+    pass_count = min(map(_pass_count, matches))
+    if step_count < _MIN_STEPS or pass_count < _MIN_PASSES:
         return False
-    return share >= _MIN_SHARE + _CHANCE_TRACKS / track_count
+    return share >= _MIN_SHARE + _CHANCE_PASSES / pass_count
+
+
+def _pass_count(steps: TrackSteps) -> int:
+    """Counts the tracks, and a winding one as often as it crosses the area that it covers."""
+    count = _track_count(steps)
+    tracks, step_counts = np.unique(steps.tracks, return_counts=True)
+    for track in tracks[step_counts > _MIN_PASS_STEPS]:
+        feet = steps.positions[steps.tracks == track, :, :2]
+        length = np.linalg.norm(feet[:, -1] - feet[:, 0], axis=1).sum()
+        extent = np.linalg.norm(np.ptp(feet, axis=(0, 1)))
+        passes = min(int(length / extent), len(feet) // _MIN_PASS_STEPS)
+        count += max(passes - 1, 0)
+    return count
 
 
 def _track_count(steps: TrackSteps) -> int:

@@ -7,6 +7,7 @@ import numpy as np
 from edgesdk.history.overlaps.steps import Array
 
 _MAX_STRETCH = 30.0  # of an area, relative to the people on it
+_MAX_VAGUENESS = 6.0  # the factor by which a vague depth may reduce an error
 _RIDGE = 1e-9  # keeps the equations of a straight path solvable
 _BATCH_ELEMENTS = 16_000  # the intermediate arrays then stay in the CPU's cache
 
@@ -81,10 +82,13 @@ def squared_errors(matrix: Array, first: Array, second: Array) -> Array:
         y_by_y = (matrix[1, 1] - mapped_y * matrix[2, 1]) * scale
         stretch = x_by_x * y_by_y - x_by_y * y_by_x
 
-        errors = error_x**2 + error_y**2
-        errors += (y_by_x * error_x - x_by_x * error_y) ** 2
+        in_second_view = error_x**2 + error_y**2
+        errors = in_second_view + (y_by_x * error_x - x_by_x * error_y) ** 2
         errors += (y_by_y * error_x - x_by_y * error_y) ** 2
         errors /= 1 + x_by_x**2 + x_by_y**2 + y_by_x**2 + y_by_y**2 + stretch**2
+
+        # Without this limit, a strong shear would match any two positions on one straight path.
+        errors = np.maximum(errors, in_second_view / _MAX_VAGUENESS**2)
 
         # Two cameras above one floor neither mirror nor collapse it.
         return np.where((stretch > 1 / _MAX_STRETCH) & (stretch < _MAX_STRETCH), errors, np.inf)

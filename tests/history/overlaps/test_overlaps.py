@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,7 @@ from edgesdk.history.overlaps.steps import POINT
 from edgesdk.history.overlaps.stored_tracks import read_points
 from edgesdk.history.overlaps.survey import survey_overlaps
 from edgesdk.history.sql.packing import pack_file
-from tests.history.overlaps.walkers import store_view, walkers
+from tests.history.overlaps.walkers import lone_walker, store_view, walkers, walkers_in_one_lane
 from tests.history.stored import HOUR, SECOND, contents
 from tests.history.web_nodes import START, WebNodes
 
@@ -68,6 +69,20 @@ def test_unrelated_views_do_not_overlap(tmp_path: Path, capsys: Output, scene: s
     report = json.loads(capsys.readouterr().out)
     assert report["overlaps"] == []
     assert report["too_little_traffic"] == (["a", "b"] if scene == "parked" else [])
+
+
+@pytest.mark.parametrize("scene", [lone_walker, walkers_in_one_lane])
+def test_one_track_or_one_lane_is_enough(
+    tmp_path: Path, capsys: Output, scene: Callable[[int], list[np.ndarray]]
+) -> None:
+    store_view(tmp_path / "a", scene(1), 0)
+    store_view(tmp_path / "b", scene(1), 0.6)
+    store_view(tmp_path / "elsewhere", scene(2), 0.3)
+
+    cameras(overlaps=True, history=tmp_path, as_json=True)
+
+    report = json.loads(capsys.readouterr().out)
+    assert [overlap["cameras"] for overlap in report["overlaps"]] == [["a", "b"]]
 
 
 def test_a_shared_camera_is_one_and_a_namesake_is_another(tmp_path: Path) -> None:

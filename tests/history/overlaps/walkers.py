@@ -29,6 +29,20 @@ def walkers(seed: int, count: int = 16, *, is_regular: bool = False) -> list[np.
     return paths
 
 
+def lone_walker(seed: int) -> list[np.ndarray]:
+    """Returns the path of one person who walks about for two minutes."""
+    corners = np.random.default_rng(seed).uniform(-3, 3, (2, 41))
+    ticks = np.arange(600)
+    x, y = (np.interp(ticks, 15 * np.arange(len(axis)), axis) for axis in corners)
+    return [np.c_[ticks, x, y]]
+
+
+def walkers_in_one_lane(seed: int) -> list[np.ndarray]:
+    """Returns equal straight paths that begin at irregular times."""
+    starts = np.random.default_rng(seed).integers(5, 25, 30).cumsum()
+    return [np.c_[start + TICKS, TICKS / 4 - 5, np.zeros(len(TICKS))] for start in starts]
+
+
 def store_view(camera: Path, paths: list[np.ndarray], angle: float, start_ns: int = START) -> Path:
     """Stores *paths* as seen from the direction *angle*, and returns the file."""
     random = np.random.default_rng(round(100 * angle))
