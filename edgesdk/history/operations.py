@@ -128,9 +128,15 @@ class HistoryOperations:
         places = {name: self._access.place(name) for name in titles}
         cameras = [name for name in titles if query.camera in ("", name)]
         cameras = [name for name in cameras if query.place in ("", places[name])]
+        # Identities travel only as far as the frames that they were derived from.
+        private = {name for name in cameras if self._access.refusal(name, caller)}
+        if query.identity:
+            cameras = [name for name in cameras if name not in private]
         page = self._index.search(query, cameras, self._access.node)
 
         for event in page.events:
+            if event.camera in private:
+                event.identity = ""
             event.title = titles[event.camera]
             event.place = places[event.camera]
         for (camera, _), events in _by_hour(page.events, lambda event: event.best_us).items():

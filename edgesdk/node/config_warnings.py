@@ -45,6 +45,13 @@ def config_warnings(
     if cameras:  # or else they may be assigned or shared later
         rules = {name: rule for name, rule in config.notifications.items() if name in own_rules}
         warnings += rule_warnings(rules, plans)
+        for name, rule in rules.items():
+            places = [cameras[camera].place for camera in filter(rule.covers, cameras)]
+            if rule.cooldown_per == "place" and not any(places):
+                warnings.append(
+                    f"notifications.{name}.cooldown_per has no effect, because none of its cameras "
+                    'has a place; add a line such as place = "yard" to their tables'
+                )
     return warnings
 
 

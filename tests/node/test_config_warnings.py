@@ -26,6 +26,7 @@ UNOPENED = SimpleNamespace(url="synthetic:")
     [
         ('classes = ["Person"]\nzones = ["porch"]\nlines = ["gate"]\ndirections = ["in"]', None),
         ("problems = true", None),
+        ('cooldown = "1m"\ncooldown_per = "place"', "none of its cameras has a place"),
         ('classes = ["people"]', "classes: 'people' never fires"),
         ('classes = ["people"]', "did you mean 'person'?"),
         ('classes = ["person", "car"]', "'car' never fires"),

@@ -36,6 +36,7 @@ _EXPLORE_ONE_IN = 64
 # Only each person's latest sightings are kept, because lighting changes.
 _MAX_SIGHTINGS = 6
 _MAX_PEOPLE = 10_000
+_CROP_LIMIT_GROWTH = 0.1  # per embedded frame
 # The most sightings, and the most arrivals, that are reported to peers at a time.
 _MAX_REPORTS = 100
 # A person who stays in view is announced again at this interval. Without another announcement or
@@ -207,6 +208,8 @@ class IdentityDirectory:
         self._cameras: WeakSet[CameraIdentities] = WeakSet()
         self.arrived: deque[tuple[str, str, float]] = deque(maxlen=_MAX_REPORTS)
         """Transitions from the cameras of peers that have not yet been reported to them."""
+        self.skipped_frames = 0
+        """The frames for whose crops the embedder has had no time."""
         self.last_frames_ns: dict[str, int] = {}
         """The time of each local camera's latest frame."""
 
@@ -362,6 +365,7 @@ class CameraIdentities:
 
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
         self._tokens = 1.0
+        self._max_crops = float(_MAX_PEOPLE)  # per frame; only a skipped frame lowers it
         self._last_frame_ns = 0
         self._compared_with_peers_ns = 0
         self._camera = camera
@@ -408,9 +412,13 @@ class CameraIdentities:
             return []
 
         self._tokens -= 1
-        for track in candidates.values():  # all of them, since the frame is processed anyway
-            track.sample_times_ns.append(now_ns)
-        return list(candidates)
+        # As many as the embedder has time for, since the frame is processed anyway.
+        neediest = sorted(candidates, key=lambda index: len(tracks[index].sample_times_ns))
+        chosen = sorted(neediest[: int(self._max_crops)])
+        self._max_crops += _CROP_LIMIT_GROWTH
+        for index in chosen:
+            tracks[index].sample_times_ns.append(now_ns)
+        return chosen
 
     def identify(
         self, tracks: Sequence[int], embeddings: Mapping[int, Vector], now_ns: int
@@ -431,6 +439,8 @@ class CameraIdentities:
 
     def skip(self, tracks: Sequence[int], now_ns: int) -> None:
         """Records that the *tracks* that were :meth:`due` got no embedding, so they stay due."""
+        self._max_crops = max(1, len(tracks) // 2)
+        self._directory.skipped_frames += 1
         for track_id in tracks:
             track = self._tracks.get(track_id)
             if track is not None and now_ns in track.sample_times_ns:

@@ -30,6 +30,7 @@ from edgesdk.support.time_units import SECOND
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
+_TOLERATED_SKIPS = 5
 
 
 class NodeIdentities:
@@ -47,6 +48,7 @@ class NodeIdentities:
         """Where the travel times of each directory of live cameras are saved, by its key."""
         self._privacy = privacy or CameraPrivacy()
         self._next_poll_ns = 0
+        self._tolerated_skips = _TOLERATED_SKIPS
 
     def connect(self, graph: StageGraph, state: Path | None) -> None:
         """Connects the re-identification operators of *graph* to their shared directory.
@@ -85,6 +87,15 @@ class NodeIdentities:
         self._next_poll_ns = now_ns + SECOND
         for key in self._files:  # only live cameras: recordings have their own timeline
             self.directories[key].forget(time.time_ns())
+
+        skips = sum(directory.skipped_frames for directory in self.directories.values())
+        if skips > self._tolerated_skips:
+            self._tolerated_skips = 10 * skips
+            log.warning(
+                "identify had no time for the people in %d frames, so some have no identity; use a "
+                "faster embedder, such as person-reid, or a longer deadline",
+                skips,
+            )
 
     def announce(self, key: str, now_ns: int) -> list[tuple[Person, PersonSighting]]:
         """Returns this node's new and changed sightings that may be shared with peers."""

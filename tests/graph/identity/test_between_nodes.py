@@ -185,3 +185,15 @@ def test_a_departure_without_a_key_is_accepted() -> None:
     body = [APPLICATION, [["0123456789", "door", 9.0, [RED.astype("<f2").tobytes()]]]]
     site.nodes["a"].answer(SimpleNamespace(node_id="b"), body)  # type: ignore[arg-type]
     assert walk(yard, "yard", 1) == "0123456789"
+
+
+def test_a_slow_embedder_gets_fewer_crops_until_all_are_identified():
+    camera = CameraIdentities("door", IdentityDirectory(TravelTimes(), 60 * SECOND))
+    tracks = list(range(6))
+    for now_ns in range(SECOND, 20 * SECOND, SECOND // 5):
+        due = camera.due(tracks, now_ns)
+        if len(due) > 2:
+            camera.skip(due, now_ns)
+            due = []
+        names = camera.identify(tracks, {track: np.eye(6)[track] for track in due}, now_ns)
+    assert all(names)

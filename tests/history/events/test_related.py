@@ -55,3 +55,11 @@ def test_a_place_selects_its_cameras_and_an_older_peer_is_named(tmp_path):
     for name in "place", "identity":
         absent = page.call("events", {name: "Yard"})["absent"]
         assert absent == {"old": f"its release cannot filter by {name}; upgrade it"}
+
+
+def test_a_peer_without_the_frames_gets_no_identity(tmp_path):
+    store_person(tmp_path / "door", TOP, ["first"])
+    page = HistoryPage(tmp_path, lambda: None)
+    for body, identities in (({}, ["", ""]), ({"identity": "first"}, [])):
+        reply = page.answer_peer("north", {"operation": "events", "body": body})
+        assert [event.identity for event in reply.events] == identities

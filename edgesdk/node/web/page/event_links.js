@@ -5,6 +5,8 @@ import { address } from "/recordings.js";
 
 /** @typedef {{node: string, name: string, title: string, place: string, is_shared: boolean}} ListedCamera */
 
+const SEARCHED_MS = 86400000; // the longest memory of identities; an open search would read all of the history
+
 /** @param {string} text @param {string} href */
 const link = (text, href) => Object.assign(element("a", "button", text), { href });
 
@@ -14,7 +16,9 @@ const link = (text, href) => Object.assign(element("a", "button", text), { href 
  */
 export function relatedLinks(event, page) {
   const links = [];
-  if (event.identity) links.push(link("Possibly the same person", address("/events", { identity: event.identity })));
+  const startMs = Math.round(event.start_us / 1000);
+  const search = { identity: event.identity, from: startMs - SEARCHED_MS, to: startMs + SEARCHED_MS };
+  if (event.identity) links.push(link("Possibly the same person", address("/events", search)));
 
   // A shared camera is listed once, with any one of its nodes.
   const namesakes = page.cameras.filter((camera) => camera.name === event.camera);
@@ -26,7 +30,7 @@ export function relatedLinks(event, page) {
   for (const camera of others) {
     const title = camera.title || camera.name;
     const namesNode = page.nodes.length > 1 && !camera.is_shared;
-    const moment = { node: camera.node === page.node ? "" : camera.node, camera: camera.name, at: Math.round(event.start_us / 1000) };
+    const moment = { node: camera.node === page.node ? "" : camera.node, camera: camera.name, at: startMs };
     links.push(link(namesNode ? `${title} · ${camera.node}` : title, address("/past", moment)));
   }
   return links;
