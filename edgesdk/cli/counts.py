@@ -100,9 +100,10 @@ def counts(
         raise UsageError("--place excludes --camera, --name and --recompute")
 
     settings = settings_in_site_time(config)
+    query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
     if occupancy is not None:
         set_occupancy(settings, place, occupancy)
-    query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
+
     # A new line has no stored counts, but the camera's others show when counting was unreliable.
     stored_query = query | {"name": ""} if recompute else query
     report = None if history else _from_cluster(settings, stored_query)

@@ -149,6 +149,8 @@ def _print_undecided(report: OverlapReport) -> None:
         print(f"  {camera} with any other camera")
     for camera, others in partners.items():
         print(f"  {camera} with {', '.join(others)}")
+    if report.absent:
+        print(f"Their tracks may be on a node that is missing: {', '.join(report.absent)}.")
     print("Try again after more people have walked there, with watch running and [history] set.")
 
 

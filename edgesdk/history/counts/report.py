@@ -166,7 +166,7 @@ def with_only_place(report: CountReport, name: str) -> CountReport:
     if not places and report.complete:
         remedy = did_you_mean(name, [place.name for place in report.places])
         remedy = remedy or "; it needs a [places.NAME] table on a node that is running"
-        raise UsageError("; ".join([f"there is no place {name!r}{remedy}", *report.notes]))
+        raise UsageError(". ".join([*report.notes, f"no place {name!r} was found{remedy}"]))
     return msgspec.structs.replace(report, counters=[], places=places)
 
 

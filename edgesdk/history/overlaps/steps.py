@@ -63,7 +63,7 @@ def moving_points(track: int, sightings: Array) -> Array:
     points["track"] = track % _FIELD_VALUES
     points["tick"] = ticks[is_valid]
     points["position"] = scaled[is_valid]
-    return points[np.unique(_step_rows(points))]
+    return np.asarray(points[np.unique(_step_rows(points))])
 
 
 def steps_of(hours: Mapping[int, Array]) -> TrackSteps:

@@ -28,7 +28,7 @@ from edgesdk.history.places.logs import (
     counters_of,
 )
 from edgesdk.history.places.occupancy import PlaceSlot, Tally
-from edgesdk.history.places.problems import SiteCameras, counter_problem
+from edgesdk.history.places.problems import SiteCameras, class_problems, counter_problem
 from edgesdk.history.places.report import (
     OccupancyCorrection,
     PlaceFigures,
@@ -127,27 +127,33 @@ class OccupancyEstimator:
 
             self._refreshed_us = now_us
             today = report_periods(CountQuery(step="day"), now_us / SECOND_US).today
-            statuses = {}
-            for name, definition in self.definitions.items():
-                problems = []
-                is_behind = False
-                for counter in definition.counters:
-                    states = self._states_of(counter)
-                    is_behind |= any(state and state.is_behind for state in states.values())
-                    if problem := counter_problem(counter, states, site):
-                        problems.append(problem)
-
-                recent = [] if is_behind else self._advance(name, now_us, seconds)
-                tally = recent[-1].tally if recent else None
-                self._recent[name] = recent
-
-                status = place_status(name, self._node, definition.place, tally, problems)
+            statuses = {
+                name: self._status(name, site, now_us, seconds) for name in self.definitions
+            }
+            for status in statuses.values():
                 (figures,) = self._figures(status, [today])
                 status.visitors_today = figures.came_in
                 status.peak_today = figures.peak
-                statuses[name] = status
             self.statuses = statuses
             self._refreshed = inputs
+
+    def _status(self, name: str, site: SiteCameras, now_us: int, seconds: float) -> PlaceStatus:
+        place = self.definitions[name].place
+        problems = []
+        current_states: list[CounterState] = []
+        for counter in self.definitions[name].counters:
+            states = self._states_of(counter)
+            current_states += filter(None, states.values())
+            if problem := counter_problem(counter, states, site):
+                problems.append(problem)
+        if not problems:
+            counted = [state.classes for state in current_states if state.is_analysed]
+            problems += class_problems(place.classes, counted)
+
+        is_behind = any(state.is_behind for state in current_states)
+        recent = [] if is_behind else self._advance(name, now_us, seconds)
+        self._recent[name] = recent
+        return place_status(name, self._node, place, recent[-1] if recent else None, problems)
 
     def _states_of(self, counter: PlaceCounter) -> dict[str, CounterState | None]:
         return {node: self._states.get(node, {}).get(counter) for node in self.store.nodes(counter)}

@@ -55,12 +55,14 @@ class CounterState(msgspec.Struct, frozen=True, array_like=True):
         is_own: Its camera is configured there, and is not shared.
         is_behind: Further hours of its past will follow.
         problem: Why the node cannot count with it, with the remedy.
+        classes: Those that it counts, in lower case; None if they are unknown.
     """
 
     is_analysed: bool = False
     is_own: bool = False
     is_behind: bool = False
     problem: _Text = ""
+    classes: frozenset[_Text] | None = None
 
 
 class CopyCursor(msgspec.Struct, frozen=True, array_like=True):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from edgesdk.graph.place import did_you_mean
 from edgesdk.history.counts.logs import CountMark
 from edgesdk.history.events.summary import CounterKind
 from edgesdk.history.places.logs import OWN_NODE, CounterState, PlaceCounter
+
+_MAX_LISTED = 8
 
 
 class SiteCameras(NamedTuple):
@@ -45,6 +47,19 @@ def local_problem(
     if not has_history:
         return f"the node of camera {counter.camera} stores no results; give it a [history] table"
     return ""
+
+
+def class_problems(
+    classes: Iterable[str], counted: Collection[frozenset[str] | None]
+) -> Iterator[CounterProblem]:
+    """Yields a fault for each of a place's *classes* that none of its doors has *counted*."""
+    if not counted or None in counted:
+        return
+    known = sorted({label for labels in counted for label in labels or ()})
+    for name in classes:
+        if name.casefold() not in known:
+            text = f"no door counts the class {name!r}; they count {', '.join(known[:_MAX_LISTED])}"
+            yield CounterProblem("not analysed", text, is_fault=True)
 
 
 def unknown_camera(counter: PlaceCounter, site: SiteCameras) -> str:

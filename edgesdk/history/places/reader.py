@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -47,7 +47,8 @@ _VALUES = {"in": 1, "out": -1}
 class CounterReader:
     """Follows *counter* from *cursor* on, in the history *root* of the node with the id *sender*.
 
-    A command has no *node*. Discard the reader if an update is lost. Not thread-safe.
+    A command has no *node*. *classes* returns those for :class:`CounterState`. Discard the reader
+    if an update is lost. Not thread-safe.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class CounterReader:
         root: Path | None,
         config: Config,
         node: Node | None,
+        classes: Callable[[], frozenset[str] | None] = lambda: None,
     ) -> None:
         self.state: CounterState | None = None
         self._counter = counter
@@ -66,6 +68,7 @@ class CounterReader:
         self._root = root
         self._config = config
         self._node = node
+        self._classes = classes
         self._archive = Archive(root or Path())
         self._access = CameraAccess(self._archive.root, node, config)
         self._index = EventIndex(self._archive, self._access.owns)
@@ -109,7 +112,9 @@ class CounterReader:
         if feed is not None or not camera.nodes:
             problem = local_problem(self._counter, planned, has_history=self._root is not None)
         is_streaming = feed is not None and feed.status.state is CameraState.STREAMING
-        return CounterState(is_streaming and not problem, not camera.nodes, problem=problem)
+        return CounterState(
+            is_streaming and not problem, not camera.nodes, problem=problem, classes=self._classes()
+        )
 
     def _latest_files(self, now_us: int) -> object:
         if self._folder is None:

@@ -14,7 +14,7 @@ from edgesdk.support.web.spreadsheet import csv_chunks
 
 if TYPE_CHECKING:
     from edgesdk.config import PlaceConfig
-    from edgesdk.history.places.occupancy import PlaceSlot, Tally
+    from edgesdk.history.places.occupancy import PlaceSlot
     from edgesdk.history.places.problems import CounterProblem
 
 _CSV_COLUMNS = ("start", "end", "place", "in", "out", "peak", "occupancy", "status")
@@ -78,10 +78,10 @@ def place_status(
     name: str,
     node: str,
     place: PlaceConfig,
-    tally: Tally | None,
+    slot: PlaceSlot | None,
     problems: Sequence[CounterProblem],
 ) -> PlaceStatus:
-    """*problems* has one item for each door or zone that is missing now."""
+    """*slot* is the current one. *problems* has one for each door or zone that is missing."""
     status = PlaceStatus(
         name=name,
         node=node,
@@ -90,9 +90,14 @@ def place_status(
         problems=list(dict.fromkeys(problem.text for problem in problems)),
         faults=list(dict.fromkeys(problem.text for problem in problems if problem.is_fault)),
     )
-    if tally is None:
+    if slot is None:
         status.marks = status.marks or ["pending"]
         return status
+
+    tally = slot.tally
+    if (slot.unreliable_us if place.zones else tally.unreliable_us) and not problems:
+        status.marks.append("unreliable")
+        status.problems.append("the counts of one of its cameras were unreliable")
     if place.zones:
         status.occupancy = tally.occupancy if len(problems) < len(place.zones) else None
         return status
@@ -109,9 +114,6 @@ def place_status(
         duration = f"{missing_s} s" if missing_s < 120 else f"{missing_s // 60} min"
         status.marks.append("partly analysed")
         status.problems.append(f"a door was not analysed for {duration} of this count")
-    if tally.unreliable_us and not problems:
-        status.marks.append("unreliable")
-        status.problems.append("a door's counts were unreliable during this count")
     return status
 
 
@@ -134,6 +136,8 @@ def period_figures(
     if status.kind == "doors":
         figures.came_in = sum(slot.came_in for slot in slots)
         figures.went_out = sum(slot.went_out for slot in slots)
+        carried_s = slots[-1].tally.missing_us // SECOND_US  # an earlier gap stays in the figure
+        figures.missing_seconds = max(figures.missing_seconds, carried_s)
 
     if is_current and "node off" in status.marks:
         figures.marks.append("node off")

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.counts.logs import HOUR_US, TimeSpan
+from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan
 from edgesdk.history.places.logs import (
     CopyCursor,
     CounterHistory,
@@ -45,6 +45,8 @@ _SCHEMA = (
 )
 _REMEDY = "remove it and restart the node, which loses only the occupancies that were set by hand"
 _BUSY_S = 10.0
+_RETYPING_US = 120 * SECOND_US
+_CARRIED_US = 2 * HOUR_US  # slots outlive their results, to pass on an occupancy without a reset
 _HISTORY = msgspec.msgpack.Decoder(CounterHistory)
 _SLOT = msgspec.msgpack.Decoder(PlaceSlot)
 
@@ -101,10 +103,12 @@ class PlaceStore:
         return dict(self._run("SELECT place, definition FROM places"))
 
     def define(self, definitions: Mapping[str, str]) -> None:
-        """Discards the slots of each place whose definition has changed."""
+        """Discards the slots of each place whose definition has changed, as far as the stored
+        results reach back."""
         stored = self.definitions()
+        ((first_us,),) = self._run("SELECT coalesce(min(hour_us), 0) FROM hours")
         for place, _ in stored.items() - definitions.items():
-            self.discard_slots(place, 0)
+            self.discard_slots(place, first_us if place in definitions else 0)
             self._run("DELETE FROM places WHERE place = ?", place)
         for place, definition in definitions.items() - stored.items():
             self._run("INSERT INTO places VALUES (?, ?)", place, definition)
@@ -118,7 +122,7 @@ class PlaceStore:
                 self._run("DELETE FROM senders WHERE counter = ?", counter)
                 self._run("DELETE FROM hours WHERE counter = ?", counter)
         self._run("DELETE FROM hours WHERE hour_us < ?", oldest_us)
-        self._run("DELETE FROM slots WHERE start_us < ?", oldest_us)
+        self._run("DELETE FROM slots WHERE start_us < ?", oldest_us - _CARRIED_US)
         self._run("DELETE FROM corrections WHERE time_us < ?", oldest_us)
 
     def cursor(self, counter: PlaceCounter, sender: str) -> CopyCursor:
@@ -197,6 +201,9 @@ class PlaceStore:
         return [OccupancyStep(time_us, "correction", occupancy) for time_us, occupancy in rows]
 
     def add_correction(self, place: str, time_us: int, occupancy: int) -> None:
+        """Replaces a correction of the last moments, or a typing error would stay in the peak."""
+        recent = place, time_us - _RETYPING_US
+        self._run("DELETE FROM corrections WHERE place = ? AND time_us > ?", *recent)
         self._run("REPLACE INTO corrections VALUES (?, ?, ?)", place, time_us, occupancy)
 
     def alarms(self) -> set[str]:

@@ -39,6 +39,18 @@ def rule_warnings(rules: Rules, plans: Iterable[ExecutionPlan]) -> list[str]:
     return warnings
 
 
+def output_classes(
+    plans: Iterable[ExecutionPlan | None], camera: str, name: str
+) -> frozenset[str] | None:
+    """Returns the classes of a camera's output *name*, in lower case; None if they are unknown."""
+    classes = []
+    for plan in filter(None, plans):
+        for (_, planned_camera), indices in plan.outputs.items():
+            if planned_camera == camera and name in indices:
+                classes.append(_classes_of(_chain_of(plan, indices[name])))
+    return classes[0] if len(classes) == 1 else None
+
+
 def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[str]:
     if not outputs:
         yield (

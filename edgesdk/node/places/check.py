@@ -9,8 +9,15 @@ from edgesdk.errors import EdgeError
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.operation_body import converted
 from edgesdk.history.places.logs import OWN_NODE, counters_of
-from edgesdk.history.places.problems import SiteCameras, local_problem, unknown_camera
+from edgesdk.history.places.problems import (
+    SiteCameras,
+    class_problems,
+    local_problem,
+    unknown_camera,
+)
 from edgesdk.history.places.report import PlaceStatus
+from edgesdk.integrations.notifications.coverage import output_classes
+from edgesdk.node.places.offline import applied_places
 from edgesdk.node.places.service import STATUS_VERB
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.records import Check
@@ -27,7 +34,10 @@ def local_warnings(config: Config, plans: Sequence[ExecutionPlan]) -> list[str]:
     site = SiteCameras(dict.fromkeys(config.cameras, (OWN_NODE,)))
     warnings = []
     for name, place in config.places.items():
-        for counter in counters_of(place, config, node_name(config.node)):
+        counters = counters_of(place, config, node_name(config.node))
+        counted = [output_classes(plans, counter.camera, counter.name) for counter in counters]
+        warnings += [f"places.{name}: {one.text}" for one in class_problems(place.classes, counted)]
+        for counter in counters:
             problem = ""
             if counter.camera in config.cameras and counter.node in ("", OWN_NODE):
                 planned = {}
@@ -58,6 +68,10 @@ def check_places(config: Config, warnings: Sequence[str]) -> list[Check]:
 
 def _site_warnings(config: Config) -> list[str]:
     """Returns the problems that this machine's running node has with its peers' cameras."""
+    try:
+        applied = applied_places(config)
+    except EdgeError as error:
+        return [f"places.{name}: {error}" for name in config.places]
     if config.cluster is None or not config.places:
         return []
     from edgesdk.cluster.administration import ask_own_node
@@ -71,7 +85,7 @@ def _site_warnings(config: Config) -> list[str]:
 
     warnings = []
     for name, place in config.places.items():
-        if name in statuses:
+        if name in statuses and applied.get(name) == place:
             warnings += [f"places.{name}: {problem}" for problem in statuses[name].problems]
             continue
         for counter in counters_of(place, config, node_name(config.node)):

@@ -95,6 +95,11 @@ class PlaceMonitor:
         self._sender.close()
         self._loop.stop(_GATHER_S)
 
+    @property
+    def failure(self) -> str:
+        """Returns why the figures cannot be kept up to date; empty if they can."""
+        return self._loop.problem
+
     def remote_cameras(self) -> list[str]:
         """Returns the cameras whose counts a peer may have."""
         return sorted({one.camera for one in self.estimator.counters if one.node != OWN_NODE})
@@ -115,7 +120,7 @@ class PlaceMonitor:
 
     def last_statuses(self) -> Mapping[str, PlaceStatus]:
         """Never waits. There are none while they cannot be computed."""
-        return {} if self._loop.problem else self.estimator.statuses
+        return {} if self.failure else self.estimator.statuses
 
     def _site_cameras(self) -> SiteCameras:
         nodes: dict[str, set[str]] = {}

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import closing
 from pathlib import Path
 
 import msgspec
 
-from edgesdk.config import Config
+from edgesdk.config import Config, PlaceConfig
 from edgesdk.config.paths import places_file
 from edgesdk.errors import UsageError
 from edgesdk.history.counts.periods import CountQuery, report_periods
@@ -53,7 +54,7 @@ def stored_reports(config: Config, root: Path, report: CountReport) -> list[Plac
 def store_correction(config: Config, correction: OccupancyCorrection) -> None:
     """Stores *correction*, which a running node applies within seconds. Raises EdgeError."""
     file = places_file(config.node)
-    if not file.exists():  # creating it as another user would lock the node out
+    if not os.path.exists(file):  # creating it as another user would lock the node out
         raise UsageError(
             f"the node with the state folder {file.parent} has not computed a place; start or "
             "reload it, or run this on the place's node"
@@ -63,6 +64,14 @@ def store_correction(config: Config, correction: OccupancyCorrection) -> None:
         estimator = OccupancyEstimator(store, node_name(config.node))
         estimator.definitions = _definitions(config, store)
         estimator.correct(correction, time.time_ns() // MICROSECOND)
+
+
+def applied_places(config: Config) -> dict[str, PlaceConfig]:
+    """Returns the places as the node has last read them. Raises EdgeError."""
+    if not config.places or not os.path.exists(places_file(config.node)):
+        return {}
+    with closing(PlaceStore(places_file(config.node))) as store:
+        return {name: stored.place for name, stored in _definitions(Config(), store).items()}
 
 
 def _store_file(config: Config, root: Path) -> Path | None:

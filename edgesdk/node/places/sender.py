@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +16,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.history.places.logs import CopyCursor, CounterUpdate, PlaceCounter
 from edgesdk.history.places.reader import CounterReader
 from edgesdk.history.store.ownership import read_owner_id
+from edgesdk.integrations.notifications.coverage import output_classes
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.time_units import MICROSECOND
@@ -88,5 +90,10 @@ class CounterSender:
         sender = read_owner_id(state_directory(node.config.node)) or node.name
         readers = []
         for counter, cursor in self._ask_wanted(sender):
-            readers.append(CounterReader(counter, cursor, sender, self._root, node.config, node))
+            classes = partial(self._classes_of, counter)
+            reader = CounterReader(counter, cursor, sender, self._root, node.config, node, classes)
+            readers.append(reader)
         return readers
+
+    def _classes_of(self, counter: PlaceCounter) -> frozenset[str] | None:
+        return output_classes([self._node.plan], counter.camera, counter.name)

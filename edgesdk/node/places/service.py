@@ -152,6 +152,8 @@ class PlaceService(NodeService):
             raise UsageError(f"node {self._node.name} has no [places.NAME] table")
         if self._monitor is None:
             raise HistoryError(self._failure or "its places are shown once the node has started")
+        if self._monitor.failure:
+            raise HistoryError(f"the places are not computed: {self._monitor.failure}")
         return self._monitor
 
     def _subscribe(self) -> None:

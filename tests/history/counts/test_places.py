@@ -14,7 +14,12 @@ from edgesdk.errors import ConfigError, UsageError
 from edgesdk.history.counts.logs import HOUR_US, SECOND_US
 from edgesdk.history.places.estimator import OccupancyEstimator, definitions_of
 from edgesdk.history.places.logs import CounterState, PlaceCounter
-from edgesdk.history.places.problems import SiteCameras, counter_problem, local_problem
+from edgesdk.history.places.problems import (
+    SiteCameras,
+    class_problems,
+    counter_problem,
+    local_problem,
+)
 from edgesdk.history.places.reader import CounterReader
 from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus
 from edgesdk.history.places.store import PlaceStore
@@ -133,13 +138,25 @@ def test_a_correction_ends_the_doubt_of_a_gap(site, tmp_path):
     site.start(DOOR)
     assert site.status(at("09:15"), "a").marks == ["partly analysed"]
 
+    site.estimator.correct(OccupancyCorrection("shop", 700), at("09:15:30") * SECOND_US)
     site.estimator.correct(OccupancyCorrection("shop", 7), at("09:16") * SECOND_US)
     site.start(DOOR)
     status = site.status(at("09:20"), "a")
     assert (status.occupancy, status.is_corrected, status.marks) == (6, True, [])
+    assert status.peak_today == 7
     assert site.status(at("09:30"), "a").marks == ["not analysed"]
     with pytest.raises(UsageError, match="did you mean 'shop'"):
         site.estimator.correct(OccupancyCorrection("shp", 1), HOUR_US)
+
+
+def test_an_occupancy_without_a_reset_outlives_its_crossings(site, tmp_path):
+    store(tmp_path / "a/front", at("09:00"), at("13:00"), crossings={at("09:01"): IN})
+    site.start(DOOR + 'reset = "off"')
+    site.status(at("13:00"), "a")
+    with site.estimator.store.transaction():
+        site.estimator.store.expire(at("10:45") * SECOND_US, site.estimator.counters)
+    site.start(DOOR + 'reset = "off"\nclasses = ["person"]')
+    assert site.status(at("13:00"), "a").occupancy == 1
 
 
 def test_only_new_crossings_are_sent(site, tmp_path):
@@ -198,6 +215,8 @@ def test_wrong_names_are_explained():
     counter = PlaceCounter("", "frnt", "gte", "line")
     assert "did you mean 'front'" in counter_problem(counter, {}, SiteCameras({"front": "a"})).text
     assert "mean 'gate'" in local_problem(counter, {("door", "gate"): "line"}, has_history=True)
+    (problem,) = class_problems(["people", "Dog"], [frozenset({"person", "dog"})])
+    assert problem.text == "no door counts the class 'people'; they count dog, person"
     namesakes = dict.fromkeys("ab", CounterState(is_analysed=True, is_own=True))
     assert "choose one" in counter_problem(counter, namesakes, SiteCameras()).text
 
