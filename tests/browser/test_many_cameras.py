@@ -92,6 +92,7 @@ def count_report():
         "step": "hour",
         "periods": [["2025-03-01T00:00Z", "2025-03-01T01:00Z"]],
         "counters": counters,
+        "places": [],
         "complete": True,
         "absent": dict.fromkeys(LOST, "it is switched off"),
         "notes": [],

@@ -30,7 +30,9 @@ class MockNode:
         self.config = Config(node=NodeConfig(name=name, state=str(site.folder / f"{name}.state")))
         self.credentials = SimpleNamespace(node_id=name)
         self.inference = SimpleNamespace(history=None, member=self)
-        self.host = SimpleNamespace(count_exchange=lambda: self.exchange, owner_periods=tuple)
+        self.host = SimpleNamespace(
+            count_exchange=lambda: self.exchange, owner_periods=tuple, places=lambda: None
+        )
         self.peer_requests = self
         self.plan = None
         self.configure({})
