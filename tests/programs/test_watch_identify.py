@@ -1,11 +1,16 @@
 """The parameter ``identify`` of ``watch``, with a mock detector and a mock embedder."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
 import edgesdk as edge
+from edgesdk.graph import compile_applications
 from edgesdk.programs import watch, watching
+from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.testing import ScriptedDetector
+from tests.runtime import mock_node
 
 
 @edge.operator(version=1)
@@ -49,3 +54,28 @@ def test_it_names_only_people_and_changes_no_track_or_count():
 
 def test_without_people_it_needs_no_embedder():
     assert run(classes="car", identify="absent")[-1]["middle"].fields["in"] == 1
+
+
+def test_a_dropped_embedding_costs_no_result(monkeypatch):
+    embedder = SimpleNamespace(**vars(mock_node.CARD) | {"task": "embed", "digest": "b2" * 32})
+
+    def compiled(pairs, resolve):
+        return compile_applications(
+            pairs, lambda name: embedder if name == "slow" else resolve(name)
+        )
+
+    monkeypatch.setattr(mock_node, "compile_applications", compiled)
+    node = mock_node.MockNode(
+        [watch.with_params(identify="slow", regions="frame")], size=(320, 240)
+    )
+    NodeIdentities().connect(node.pipeline.graph, None)
+
+    drops = 0
+    for x in range(10, 200, 5):
+        node.frame([(x, 60, x + 50, 200)])
+        while node.pending:
+            is_embedding = node.pending[0].model is embedder
+            drops += is_embedding
+            node.answer(dropped="deadline" if is_embedding else None)
+    assert drops
+    assert {state for _, state, _ in node.outputs("watch")} == {"ok"}

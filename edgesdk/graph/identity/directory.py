@@ -36,7 +36,7 @@ _EXPLORE_ONE_IN = 64
 # Only each person's latest sightings are kept, because lighting changes.
 _MAX_SIGHTINGS = 6
 _MAX_PEOPLE = 10_000
-_CROP_LIMIT_GROWTH = 0.1  # per embedded frame
+_CROP_LIMIT_NS = 30 * SECOND
 # The most sightings, and the most arrivals, that are reported to peers at a time.
 _MAX_REPORTS = 100
 # A person who stays in view is announced again at this interval. Without another announcement or
@@ -365,7 +365,8 @@ class CameraIdentities:
 
     def __init__(self, camera: str, directory: IdentityDirectory) -> None:
         self._tokens = 1.0
-        self._max_crops = float(_MAX_PEOPLE)  # per frame; only a skipped frame lowers it
+        self._max_crops = 0  # per frame, for a while after a skipped one
+        self._limit_end_ns = 0
         self._last_frame_ns = 0
         self._compared_with_peers_ns = 0
         self._camera = camera
@@ -414,8 +415,7 @@ class CameraIdentities:
         self._tokens -= 1
         # As many as the embedder has time for, since the frame is processed anyway.
         neediest = sorted(candidates, key=lambda index: len(tracks[index].sample_times_ns))
-        chosen = sorted(neediest[: int(self._max_crops)])
-        self._max_crops += _CROP_LIMIT_GROWTH
+        chosen = sorted(neediest[: self._max_crops] if now_ns < self._limit_end_ns else neediest)
         for index in chosen:
             tracks[index].sample_times_ns.append(now_ns)
         return chosen
@@ -440,6 +440,7 @@ class CameraIdentities:
     def skip(self, tracks: Sequence[int], now_ns: int) -> None:
         """Records that the *tracks* that were :meth:`due` got no embedding, so they stay due."""
         self._max_crops = max(1, len(tracks) // 2)
+        self._limit_end_ns = now_ns + _CROP_LIMIT_NS
         self._directory.skipped_frames += 1
         for track_id in tracks:
             track = self._tracks.get(track_id)

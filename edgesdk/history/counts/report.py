@@ -165,7 +165,8 @@ def with_only_place(report: CountReport, name: str) -> CountReport:
     places = [place for place in report.places if place.name == name]
     if not places and report.complete:
         remedy = did_you_mean(name, [place.name for place in report.places])
-        remedy = remedy or "; it needs a [places.NAME] table on a node that is running"
+        if not remedy and not report.notes:
+            remedy = "; it needs a [places.NAME] table on a node that is running"
         raise UsageError(". ".join([*report.notes, f"no place {name!r} was found{remedy}"]))
     return msgspec.structs.replace(report, counters=[], places=places)
 

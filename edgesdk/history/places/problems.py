@@ -58,7 +58,7 @@ def class_problems(
     known = sorted({label for labels in counted for label in labels or ()})
     for name in classes:
         if name.casefold() not in known:
-            text = f"no door counts the class {name!r}; they count {', '.join(known[:_MAX_LISTED])}"
+            text = f"no door counts the class {name!r}; use one of {', '.join(known[:_MAX_LISTED])}"
             yield CounterProblem("not analysed", text, is_fault=True)
 
 

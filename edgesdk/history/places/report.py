@@ -136,12 +136,11 @@ def period_figures(
     if status.kind == "doors":
         figures.came_in = sum(slot.came_in for slot in slots)
         figures.went_out = sum(slot.went_out for slot in slots)
-        carried_s = slots[-1].tally.missing_us // SECOND_US  # an earlier gap stays in the figure
-        figures.missing_seconds = max(figures.missing_seconds, carried_s)
+        missing_us = max(missing_us, slots[-1].tally.missing_us)  # a gap stays in the occupancy
 
     if is_current and "node off" in status.marks:
         figures.marks.append("node off")
-    elif figures.missing_seconds > TOLERATED_GAP_S:
+    elif missing_us // SECOND_US > TOLERATED_GAP_S:
         figures.marks.append("partly analysed")
     if figures.unreliable_seconds:
         figures.marks.append("unreliable")

@@ -46,6 +46,7 @@ _SCHEMA = (
 _REMEDY = "remove it and restart the node, which loses only the occupancies that were set by hand"
 _BUSY_S = 10.0
 _RETYPING_US = 120 * SECOND_US
+_RETYPING_FACTOR = 2
 _CARRIED_US = 2 * HOUR_US  # slots outlive their results, to pass on an occupancy without a reset
 _HISTORY = msgspec.msgpack.Decoder(CounterHistory)
 _SLOT = msgspec.msgpack.Decoder(PlaceSlot)
@@ -201,9 +202,9 @@ class PlaceStore:
         return [OccupancyStep(time_us, "correction", occupancy) for time_us, occupancy in rows]
 
     def add_correction(self, place: str, time_us: int, occupancy: int) -> None:
-        """Replaces a correction of the last moments, or a typing error would stay in the peak."""
-        recent = place, time_us - _RETYPING_US
-        self._run("DELETE FROM corrections WHERE place = ? AND time_us > ?", *recent)
+        """Replaces a recent, much larger one, or a typing error would stay in the peak."""
+        query = "DELETE FROM corrections WHERE place = ? AND time_us > ? AND occupancy > ?"
+        self._run(query, place, time_us - _RETYPING_US, _RETYPING_FACTOR * occupancy)
         self._run("REPLACE INTO corrections VALUES (?, ?, ?)", place, time_us, occupancy)
 
     def alarms(self) -> set[str]:

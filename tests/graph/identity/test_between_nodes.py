@@ -197,3 +197,6 @@ def test_a_slow_embedder_gets_fewer_crops_until_all_are_identified():
             due = []
         names = camera.identify(tracks, {track: np.eye(6)[track] for track in due}, now_ns)
     assert all(names)
+
+    later_ns = range(60 * SECOND, 63 * SECOND, SECOND // 5)
+    assert max(len(camera.due(range(10, 18), now_ns)) for now_ns in later_ns) == 8

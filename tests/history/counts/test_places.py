@@ -159,6 +159,25 @@ def test_an_occupancy_without_a_reset_outlives_its_crossings(site, tmp_path):
     assert site.status(at("13:00"), "a").occupancy == 1
 
 
+def test_regular_corrections_all_count(site, tmp_path):
+    minutes_s = range(at("09:01"), at("09:10"), 60)
+    store(tmp_path / "a/front", at("09:00"), at("09:10"), crossings=dict.fromkeys(minutes_s, IN))
+    site.start(DOOR)
+    for unix_s in minutes_s:
+        site.estimator.correct(OccupancyCorrection("shop", 5), (unix_s + 30) * SECOND_US)
+    assert site.status(at("09:10"), "a").peak_today == 6
+
+
+def test_a_period_after_a_gap_is_marked_and_lacks_no_time(site, tmp_path):
+    store(tmp_path / "a/front", at("09:00"), at("09:02"))
+    store(tmp_path / "a/front", at("09:50"), at("10:20"))
+    site.start(DOOR)
+    site.status(at("10:20"), "a")
+    period = at("10:00"), at("10:15")
+    (report,) = site.estimator.reports(period, [period])
+    assert (report.total.marks, report.total.missing_seconds) == (["partly analysed"], 0)
+
+
 def test_only_new_crossings_are_sent(site, tmp_path):
     crossings = {at("09:01"): IN, at("09:05"): IN}
     store(tmp_path / "a/front", at("09:00"), at("09:05"), crossings=crossings)
@@ -216,7 +235,7 @@ def test_wrong_names_are_explained():
     assert "did you mean 'front'" in counter_problem(counter, {}, SiteCameras({"front": "a"})).text
     assert "mean 'gate'" in local_problem(counter, {("door", "gate"): "line"}, has_history=True)
     (problem,) = class_problems(["people", "Dog"], [frozenset({"person", "dog"})])
-    assert problem.text == "no door counts the class 'people'; they count dog, person"
+    assert problem.text == "no door counts the class 'people'; use one of dog, person"
     namesakes = dict.fromkeys("ab", CounterState(is_analysed=True, is_own=True))
     assert "choose one" in counter_problem(counter, namesakes, SiteCameras()).text
 

@@ -87,7 +87,7 @@ function durationText(seconds) {
 function marksText(figures) {
   /** @type {Record<string, string>} */
   const texts = {
-    "partly analysed": `not analysed for ${durationText(figures.missing_seconds)}`,
+    "partly analysed": figures.missing_seconds ? `not analysed for ${durationText(figures.missing_seconds)}` : "after an earlier gap",
     unreliable: `unreliable for ${durationText(figures.unreliable_seconds)}`,
     "node off": "counts are on a node that is off",
     pending: "still being read",
