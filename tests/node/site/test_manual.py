@@ -77,7 +77,13 @@ class Machine:
         assert self.door()["title"] == "Gate"
 
     def wait_until(self, **expected):
-        wait_for(lambda: expected.items() <= self.door().items(), f"{expected}", every=0.5)
+        try:
+            wait_for(lambda: expected.items() <= self.door().items(), f"{expected}", every=0.5)
+        except AssertionError:
+            print(self.door())
+            for log in sorted(self.folder.parent.glob("*/log")):
+                print(f"Machine {log.parent.name}:\n{log.read_text()}")
+            raise
 
 
 @pytest.mark.slow
