@@ -116,8 +116,8 @@ def _matching(cameras: list[TrackedCamera], patterns: Sequence[str]) -> list[Tra
     for pattern in patterns:
         matches = [name for name in names if fnmatchcase(name, pattern)]
         if not matches:
-            known = ", ".join(names) or "none"
-            raise UsageError(f"--cameras {pattern} matches no camera; there are: {known}")
+            listed_names = ", ".join(names) or "none"
+            raise UsageError(f"--cameras {pattern} matches no camera; there are: {listed_names}")
         selected.update(matches)
     return [camera for camera in cameras if camera.name in selected or not patterns]
 

@@ -49,14 +49,14 @@ def best_alignments(
 ) -> list[ViewAlignment]:
     """Returns a few alignments, the best first. Unrelated views have some too."""
     sample = _sample(first, second, _SEARCH_PAIRS, random)
-    found = []
+    alignments = []
     for offset in _OFFSETS:
         guesses = _guesses(first, second, offset, random)
         if len(guesses):
-            found.append(_refined(sample, second, offset, guesses, _SEARCH_TOLERANCES))
+            alignments.append(_refined(sample, second, offset, guesses, _SEARCH_TOLERANCES))
 
     sample = _sample(first, second, _FINAL_PAIRS, random)
-    finalists = _ranked(found)[:_FINALISTS]
+    finalists = _ranked(alignments)[:_FINALISTS]
     return _ranked([_with_best_offset(sample, second, finalist) for finalist in finalists])
 
 

@@ -108,13 +108,13 @@ def _read_sample(
                     requests[name, hour] = TracksRequest(source.node, source.folder, hour)
 
     sample = TrafficSample(traffic)
-    most_reads = sum(min(len(hours), MAX_HOURS) for hours in traffic.values())
+    max_reads = sum(min(len(hours), MAX_HOURS) for hours in traffic.values())
     reads = 0
     while choice := sample.next_hour():
         hour, names = choice
         points = {}
         for name in names:
-            progress("Reading stored tracks", reads / most_reads)
+            progress("Reading stored tracks", reads / max_reads)
             reads += 1
             try:
                 data = read(requests[name, hour])

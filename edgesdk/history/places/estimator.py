@@ -79,8 +79,13 @@ class OccupancyEstimator:
         self._refreshed_us = 0
 
     def define(self, definitions: Mapping[str, PlaceDefinition]) -> None:
-        texts = {name: msgspec.json.encode(one).decode() for name, one in definitions.items()}
-        counters = [counter for one in definitions.values() for counter in one.counters]
+        texts = {
+            name: msgspec.json.encode(definition).decode()
+            for name, definition in definitions.items()
+        }
+        counters = [
+            counter for definition in definitions.values() for counter in definition.counters
+        ]
         with self.store.transaction():
             self.store.define(texts)
             self.definitions = definitions
@@ -119,7 +124,7 @@ class OccupancyEstimator:
             self.store.add_correction(name, now_us - 1, correction.occupancy)
 
     def refresh(self, site: SiteCameras, now_us: int, seconds: float = math.inf) -> None:
-        """Updates the figures, and spends about *seconds* on the past of each place."""
+        """Updates the figures, and spends about *seconds* on each place's earlier hours."""
         with self.store.transaction():
             inputs = self.store.version(), site, list(self._states), now_us // _REFRESH_US
             if inputs == self._refreshed:

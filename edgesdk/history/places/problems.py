@@ -55,10 +55,11 @@ def class_problems(
     """Yields a fault for each of a place's *classes* that none of its doors has *counted*."""
     if not counted or None in counted:
         return
-    known = sorted({label for labels in counted for label in labels or ()})
+    counted_classes = sorted({label for labels in counted for label in labels or ()})
     for name in classes:
-        if name.casefold() not in known:
-            text = f"no door counts the class {name!r}; use one of {', '.join(known[:_MAX_LISTED])}"
+        if name.casefold() not in counted_classes:
+            choices = ", ".join(counted_classes[:_MAX_LISTED])
+            text = f"no door counts the class {name!r}; use one of {choices}"
             yield CounterProblem("not analysed", text, is_fault=True)
 
 

@@ -218,14 +218,22 @@ class CounterReader:
         hours = []
         for hour_us, history in histories.items():
             sent = self._sent.get(hour_us, CounterHistory()).changes
-            kept = len(sent) if history.changes[: len(sent)] == sent else 0
-            hours.append((hour_us, kept, replace(history, changes=history.changes[kept:])))
+            unchanged_count = len(sent) if history.changes[: len(sent)] == sent else 0
+            hours.append(
+                (
+                    hour_us,
+                    unchanged_count,
+                    replace(history, changes=history.changes[unchanged_count:]),
+                )
+            )
 
         if update.cursor != self._cursor:  # an index keeps all hours that it has read
             self._index = EventIndex(self._archive, self._access.owns)
         self.state = update.state
         self._cursor = update.cursor
-        self._sent = {hour: one for hour, one in histories.items() if hour >= update.cursor.hour_us}
+        self._sent = {
+            hour: history for hour, history in histories.items() if hour >= update.cursor.hour_us
+        }
         return replace(update, hours=hours)
 
 

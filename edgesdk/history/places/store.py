@@ -142,10 +142,10 @@ class PlaceStore:
         stored = dict(self._run(query, *key, *update.period))
 
         changed = []
-        for hour_us, kept, history in update.hours:
+        for hour_us, unchanged_count, history in update.hours:
             old_data = stored.pop(hour_us, None)
-            earlier = _unpacked(old_data).changes[:kept] if old_data else []
-            if len(earlier) != kept:
+            earlier = _unpacked(old_data).changes[:unchanged_count] if old_data else []
+            if len(earlier) != unchanged_count:
                 raise HistoryError(f"an update of camera {update.counter.camera} was lost")
 
             whole = replace(history, changes=earlier + history.changes)

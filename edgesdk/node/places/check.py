@@ -36,7 +36,9 @@ def local_warnings(config: Config, plans: Sequence[ExecutionPlan]) -> list[str]:
     for name, place in config.places.items():
         counters = counters_of(place, config, node_name(config.node))
         counted = [output_classes(plans, counter.camera, counter.name) for counter in counters]
-        warnings += [f"places.{name}: {one.text}" for one in class_problems(place.classes, counted)]
+        warnings += [
+            f"places.{name}: {fault.text}" for fault in class_problems(place.classes, counted)
+        ]
         for counter in counters:
             problem = ""
             if counter.camera in config.cameras and counter.node in ("", OWN_NODE):

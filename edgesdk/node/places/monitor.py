@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 _STEP_S = 1.0
 _GATHER_S = 0.1
-_COMPUTING_S = 0.5  # per step and place, while months of the past are computed
+_COMPUTING_S = 0.5  # per step and place, while months of history are computed
 _MEETING_S = 30.0  # for the peers to name their cameras and send their counts
 _MIN_RETENTION_NS = 2 * DAY  # reaches back beyond the last reset
 
@@ -102,7 +102,9 @@ class PlaceMonitor:
 
     def remote_cameras(self) -> list[str]:
         """Returns the cameras whose counts a peer may have."""
-        return sorted({one.camera for one in self.estimator.counters if one.node != OWN_NODE})
+        return sorted(
+            {counter.camera for counter in self.estimator.counters if counter.node != OWN_NODE}
+        )
 
     def take(self, node: str, update: Any) -> None:
         """Takes an untrusted CounterUpdate from *node*."""
@@ -142,7 +144,9 @@ class PlaceMonitor:
         if self._member is not None and loop_time() < self._met_s:
             return
 
-        warnings = [f"places.{one.name}: {fault}" for one in statuses for fault in one.faults]
+        warnings = []
+        for status in statuses:
+            warnings += [f"places.{status.name}: {fault}" for fault in status.faults]
         for warning in warnings:
             if warning not in self.warnings:
                 log.warning("%s", warning)

@@ -134,7 +134,7 @@ class PlaceService(NodeService):
         return self._running_monitor().estimator.reports(today, steps) if self.statuses() else []
 
     def verbs(self) -> Mapping[str, Verb]:
-        def wanted(request: tuple[str, Any]) -> object:
+        def list_counters(request: tuple[str, Any]) -> object:
             caller, sender = request
             return self._running_monitor().estimator.wanted_from(caller, str(sender))
 
@@ -142,7 +142,7 @@ class PlaceService(NodeService):
             self._running_monitor().take(*request)
 
         return {
-            _WANTED_VERB: Verb(wanted, for_nodes=True, with_caller=True),
+            _WANTED_VERB: Verb(list_counters, for_nodes=True, with_caller=True),
             _UPDATE.verb: Verb(take, for_nodes=True, max_bytes=_MAX_UPDATE_BYTES, with_caller=True),
             STATUS_VERB: Verb(partial(self.statuses, ""), for_nodes=True),
         }
@@ -189,11 +189,11 @@ class PlaceService(NodeService):
 
         assert self._member is not None
         ask = self._member.peer_requests.ask
-        wanted = NodeRequest[str, WantedCounters](_WANTED_VERB, WantedCounters, _TIMEOUT_S)
+        request = NodeRequest[str, WantedCounters](_WANTED_VERB, WantedCounters, _TIMEOUT_S)
         return CounterSender(
             self._node,
             self._root,
-            lambda sender: ask(peer, wanted, sender),
+            lambda sender: ask(peer, request, sender),
             lambda update: ask(peer, _UPDATE, update),
         )
 
