@@ -151,7 +151,13 @@ def run_agent(
         from edgesdk.node import start_node
 
         started_nodes.append(
-            start_node(config, out=out, buffer_results=False, cancel=interrupts.requested)
+            start_node(
+                config,
+                out=out,
+                buffer_results=False,
+                progress=manager.starting,
+                cancel=interrupts.requested,
+            )
         )
 
     try:

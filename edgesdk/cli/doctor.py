@@ -79,6 +79,8 @@ def doctor(
     if peer:
         raise typer.BadParameter("--peer requires --cluster BUNDLE")
 
+    from edgesdk.node.diagnostics.builds import check_builds
+
     needed_bytes = None
     place_checks = []
     if config is not None:
@@ -92,7 +94,7 @@ def doctor(
         place_checks = check_places(settings, checked.warnings)
 
     document = examine(conformance=report, needed_bytes=needed_bytes)
-    document["findings"] += place_checks
+    document["findings"] += place_checks + check_builds(config or Path("node.toml"))
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
     if as_json:

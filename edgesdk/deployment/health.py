@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.capture import CameraState
 from edgesdk.errors import Cancelled, ProgramError
-from edgesdk.runtime.models.loaded_model import NO_PEER
+from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, NO_PEER
 from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
         return "idle", ""
     if health.state == "running":
         if failure := _last_failure(node, app, current=True):
-            return "waiting" if NO_PEER in failure else "failing", failure
+            return "waiting" if _awaits_model(failure) else "failing", failure
         statuses = {camera: node.pipeline_manager.status(camera) for camera in cameras}
         if all(status.state is not CameraState.STREAMING for status in statuses.values()):
             reasons = (
@@ -72,6 +72,10 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
             )
             return "waiting", "; ".join(reasons)
     return health.state, _error(health)
+
+
+def _awaits_model(failure: str) -> bool:
+    return NO_PEER in failure or AWAITS_DEVICE in failure
 
 
 def _error(health: ApplicationHealth) -> str:
@@ -123,8 +127,8 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
 
         has_failed = any(counts.failed for counts in new_totals)
         # A peer loads a model only once this node needs it, or later in the same rollout.
-        lacked_peer = has_failed and NO_PEER in _last_failure(node, app)
-        if has_failed and not lacked_peer:
+        lacked_model = has_failed and _awaits_model(_last_failure(node, app))
+        if has_failed and not lacked_model:
             raise ProgramError(f"it failed on its first frames: {_last_failure(node, app)}")
         if health.restarts > restarts or health.state in ("restarting", "quarantined"):
             raise ProgramError(f"its worker failed on the first frames: {_error(health)}")
@@ -140,9 +144,11 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
         passed_count = sum(counts.passed for counts in new_totals)
         if any(counts.ok for counts in new_totals) and not health.is_faulty:
             return True
-        if not passed_count or lacked_peer:
+        if not passed_count or lacked_model:
             return False
         if elapsed_s >= timeout_s:
+            if node.model_manager.interim_cards() and not health.is_faulty:
+                return False  # the CPU is too slow, but the accelerator is still to come
             cause = _error(health) or "an operator hangs, or the node is overloaded"
             raise ProgramError(
                 f"{ok_count} of its first {passed_count} frames produced a result within "

@@ -236,10 +236,13 @@ class ExecutorPool:
                 terms = _terms(plan, stage, camera.frames, self._privacy)
                 if isinstance(model, LoadedModel):
                     self.add_model(model)
-                elif isinstance(model, RemoteModel):
+                elif isinstance(model, RemoteModel) and not model.is_interim:
                     _require_offloading(model, terms, camera.frames, lossless)
                 queue = _queue(plan, stage, terms.app, camera.queue, lossless)
-                if registry is not None:
+                has_no_device = isinstance(model, RemoteModel) and registry is None
+                if model.is_interim and (terms.exact or has_no_device):
+                    port = _waiting_port(stage, model)
+                elif registry is not None:
                     terms = replace(terms, queue=queue, queued_frames=camera.queue)
                     port = Port(NO_STREAM, MAX_GROUP, model, stage.options, terms, terms.exact)
                 elif isinstance(model, LoadedModel):
@@ -315,6 +318,8 @@ class ExecutorPool:
         try:
             stream = self._add_stream(queue, model)
         except AdmissionRefused as error:
+            if model.is_interim:  # the accelerator may meet the deadline
+                return _waiting_port(stage, model)
             message = f"{stage.planned.location}: {stage.planned.name}: {error}"
             raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
         # The executor splits a group until the model's larger batches are loaded.
@@ -365,6 +370,13 @@ class ExecutorPool:
             deadline_ns=queue.deadline_ns,
             depth=queue.depth,
         )
+
+
+def _waiting_port(stage: Stage, model: KnownModel) -> Port:
+    """Returns a port whose requests fail with the reason, until a build of *model* has ended."""
+    if not isinstance(model, RemoteModel):
+        model = RemoteModel.awaiting_device(model)
+    return Port(NO_STREAM, MAX_GROUP, model, stage.options)
 
 
 def _require_offloading(model: RemoteModel, terms: Terms, frames: Reach, lossless: bool) -> None:

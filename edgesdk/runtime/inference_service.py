@@ -16,6 +16,7 @@ import msgspec
 from edgesdk.balance.interface import Reach
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import Source
+from edgesdk.errors import BackendError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
@@ -25,7 +26,7 @@ from edgesdk.runtime.execution.request import Execution, LocalQueue, Outcome, Re
 from edgesdk.runtime.executor_pool import ExecutorPool
 from edgesdk.runtime.models.device_report import with_lost
 from edgesdk.runtime.models.emulator import EmulatedDevice
-from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel
+from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.manager import ModelManager
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.models.smaller_inputs import shortcut_for
@@ -160,6 +161,7 @@ class InferenceService:
         self._ledger = ledger
         self._post = post
         self._provenance: dict[tuple[str, str], Provenance] = {}
+        self._cached_executions = self.model_manager.executions
         self._offloaded: dict[tuple[str, str], _Offloads] = {}
         self._decoders: dict[str, str] = {}
 
@@ -246,6 +248,8 @@ class InferenceService:
             elif isinstance(request.model, LoadedModel):
                 if not self.executor_pool.submit_shortcut(request):
                     self.executor_pool.executor.submit(request)
+            elif isinstance(request.model, RemoteModel) and terms is None:
+                self.report([Outcome(request, error=BackendError(request.model.obstacle))])
             else:
                 self.report([Outcome(request, dropped="shutdown")])
         except Exception as error:
@@ -289,6 +293,10 @@ class InferenceService:
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
         """Returns the provenance of *stage* when run locally; None if its model never loaded."""
+        if self._cached_executions is not self.model_manager.executions:
+            self._cached_executions = self.model_manager.executions
+            self._provenance.clear()  # an accelerator may have taken a model over
+
         key = stage.planned.id, camera
         cached = self._provenance.get(key)
         if cached is None:

@@ -39,8 +39,10 @@ from edgesdk.runtime.inference_service import ClusterMember, InferenceService, O
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.list_status import ListStatus
-from edgesdk.runtime.models.manager import EXIT_S, Progress, no_progress, open_sessions
+from edgesdk.runtime.models.loaded_model import RemoteModel
+from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.models.model_lists import ModelLists
+from edgesdk.runtime.models.takeover import DeviceTakeover
 from edgesdk.runtime.models.thread_count import ThreadControl
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
@@ -67,6 +69,7 @@ from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.reload import PreparedPlan, Reloader
 from edgesdk.runtime.service import NodeHost
 from edgesdk.runtime.shm_cleanup import remove_stale
+from edgesdk.support.background import EXIT_S
 from edgesdk.support.child import OwnerProcess
 from edgesdk.support.images.preview import Preview
 from edgesdk.support.records import RunSummary, SinkStats
@@ -228,7 +231,13 @@ class Node(DeprecatedNodeMembers):
         )
         self.analysis_rates = AnalysisRates()
         self._plans = PlanBuilder(
-            self.registry, loader, self.inference, self.model_lists, self._join, standing=standing
+            self.registry,
+            loader,
+            self.inference,
+            self.model_lists,
+            self._join,
+            standing=standing,
+            is_finite=frames is not None,
         )
         self._reloader = Reloader(
             self.spec,
@@ -240,6 +249,9 @@ class Node(DeprecatedNodeMembers):
             switch=self._switch,
             stopping=self._stopping,
             finished=self._finished,
+        )
+        self._takeover = DeviceTakeover(
+            self.model_manager, self._applying, self._reloader.replace_interim_models
         )
 
     def _resolve(self, config: Config) -> NodeSpec:
@@ -298,7 +310,8 @@ class Node(DeprecatedNodeMembers):
     ) -> None:
         """Compiles the applications, loads the models, opens the sinks, then starts the cameras.
 
-        Every model is warmed up first.
+        Every model is warmed up first. Live cameras start without an accelerator that needs long to
+        build a model, and move to it later.
 
         Args:
             progress: Receives progress reports (see
@@ -349,6 +362,7 @@ class Node(DeprecatedNodeMembers):
             self._switch(diff, {})
             self._workers.keep(spec.applications)
             self.dispatcher.start()
+            self._takeover.start()
         except BaseException:
             self.stop()
             raise
@@ -439,6 +453,7 @@ class Node(DeprecatedNodeMembers):
             self._stopped_ns = time.monotonic_ns()
         self._stopping.set()
         self.model_lists.close()
+        self._takeover.close()
         self.model_manager.interrupt()
         start_s = time.monotonic()
 
@@ -602,10 +617,16 @@ class Node(DeprecatedNodeMembers):
 
     def not_ready(self) -> tuple[str, ...]:
         """Returns the reason for each model that neither this node nor a peer runs."""
+        reasons = []
+        for feed in self.feeds.values():
+            for port in feed.pipeline.ports.values():
+                if isinstance(port.model, RemoteModel) and port.terms is None:
+                    reasons.append(port.model.obstacle)
+
         member = self.inference.model_sharing_member
         if self.model_manager.remote and member is not None:
-            return tuple(member.not_ready())
-        return ()
+            reasons += member.not_ready()
+        return tuple(dict.fromkeys(reasons))
 
     def model_cards(self) -> list[ModelCard]:
         """Returns the cards of the applications' models, also of those without a camera here."""

@@ -179,7 +179,7 @@ class PipelineManager:
 
         try:
             for camera in analysed:
-                if camera not in kept_open or self._differs(camera, spec, plan):
+                if camera not in kept_open or self._differs(camera, spec, plan, models):
                     previous = feeds[camera].pipeline if camera in kept_open else None
                     graph = StageGraph(plan, camera, sinks=sinks)
                     diff.pipelines[camera] = self._build(diff, graph, previous, models, states)
@@ -477,8 +477,16 @@ class PipelineManager:
             output = outputs[total.name.output] | total.counts
             stream.last_outputs = outputs | {total.name.output: output}
 
-    def _differs(self, camera: str, spec: NodeSpec, plan: ExecutionPlan) -> bool:
+    def _differs(
+        self, camera: str, spec: NodeSpec, plan: ExecutionPlan, models: Mapping[str, KnownModel]
+    ) -> bool:
         """Returns whether the results on *camera* depend on anything that has changed."""
+        for port in self.feeds[camera].pipeline.ports.values():
+            model = port.model
+            is_interim = isinstance(model, KnownModel) and model.is_interim
+            if is_interim and models.get(model.digest) is not model:
+                return True
+
         assert self._running is not None
         old_spec, old_plan = self._running
         if old_plan.has_model_lists != plan.has_model_lists:

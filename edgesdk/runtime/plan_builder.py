@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
+from edgesdk.capture.source import Kind, Source
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import ClusterChoice
+from edgesdk.runtime.models.builds.wait_limits import UNLIMITED, WaitLimits, wait_limits
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.models.manager import Progress, prepare_models
@@ -29,6 +33,7 @@ _SERIAL_NS = 160_000_000
 _SERIAL_HELD_NS = 10_000_000
 # A member does not know its peers' deadlines, so it stays fast enough for this one.
 _PEER_DEADLINE_NS = SECOND
+_INTERIM_SHARE_OF_DEADLINE = 0.5
 
 
 def workload_of(spec: NodeSpec, plan: ExecutionPlan | None = None) -> InferenceWorkload | None:
@@ -46,11 +51,17 @@ def workload_of(spec: NodeSpec, plan: ExecutionPlan | None = None) -> InferenceW
     return InferenceWorkload(0.0 if plan is None else inference_rate(plan), deadline_ns)
 
 
+def _can_wait(source: Source) -> bool:
+    """Returns whether *source* loses nothing by starting later."""
+    return source.lossless or not (source.live or source.loop or source.kind is Kind.SYNTHETIC)
+
+
 class PlanBuilder:
     """Builds the plans of one node. One thread at a time may use it.
 
     join: makes the node join its cluster, unless it has.
     standing: whether the node can be reconfigured.
+    is_finite: whether it reads only a given number of frames.
 
     Attributes:
         idle_plan: The last plan of the applications that have no camera here.
@@ -65,6 +76,7 @@ class PlanBuilder:
         join: Callable[[], None],
         *,
         standing: bool,
+        is_finite: bool = False,
     ) -> None:
         self._registry = registry
         self._loader = loader
@@ -72,6 +84,7 @@ class PlanBuilder:
         self._model_lists = model_lists
         self._join = join
         self._standing = standing
+        self._is_finite = is_finite
         self.idle_plan: ExecutionPlan | None = None
 
     def compile(
@@ -97,9 +110,38 @@ class PlanBuilder:
 
         standing = self._standing or inference.member is not None
         manager = inference.model_manager
-        models = prepare_models(plan, manager, self._registry, progress, cancel, standing=standing)
-        self._model_lists.load_at_hand(plan, spec, progress, cancel)
+        limits = partial(self._wait_limits, spec, plan)
+        models = prepare_models(
+            plan, manager, self._registry, progress, cancel, standing=standing, limits=limits
+        )
+        self._model_lists.load_at_hand(plan, spec, progress, cancel, limits("").interim_s)
         return models
+
+    def _wait_limits(self, spec: NodeSpec, plan: ExecutionPlan, digest: str) -> WaitLimits:
+        """Returns how long to wait for the builds of the model *digest*."""
+        sources = [spec.sources[camera] for camera in plan.cameras]
+        if self._is_finite or any(map(_can_wait, sources)):
+            return UNLIMITED
+
+        max_cost_ns = math.inf
+        for operator in plan.operators:
+            for name in operator.applications if operator.card_digest == digest else ():
+                application = plan.applications[name]
+                allowed_ns = _INTERIM_SHARE_OF_DEADLINE * application.deadline_ns
+                max_cost_ns = min(max_cost_ns, 0 if application.exact else allowed_ns)
+
+        inference = self._inference
+        running = self._model_lists.running
+        _, running_plan = running or (spec, plan)
+        leaving_digests = running_plan.models.keys() - plan.models.keys()
+        has_services = inference.history is not None or inference.member is not None
+        return wait_limits(
+            is_running=running is not None,
+            has_other_work=has_services or spec.config.web.has_ui,
+            replaces_model=digest not in running_plan.models
+            and not leaving_digests.isdisjoint(inference.model_manager.models),
+            max_cost_ns=max_cost_ns,
+        )
 
     def offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
         """Returns the plans whose custom operators can run for any camera in the cluster.

@@ -134,23 +134,34 @@ class Reloader:
         )
         return changes, fallbacks
 
+    def replace_interim_models(self) -> None:
+        """Moves the pipelines to the successors of their interim models. Raises as a reload."""
+        assert self.current is not None
+        self._models.on_loaded()
+        models = self.current.models.values()
+        if any(self._models.successor_of(model) is not model for model in models):
+            self.switch_cameras((), ())
+
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         """Implements :meth:`Node.switch_cameras <edgesdk.runtime.Node.switch_cameras>`."""
         current = self.current
         assert current is not None
         plan = current.diff.plan
+        models = {
+            digest: self._models.successor_of(model) for digest, model in current.models.items()
+        }
         diff: PipelineDiff | None = None
         try:
             diff = self._pipelines.prepare(
                 current.diff.spec,
                 plan,
-                current.models,
+                models,
                 current.declared_sinks,
                 {},
                 opening=opening,
                 closing=closing,
             )
-            prepared = replace(current, diff=diff)
+            prepared = replace(current, models=models, diff=diff)
             self._switch(prepared, self._since, {}, time.monotonic_ns())
         except BaseException:
             if diff is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import math
 import threading
@@ -25,6 +26,9 @@ Interval = float | None
 
 _running: set[BackgroundLoop] = set()
 _clock_offset_s = 0.0
+# Python aborts if it exits while a thread is in a runtime's native code, so an exiting program
+# waits this long. `edgesdk run` does not wait.
+EXIT_S = 30.0  # a small board needs ten seconds to compile a model
 
 
 def loop_time() -> float:
@@ -47,6 +51,21 @@ def advance_loop_time(seconds: float) -> None:
 def failing_loops() -> dict[str, str]:
     """Returns the last error of each loop of this process that keeps failing, by its name."""
     return {loop.name: problem for loop in _running.copy() if (problem := loop.problem)}
+
+
+def start_runtime_thread(name: str, work: Callable[[], None]) -> threading.Thread:
+    """Runs *work*, which calls a runtime, on a new thread for which an exiting program waits."""
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            atexit.unregister(thread.join)
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    atexit.register(thread.join, EXIT_S)
+    thread.start()
+    return thread
 
 
 class BackgroundLoop:

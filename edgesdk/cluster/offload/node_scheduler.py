@@ -93,7 +93,9 @@ class NodeScheduler(LocalScheduler):
                 variant = execution_key(model.execution())
             models[key] = _LocalModel(executor, model, variant, number)
 
-        changed = self._models.keys() != models.keys()
+        changed = self._models.keys() != models.keys() or any(
+            entry.variant != self._variants.get(key) for key, entry in models.items()
+        )
         if changed:
             self._presumed = {}
             self._speed_check.forget_all()

@@ -1,4 +1,4 @@
-"""Warns of an accelerator that runs none of a node's models."""
+"""Warns of an accelerator that is still building a node's models, or runs none of them."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class IdleAccelerators(NodeService):
 
     def reload(self) -> None:
         self._attached = attached_accelerators(self._node.spec.config.node.backends)
-        for warning in self.current():
+        for warning in self._idle_warnings():
             log.warning("%s", warning)
 
     def close(self) -> None:
@@ -94,9 +94,14 @@ class IdleAccelerators(NodeService):
 
     def current(self) -> list[str]:
         """Returns the warnings for the models that the node has now. Any thread."""
-        if not self._attached:
-            return []
+        builds = self._node.model_manager.builds.in_progress()
+        build_warnings = [f"this node is {build}" for build in builds if build.is_announced]
+        return build_warnings + self._idle_warnings()
+
+    def _idle_warnings(self) -> list[str]:
         manager = self._node.model_manager
+        if not self._attached or manager.builds.in_progress():
+            return []
         cards = [model.card for model in manager.remote.values()]
         used_backends = set()
         for model in manager.models.values():

@@ -6,6 +6,9 @@ import os
 import socket
 import time
 
+_EXTENSION_S = 120
+_EXTENSION_INTERVAL_S = 5.0
+
 
 class ServiceManager:
     """Notifies systemd of the agent's state if ``NOTIFY_SOCKET`` is set; never raises."""
@@ -13,6 +16,7 @@ class ServiceManager:
     def __init__(self) -> None:
         self._address = os.environ.get("NOTIFY_SOCKET", "")
         self._next_report_at = 0.0
+        self._next_extension_at = time.monotonic() + _EXTENSION_INTERVAL_S
         self.watchdog_s = 0.0
         """Seconds of silence after which systemd restarts the agent; 0 without a watchdog."""
         text = os.environ.get("WATCHDOG_USEC", "")
@@ -21,6 +25,14 @@ class ServiceManager:
 
     def ready(self) -> None:
         self._notify("READY=1")
+
+    def starting(self, step: str, part: float | None) -> None:
+        """Keeps systemd from ending a start that reports progress, such as an engine's build."""
+        now = time.monotonic()
+        if now >= self._next_extension_at:
+            self._next_extension_at = now + _EXTENSION_INTERVAL_S
+            self._notify(f"EXTEND_TIMEOUT_USEC={_EXTENSION_S * 1_000_000}")
+            self.set_status(step)
 
     def reloading(self) -> None:
         self._notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")

@@ -93,7 +93,10 @@ class InferredBatch:
         decode_ns = time.monotonic_ns() - decode_start_ns
 
         batch_ns = self._duration_ns(decode_ns)
-        execution = None if model is self.requests[0].model else model.execution()
+        is_usual_instance = model is self.requests[0].model and not getattr(
+            model, "is_interim", False
+        )
+        execution = None if is_usual_instance else model.execution()
         outcomes = []
         first_image = 0
         for request, image_count in zip(self.requests, self.image_counts, strict=True):

@@ -170,6 +170,12 @@ class Executor:
         if outcomes:
             self._report(outcomes)
 
+    def unlist(self, model: Runnable) -> None:
+        """Omits *model* from :meth:`models`, so that only its existing streams use it."""
+        with self._lock:
+            if model in self._models:
+                self._unlisted.add(model)
+
     def spread(self, model: Runnable) -> None:
         """Lets *model* run on the devices on which it was loaded after it had been added."""
         with self._lock:

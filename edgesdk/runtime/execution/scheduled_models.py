@@ -37,11 +37,14 @@ class ScheduledModels:
         return model in self.numbers
 
     def find(self, reference: ModelRef) -> Runnable | None:
-        """Returns the model with the digest of *reference*, or None. Needs no lock."""
+        """Returns *reference*, or else the first model with its digest, or None. Needs no lock."""
+        first_match = None
         for model in list(self.numbers):
-            if model is reference or model.digest == reference.digest:
+            if model is reference:
                 return model
-        return None
+            if first_match is None and model.digest == reference.digest:
+                first_match = model
+        return first_match
 
     def add(self, model: Runnable, instances: Sequence[Runnable]) -> None:
         """Adds *model*, to run on the devices of its *instances*."""

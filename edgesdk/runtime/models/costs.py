@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import statistics
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -31,7 +32,7 @@ _MOST_ROUNDS = 25
 class BenchmarkCache:
     """Caches measured inference times in a file, as nanoseconds by key.
 
-    An unusable file only causes a new measurement. Not thread-safe. Several processes may share the
+    An unusable file only causes a new measurement. Thread-safe. Several processes may share the
     file.
     """
 
@@ -39,6 +40,7 @@ class BenchmarkCache:
         self._path = path
         self._costs_ns: dict[str, int] = {}
         self._is_saved = True
+        self._lock = threading.RLock()
         self.get = self._costs_ns.get
         self.refresh()
 
@@ -46,22 +48,23 @@ class BenchmarkCache:
         """Reads the entries that other processes have stored."""
         if not self._is_saved:
             return  # the file is older
-        with suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
+        with self._lock, suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
             self._costs_ns.update(msgspec.json.decode(file.read(_MAX_BYTES), type=dict[str, int]))
 
     def put(self, key: str, nanoseconds: int) -> None:
         """Stores *nanoseconds* for *key*, evicting the oldest keys beyond the limit."""
-        self.refresh()
-        self._costs_ns.pop(key, None)
-        self._costs_ns[key] = nanoseconds
-        while len(self._costs_ns) > _MAX_ENTRIES:
-            del self._costs_ns[next(iter(self._costs_ns))]
+        with self._lock:
+            self.refresh()
+            self._costs_ns.pop(key, None)
+            self._costs_ns[key] = nanoseconds
+            while len(self._costs_ns) > _MAX_ENTRIES:
+                del self._costs_ns[next(iter(self._costs_ns))]
 
-        self._is_saved = False
-        if self._path != Path(os.devnull):
-            with suppress(OSError):
-                write_atomically(self._path, msgspec.json.encode(self._costs_ns))
-                self._is_saved = True
+            self._is_saved = False
+            if self._path != Path(os.devnull):
+                with suppress(OSError):
+                    write_atomically(self._path, msgspec.json.encode(self._costs_ns))
+                    self._is_saved = True
 
 
 def warm_up(session: Session) -> dict[int, int]:

@@ -19,19 +19,22 @@ from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatc
 
 NO_PEER = "no peer runs model"
 """Begins the reason why a :class:`RemoteModel` has no results."""
+AWAITS_DEVICE = "is still being built for its accelerator"
 
 
 @dataclass(frozen=True, eq=False)
 class KnownModel:
     """Describes one variant of a card with its codec. Thread-safe.
 
-    Its session may be on another node.
+    Its session may be on another node. If it *is_interim*, another object replaces it once an
+    accelerator's build has ended.
     """
 
     card: ModelCard
     variant: Variant
     fingerprint: str
     codec: Codec
+    is_interim: bool = field(default=False, kw_only=True)
 
     @property
     def digest(self) -> str:
@@ -69,6 +72,14 @@ class RemoteModel(KnownModel):
 
     obstacle: str
     lacks_only_files: bool = False
+
+    @classmethod
+    def awaiting_device(cls, model: KnownModel, failure: str = "") -> RemoteModel:
+        """Describes *model* during its build, or after that has ended with a *failure*."""
+        obstacle = failure or f"model {model.name!r} {AWAITS_DEVICE}"
+        return cls(
+            model.card, model.variant, model.fingerprint, model.codec, obstacle, is_interim=True
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -129,10 +140,12 @@ class LoadedModel(KnownModel):
             self.session.renew()
         self.session.warm((1,), rounds=1)
 
-    def unload(self) -> None:
-        """Unloads its sessions on all devices, after the inferences in flight."""
+    def unload(self, *, keep: Sequence[LoadedModel] = ()) -> None:
+        """Unloads its sessions on all devices, after the inferences in flight, except those that
+        it shares with the instances *keep*."""
         for instance in (*self.instances, *self.smaller_inputs):
-            instance.session.unload()
+            if all(instance.session is not other.session for other in keep):
+                instance.session.unload()
 
     def execution(self, node: str = "") -> Execution:
         spec = self.spec

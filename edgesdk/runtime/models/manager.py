@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -11,11 +11,19 @@ from collections.abc import Set as AbstractSet
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from edgesdk.config import NodeConfig
 from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import BackendError, Cancelled, EdgeError, ModelError, OutOfMemory, UsageError
+from edgesdk.errors import (
+    BackendError,
+    Cancelled,
+    CardError,
+    EdgeError,
+    ModelError,
+    OutOfMemory,
+    UsageError,
+)
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.backend import PROCESSOR
@@ -24,12 +32,14 @@ from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution
+from edgesdk.runtime.models.builds.device_builds import StillBuilding
+from edgesdk.runtime.models.builds.wait_limits import START_WAIT_S, UNLIMITED, WaitLimits
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
 from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
-from edgesdk.support.background import BackgroundLoop
+from edgesdk.support.background import EXIT_S, BackgroundLoop, start_runtime_thread
 
 if TYPE_CHECKING:
     from edgesdk.runtime.executor_pool import ExecutorPool
@@ -43,9 +53,7 @@ log = logging.getLogger(__name__)
 # The assumed duration of a load that has not been timed.
 _FIRST_GUESS_NS = 5_000_000_000
 SEEK_S = 30.0
-# Python aborts if it exits while a thread is in a runtime's native code, so an exiting program
-# waits this long. `edgesdk run` does not wait.
-EXIT_S = 30.0  # a small board needs ten seconds to compile a model
+_REMOVAL_S = 2.0
 Loaded = Callable[["LoadedModel | EdgeError"], None]
 _Model = TypeVar("_Model")
 
@@ -90,21 +98,6 @@ def _raise_if_cancelled(cancel: threading.Event) -> None:
         raise Cancelled("stopped before the first frame")
 
 
-def start_runtime_thread(name: str, work: Callable[[], None]) -> threading.Thread:
-    """Runs *work*, which calls a runtime, on a new thread for which an exiting program waits."""
-
-    def run() -> None:
-        try:
-            work()
-        finally:
-            atexit.unregister(thread.join)
-
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    atexit.register(thread.join, EXIT_S)
-    thread.start()
-    return thread
-
-
 def _without(models: Mapping[str, _Model], digest: str) -> dict[str, _Model]:
     return {key: model for key, model in models.items() if key != digest}
 
@@ -117,10 +110,11 @@ def prepare_models(
     cancel: threading.Event,
     *,
     standing: bool = False,
+    limits: Callable[[str], WaitLimits] = lambda digest: UNLIMITED,
 ) -> dict[str, KnownModel]:
     """Downloads the missing models of *plan*, and returns all of its models by card digest.
 
-    Each is passed to :meth:`ModelManager.own`.
+    Each is passed to :meth:`ModelManager.own`, with the *limits* for its digest.
 
     A *standing* (long-lived) node asks for every batch size, because future streams are unknown.
     Raises ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already
@@ -142,6 +136,7 @@ def prepare_models(
             batches=BATCHES if standing else _batches_wanted(plan, digest),
             progress=lambda part, step: progress(step, part),
             cancel=cancel,
+            limits=limits(digest),
         )
     return loaded
 
@@ -179,6 +174,8 @@ class ModelManager:
         """The node's own models that it cannot run, by card digest. Replaced, never mutated."""
         self.on_loaded: Callable[[], object] = lambda: None
         """Called when :meth:`load_soon` or a reload has added models or operators."""
+        self.builds = sessions.builds
+        self._predecessors: list[LoadedModel] = []  # replaced, but perhaps still in use
         self._may_offload = may_offload
         self._sessions = sessions
         self._executor_pool = executor_pool
@@ -212,57 +209,148 @@ class ModelManager:
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
         defer_batches: bool = False,
+        wait_s: float = math.inf,
     ) -> LoadedModel:
         """Returns the model of *card*, which is loaded now if necessary.
 
-        With *defer_batches*, sizes above 1 are loaded when requests keep queueing. Raises
-        ModelError, BackendError and Cancelled.
+        With *defer_batches*, sizes above 1 are loaded when requests keep queueing. If a build takes
+        longer than *wait_s*, it goes on, and the result is an interim model or StillBuilding.
+        Raises ModelError, BackendError and Cancelled.
         """
-        with self._one_at_a_time:
-            loaded = self.models.get(card.digest)
-            if loaded is not None:
-                return loaded
+        loaded = self.models.get(card.digest)
+        if loaded is not None and not loaded.is_interim:
+            return loaded
 
-            start_ns = time.monotonic_ns()
-            with self._lock:
-                self._loading[card.digest] = card.name, start_ns + self.expected_ns(card)
-            device = self._device
+        if self._device is not None:
+            self._device.states(card)  # raises if it has no times for the model
+            batches = (1,)  # the emulator forms the batches, and results are computed one by one
+            wait_s = math.inf
+        with self._lock:
+            self._loading[card.digest] = card.name, time.monotonic_ns() + self.expected_ns(card)
 
-            try:
-                if device is not None:
-                    device.states(card)  # raises if it has no times for the model
-                    # The emulator forms the batches, and results are computed one by one.
-                    batches = (1,)
+        try:
+            self._start_builds(card, batches)
+            wait_start_ns = time.monotonic_ns()
+            self.builds.wait(card.digest, wait_s, progress, cancel)
+            waited_ns = time.monotonic_ns() - wait_start_ns
+
+            with self._one_at_a_time:
+                loaded = self.models.get(card.digest)
+                if loaded is not None and not loaded.is_interim:
+                    return loaded
+                _raise_if_cancelled(self._stop)
+                start_ns = time.monotonic_ns() - waited_ns
                 loaded = self._sessions.load(
                     card,
                     batches=batches,
                     progress=progress,
                     cancel=cancel,
                     defer_batches=defer_batches,
+                    waits=False,
                 )
-                if device is not None:
-                    loaded = StandInModel.for_model(loaded, device)
-                    if self._started:  # what was there at the start counts as loaded
-                        remaining_ns = start_ns + device.load_ns(card) - time.monotonic_ns()
-                        self._stop.wait(max(0, remaining_ns) / 1e9)
-            except BaseException:
-                self._sessions.unload(card.digest)
-                raise
-            finally:
-                with self._lock:
-                    self._loading.pop(card.digest, None)
-
-            if self._stop.is_set():
-                self._sessions.unload(card.digest)
-                raise Cancelled("the node was stopped while a model was being loaded")
+                return self._install(loaded, start_ns)
+        except StillBuilding:
+            raise
+        except BaseException:
+            self._abandon(card.digest)
+            raise
+        finally:
             with self._lock:
-                self._load_times_ns[card.digest] = time.monotonic_ns() - start_ns
-                self._costs_ns[card.digest] = loaded.costs_ns
-                self.models = {**self.models, card.digest: loaded}
-                self.remote = _without(self.remote, card.digest)
-                self.executions = {**self.executions, card.digest: loaded.execution()}
-            self._deferred.add(loaded)
+                self._loading.pop(card.digest, None)
+
+    def _start_builds(self, card: ModelCard, batches: Sequence[int]) -> None:
+        with self._one_at_a_time:
+            _raise_if_cancelled(self._stop)
+            self._sessions.start_builds(card, batches)
+
+    def _abandon(self, digest: str) -> None:
+        """Cancels the builds of a model that is neither loaded nor awaited by a pipeline."""
+        with self._one_at_a_time:
+            if digest not in self.models and digest not in self.remote:
+                self._sessions.unload(digest)
+
+    def _install(self, loaded: LoadedModel, start_ns: int) -> LoadedModel:
+        """Publishes the result of a load that began at *start_ns*. Requires ``_one_at_a_time``."""
+        digest = loaded.digest
+        predecessor = self.models.get(digest)
+        if loaded is predecessor:
             return loaded
+        if self._device is not None:
+            loaded = StandInModel.for_model(loaded, self._device)
+            if self._started:  # what was there at the start counts as loaded
+                remaining_ns = start_ns + self._device.load_ns(loaded.card) - time.monotonic_ns()
+                self._stop.wait(max(0, remaining_ns) / 1e9)
+        if self._stop.is_set():
+            self._sessions.unload(digest)
+            raise Cancelled("the node was stopped while a model was being loaded")
+
+        with self._lock:
+            self.executions = {**self.executions, digest: loaded.execution()}
+        if predecessor is not None or digest in self.remote:
+            self._executor_pool.add_model(loaded)
+        if predecessor is not None:
+            self._executor_pool.executor.unlist(predecessor)
+            self._predecessors.append(predecessor)
+
+        with self._lock:
+            self._load_times_ns[digest] = time.monotonic_ns() - start_ns
+            self._costs_ns[digest] = loaded.costs_ns
+            self.models = {**self.models, digest: loaded}
+            self.remote = _without(self.remote, digest)
+        self._deferred.add(loaded)
+        return loaded
+
+    def load_within(self, card: ModelCard, limits: WaitLimits, **options: Any) -> KnownModel:
+        """Calls :meth:`load` with *options*. If no device has the model within *limits*, it returns
+        an interim RemoteModel, which also keeps the error of a later call."""
+        model: LoadedModel | None = None
+        try:
+            for wait_s in (limits.interim_s, limits.unserved_s):
+                with suppress(StillBuilding):
+                    model = self.load(card, wait_s=wait_s, **options)
+                    if not model.is_interim or model.costs_ns[0] <= limits.max_cost_ns:
+                        break
+        except (ModelError, BackendError) as error:
+            awaited = self.remote.get(card.digest)
+            if awaited is not None and awaited.is_interim and not isinstance(error, Cancelled):
+                self._await_device(card, str(error))
+            raise
+
+        try:
+            return model or self._await_device(card)
+        except CardError:  # only the loaded model can complete its card
+            return self.load(card, **options)
+
+    def _await_device(self, card: ModelCard, failure: str = "") -> RemoteModel:
+        model = RemoteModel.awaiting_device(KnownModel.of(card), failure)
+        with self._lock:
+            previous = self.remote.get(card.digest)
+            if previous is not None and previous.obstacle == model.obstacle:
+                return previous
+            self.remote = {**self.remote, card.digest: model}
+        return model
+
+    def interim_cards(self) -> list[ModelCard]:
+        """Returns the cards of the interim models, after any load that is about to add one."""
+        with self._one_at_a_time:
+            models = (*self.models.values(), *self.remote.values())
+            return [model.card for model in models if model.is_interim]
+
+    def successor_of(self, model: KnownModel) -> KnownModel:
+        """Returns what has replaced *model* if that is interim, and otherwise *model* itself."""
+        if not model.is_interim:
+            return model
+        return self.models.get(model.digest) or self.remote.get(model.digest) or model
+
+    def release_predecessors(self) -> bool:
+        """Frees the interim models that were replaced. Returns False if one is still in use."""
+        with self._one_at_a_time:
+            for model in list(self._predecessors):
+                if self._executor_pool.remove_model(model, _REMOVAL_S):
+                    successor = self.models.get(model.digest)
+                    model.unload(keep=() if successor is None else successor.instances)
+                    self._predecessors.remove(model)
+            return not self._predecessors
 
     def own(
         self,
@@ -271,11 +359,12 @@ class ModelManager:
         batches: Sequence[int] = BATCHES,
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
+        limits: WaitLimits = UNLIMITED,
     ) -> KnownModel:
         """Returns a model that the node's own applications need.
 
-        It is loaded as by :meth:`load`, unless peers can run it and this node has no capacity,
-        runtime or file for it.
+        It is loaded as by :meth:`load_within`, unless peers can run it and this node has no
+        capacity, runtime or file for it.
 
         Only a standalone node defers larger batches. A member's peers rely on its costs for
         reservations and for placing models, so these must be complete from the start.
@@ -288,16 +377,31 @@ class ModelManager:
             if self.full:
                 return KnownModel.of(card)
         defer = not self._may_offload
-        return self.load(
-            card, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
+        return self.load_within(
+            card, limits, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
         )
 
-    def load_optional(self, card: ModelCard, cancel: threading.Event) -> None:
-        """Loads a list's better model and adds it to the scheduler. Raises as :meth:`load`."""
-        self._require_memory(card)
+    def load_optional(
+        self,
+        card: ModelCard,
+        cancel: threading.Event,
+        wait_s: float = math.inf,
+        progress: Progress = no_progress,
+    ) -> None:
+        """Loads a list's better model and adds it to the scheduler. Raises as :meth:`load`.
+
+        A build that takes longer than *wait_s* goes on, for a later call. The list's cheaper model
+        serves meanwhile, so the CPU gets no interim copy.
+        """
+        if not self.builds.of(card.digest):
+            self._require_memory(card)
         self._optional.add(card.digest)
-        self._executor_pool.add_model(self.load(card, cancel=cancel))
-        self.on_loaded()
+        if card.digest not in self.models and self._device is None:
+            self._start_builds(card, BATCHES)
+
+        if self.builds.wait(card.digest, wait_s, lambda part, step: progress(step, part), cancel):
+            self._executor_pool.add_model(self.load(card, cancel=cancel))
+            self.on_loaded()
 
     def is_optional(self, digest: str) -> bool:
         """Returns whether the model *digest* is loaded only as a list's better model."""
@@ -524,7 +628,10 @@ class ModelManager:
         """Returns the model, or the error that has prevented loading it."""
         try:
             self._require_memory(card)
-            model = self.load(card, cancel=self._stop)
+            try:
+                model = self.load(card, cancel=self._stop, wait_s=START_WAIT_S)
+            except StillBuilding:
+                model = self.load(card, cancel=self._stop)
             self._executor_pool.add_model(model)
             self.on_loaded()
         except EdgeError as error:
@@ -582,21 +689,24 @@ class ModelManager:
         """Pins exactly the models *own*, which the node's applications need, against unloading."""
         with self._lock:
             self._own = own
+            dropped_digests = self.remote.keys() - own - self._requested
             self.remote = {digest: model for digest, model in self.remote.items() if digest in own}
             if self._device is None:
                 self._seeker.start()
             self._started = True
+        for digest in dropped_digests:
+            self._abandon(digest)
 
     def _seek(self) -> None:
         """Loads models on devices that appear while the node runs."""
         for remote in self.remote.values():
             with suppress(EdgeError):  # it stays with the peers
-                if not self._sessions.obstacle(remote.card):
+                if not remote.is_interim and not self._sessions.obstacle(remote.card):
                     self._load_own_soon(remote.card)
 
         for model in list(self.models.values()):
             with self._one_at_a_time:
-                if self.models.get(model.digest) is not model:
+                if model.is_interim or self.models.get(model.digest) is not model:
                     continue
                 try:
                     has_spread = self._sessions.spread(model, model.batches)
@@ -610,7 +720,7 @@ class ModelManager:
                 log.warning("model %s now runs on %s", model.name, names)
                 self._executor_pool.executor.spread(model)
 
-    def unload(self, digest: str, *, timeout: float = 2.0, force: bool = False) -> bool:
+    def unload(self, digest: str, *, timeout: float = _REMOVAL_S, force: bool = False) -> bool:
         """Unloads a model that no application of this node needs, once its work has ended.
 
         Returns False where it is needed, or still busy after *timeout* seconds: then it stays.
@@ -639,7 +749,12 @@ class ModelManager:
     def unload_all(self, digests: Iterable[str]) -> list[str]:
         """Unloads those of *digests* that no application needs; returns the names of the cards."""
         loaded = self.models
-        names = {digest: loaded[digest].card.name for digest in digests if digest in loaded}
+        names = {}
+        for digest in list(digests):
+            if digest in loaded:
+                names[digest] = loaded[digest].card.name
+            else:
+                self._abandon(digest)
         return [name for digest, name in names.items() if self.unload(digest)]
 
     def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
@@ -674,9 +789,12 @@ class ModelManager:
     def interrupt(self) -> None:
         self._seeker.stop()
         self._stop.set()
+        self.builds.cancel()
 
     def close(self) -> None:
         """Unloads everything; waits for inferences that run."""
         with self._closing:
             self._sessions.close()
+            for model in list(self._predecessors):
+                model.unload()
             self.models = {}

@@ -7,6 +7,7 @@ again. Operator ids do not depend on these cards, so tracks and counts continue.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable
@@ -118,10 +119,16 @@ class ModelLists:
         return add_model_lists(plan, cameras, resolve)
 
     def load_at_hand(
-        self, plan: ExecutionPlan, spec: NodeSpec, progress: Progress, cancel: threading.Event
+        self,
+        plan: ExecutionPlan,
+        spec: NodeSpec,
+        progress: Progress,
+        cancel: threading.Event,
+        wait_s: float = math.inf,
     ) -> None:
         """Loads the better models that run here and need no download. A source that waits for its
-        results, such as a file, also waits for downloads. Raises Cancelled."""
+        results, such as a file, also waits for downloads. Builds that take longer than *wait_s* end
+        in the background. Raises Cancelled."""
         self.host.has_cameras = bool(spec.cameras) or spec.config.serve is not None
         for listed in _all_listed(plan):
             card = self.cards.get(listed.reference)
@@ -132,7 +139,7 @@ class ModelLists:
             is_loaded = request.sized(card).digest in self._manager.models
             is_alone = self._is_alone(spec, listed)
             if is_loaded or not self.host.obstacle(request, card, is_alone=is_alone):
-                self.host.load(request, card, progress, cancel)
+                self.host.load(request, card, progress, cancel, wait_s)
 
     def follow(self, spec: NodeSpec, plan: ExecutionPlan) -> None:
         """Records that the node runs *plan* from now on. Never blocks."""

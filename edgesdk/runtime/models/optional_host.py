@@ -24,9 +24,8 @@ from edgesdk.runtime.models.manager import (
     Progress,
     download_progress,
     no_progress,
-    start_runtime_thread,
 )
-from edgesdk.support.background import loop_time
+from edgesdk.support.background import loop_time, start_runtime_thread
 from edgesdk.support.model_references import is_address, split_size
 
 log = logging.getLogger(__name__)
@@ -152,12 +151,16 @@ class OptionalModelHost:
         card: ModelCard | None,
         progress: Progress,
         cancel: threading.Event,
+        wait_s: float = math.inf,
     ) -> None:
-        """Obtains and loads the model. A failure is logged and remembered. Raises Cancelled."""
+        """Obtains the model, and calls :meth:`ModelManager.load_optional`.
+
+        A failure is logged and remembered. Raises Cancelled.
+        """
         try:
             card = request.sized(self._obtain(request, card, progress, cancel))
             progress(f"loading {card.name}", None)
-            self._manager.load_optional(card, cancel)
+            self._manager.load_optional(card, cancel, wait_s, progress)
         except Cancelled:
             raise
         except (EdgeError, MemoryError) as error:

@@ -7,9 +7,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
@@ -36,6 +36,13 @@ from edgesdk.models.codec import Codec
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
 from edgesdk.runtime.execution.request import MAX_GROUP
+from edgesdk.runtime.models.builds.device_builds import (
+    DeviceBuild,
+    DeviceBuilds,
+    LoadProgress,
+    Refusals,
+    StillBuilding,
+)
 from edgesdk.runtime.models.costs import (
     BenchmarkCache,
     cost_by_items,
@@ -47,7 +54,7 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.cpu_comparison import CpuComparison
 from edgesdk.runtime.models.device_report import DeviceReport
-from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, LoadedModel
 from edgesdk.runtime.models.runtime_comparison import (
     load_in_child,
     may_have_accelerator,
@@ -59,14 +66,11 @@ from edgesdk.runtime.models.workload import LARGE_RUNTIMES, InferenceWorkload, w
 
 log = logging.getLogger(__name__)
 
-LoadProgress = Callable[[float, str], None]
 _TIMING_ROUNDS = 10
 _MAX_EARLIER_FAILURES = 15  # earlier models whose failures are remembered
 _OTHER_FORMAT = (
     "its variant has a different input format; export all variants with the same input size"
 )
-_Refusals = list[tuple[str, EdgeError | None]]
-"""The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
 # Each batch size is compiled separately, with buffers in proportion. On a few cores, a larger image
 # than this gains little from it, yet noise in the timing can choose it and double the memory.
@@ -111,6 +115,25 @@ class _RunOption:
         return self.device.chip(self.backend.name)
 
 
+@dataclass
+class _LoadAttempt:
+    """Collects the outcomes of loading one card, by physical device."""
+
+    by_device: dict[str, list[_RunOption]]
+    refusals: Refusals
+    instances: dict[str, LoadedModel] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
+    unlogged_failures: list[str] = field(default_factory=list)
+
+    def note(self, device: str, instance: LoadedModel | None, refusals: Refusals) -> None:
+        self.refusals += refusals
+        if instance is None:
+            self.failures[device], _ = refusals[0]
+            self.unlogged_failures.append(device)
+        else:
+            self.instances[device] = instance
+
+
 class ModelLoader:
     """Loads models, with one session per card and device. Not thread-safe.
 
@@ -143,7 +166,9 @@ class ModelLoader:
         self._speeds_file = speeds or Path(os.devnull)
         self._speeds = BenchmarkCache(self._speeds_file)
         self.records = RuntimeRecords(self._speeds, self.initial_threads, parallel, workload)
+        self.builds = DeviceBuilds(None if speeds is None else speeds.parent)
         self._loaded: dict[str, LoadedModel] = {}
+        self._attempts: dict[str, _LoadAttempt] = {}  # those that have not ended
         self._may_have_accelerator = cache(may_have_accelerator)
         self._comparison = CpuComparison()
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
@@ -159,6 +184,7 @@ class ModelLoader:
         progress: LoadProgress | None = None,
         cancel: threading.Event | None = None,
         defer_batches: bool = False,
+        waits: bool = True,
     ) -> LoadedModel:
         """Loads *card*, or returns the model that is already loaded for it.
 
@@ -169,59 +195,113 @@ class ModelLoader:
 
         With *defer_batches*, a model that runs only on the CPU is loaded for single images, and is
         adjustable; see :class:`LoadedModel`. An accelerator may have no room for a second session.
-        """
-        if card.digest in self._loaded:
-            return self._loaded[card.digest]
 
+        Unless it *waits* for the accelerators, it may raise StillBuilding or return an interim
+        model. A later call returns its successor, which shares its sessions.
+        """
+        loaded = self._loaded.get(card.digest)
+        if loaded is not None and not loaded.is_interim:
+            return loaded
+
+        self.start_builds(card, batches)
+        attempt = self._attempts[card.digest]
+        try:
+            if waits:
+                self.builds.wait(card.digest, progress=progress, cancel=cancel)
+            request = _LoadRequest(batches, progress, cancel)
+            self._load_on_cpu(card, attempt, request, defer_batches)
+        except BaseException:
+            if loaded is None:
+                self.unload(card.digest)
+            raise
+
+        ended_builds = self.builds.take_ended(card.digest)
+        for build in ended_builds:
+            attempt.note(build.device, build.instance, build.refusals)
+        if loaded is not None and not ended_builds:
+            return loaded
+        if attempt.instances:
+            return self._combine(card, attempt)
+        if builds := self.builds.of(card.digest):
+            raise StillBuilding(str(builds[0]))
+
+        self._attempts.pop(card.digest, None)
+        if not self.records.forget_losers(card):
+            self._report(card, attempt.failures)
+            raise _nothing_runs(card, attempt.refusals)
+        return self.load(
+            card,
+            batches=batches,
+            progress=progress,
+            cancel=cancel,
+            defer_batches=defer_batches,
+            waits=waits,
+        )
+
+    def start_builds(self, card: ModelCard, batches: Sequence[int]) -> None:
+        """Starts loading *card* on each accelerator, unless that was done. Follow it with
+        :meth:`load` or :meth:`unload`."""
+        if card.digest in self._attempts or card.digest in self._loaded:
+            return
         if not self._preferred and any(map(self._may_have_accelerator, self.records.losers(card))):
             self.records.forget_losers(card)
 
-        refusals: _Refusals = []
-        instances: list[LoadedModel] = []
-        failures: dict[str, str] = {}
-        try:
-            by_device = self._run_options(card, refusals)
-            has_only_cpu = by_device.keys() == {PROCESSOR}
-            is_adjustable = has_only_cpu and self.records.workload is not None
-            request = _LoadRequest(batches, progress, cancel, is_adjustable=is_adjustable)
-            if defer_batches and has_only_cpu:
-                deferred = batches if max(batches) > 1 else ()
+        refusals: Refusals = []
+        by_device = self._run_options(card, refusals)
+        self._attempts[card.digest] = _LoadAttempt(by_device, refusals)
+
+        def work(build: DeviceBuild) -> LoadedModel | None:
+            request = _LoadRequest(batches, build.note_progress, build.cancel)
+            request.check()
+            return self._fastest(card, by_device[build.device], request, build.refusals)
+
+        for name, (option, *_) in by_device.items():
+            if name != PROCESSOR:
+                hardware = option.device.full_name or name
+                self.builds.start(DeviceBuild(card, option.backend.name, name, hardware), work)
+
+    def _load_on_cpu(
+        self, card: ModelCard, attempt: _LoadAttempt, request: _LoadRequest, defer_batches: bool
+    ) -> None:
+        run_options = attempt.by_device.get(PROCESSOR)
+        if not run_options or PROCESSOR in attempt.instances.keys() | attempt.failures.keys():
+            return
+
+        best = None
+        if attempt.by_device.keys() == {PROCESSOR}:
+            request = request._replace(is_adjustable=self.records.workload is not None)
+            if defer_batches:
+                deferred = request.batches if max(request.batches) > 1 else ()
                 request = request._replace(batches=(1,), deferred=deferred, is_adjustable=True)
+            best = self._cheapest(card, run_options, request)
 
-            for name, run_options in by_device.items():
-                first_refusal = len(refusals)
-                best = self._cheapest(card, run_options, request) if has_only_cpu else None
-                best = best or self._fastest(card, run_options, request, refusals)
-                if best is None:
-                    failures[name] = refusals[first_refusal][0]
-                else:
-                    instances.append(best)
-            if not instances and self.records.forget_losers(card):
-                return self.load(
-                    card,
-                    batches=batches,
-                    progress=progress,
-                    cancel=cancel,
-                    defer_batches=defer_batches,
-                )
-            if not instances:
-                self._report(card, failures)
-                raise _nothing_runs(card, refusals)
+        refusals: Refusals = []
+        best = best or self._fastest(card, run_options, request, refusals)
+        attempt.note(PROCESSOR, best, refusals)
 
-            fastest, *others = sorted(instances, key=lambda model: model.pace_ns)
-            loaded = replace(fastest, others=_with_same_input_format(fastest, others))
-            self._loaded[card.digest] = loaded
-            incompatible = [instance for instance in others if instance not in loaded.others]
-            format_failures = {instance.runs_on: _OTHER_FORMAT for instance in incompatible}
-            self._report(card, format_failures | failures)
-            self._remember_losers(loaded, by_device)
-        except BaseException:
-            for model in instances:
-                model.unload()
-            raise
+    def _combine(self, card: ModelCard, attempt: _LoadAttempt) -> LoadedModel:
+        """Makes the model of *card* from the instances that have loaded so far."""
+        predecessor = self._loaded.get(card.digest)
+        in_use = [] if predecessor is None else predecessor.instances
+        fastest, *others = sorted(attempt.instances.values(), key=lambda model: model.pace_ns)
+        loaded = replace(fastest, others=_with_same_input_format(fastest, others, in_use))
+        for name in attempt.unlogged_failures:
+            log.warning("%s does not run on %s: %s", card.name, name, attempt.failures[name])
+        attempt.unlogged_failures.clear()
 
-        for name, refusal in failures.items():
-            log.warning("%s does not run on %s: %s", card.name, name, refusal)
+        for instance in others:
+            if instance not in loaded.others:
+                del attempt.instances[instance.runs_on]
+                attempt.failures[instance.runs_on] = _OTHER_FORMAT
+
+        pending = {build.device: f"it {AWAITS_DEVICE}" for build in self.builds.of(card.digest)}
+        if pending:  # smaller inputs would take memory from the compiler, for a few minutes' use
+            loaded = replace(loaded, is_interim=True, load_resized=None, smaller_inputs=[])
+        else:
+            self._attempts.pop(card.digest, None)
+            self._remember_losers(loaded, attempt.by_device)
+        self._report(card, attempt.failures | pending)
+        self._loaded[card.digest] = loaded
         return loaded
 
     def compare_in_child(self, card: ModelCard, cancel: threading.Event) -> None:
@@ -246,7 +326,7 @@ class ModelLoader:
 
     def obstacle(self, card: ModelCard, *, assume_files: bool = False) -> str:
         """Returns why no backend can even try to load *card*; empty if one can. Thread-safe."""
-        refusals: _Refusals = []
+        refusals: Refusals = []
         if self._run_options(card, refusals, assume_files=assume_files, needs_one=True):
             return ""
         return str(_nothing_runs(card, refusals))
@@ -281,12 +361,14 @@ class ModelLoader:
 
     def unload(self, digest: str) -> None:
         """Unloads the model of the card *digest*, if any, after the inferences in flight."""
+        self.builds.cancel(digest)
+        self._attempts.pop(digest, None)
         if digest in self._loaded:
             self._loaded.pop(digest).unload()
 
     def close(self) -> None:
         """Unloads every session; idempotent."""
-        for digest in list(self._loaded):
+        for digest in [*self._loaded, *self._attempts]:
             self.unload(digest)
 
     def _cheapest(
@@ -341,7 +423,7 @@ class ModelLoader:
         card: ModelCard,
         run_options: list[_RunOption],
         request: _LoadRequest,
-        refusals: _Refusals,
+        refusals: Refusals,
     ) -> LoadedModel | None:
         """Loads the fastest of the *run_options* for one device. Returns None if none works.
 
@@ -407,7 +489,7 @@ class ModelLoader:
     def _run_options(
         self,
         card: ModelCard,
-        refusals: _Refusals,
+        refusals: Refusals,
         *,
         late: bool = False,
         assume_files: bool = False,
@@ -621,18 +703,21 @@ def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
     return devices, probe.detail or "none of its devices is available"
 
 
-def _with_same_input_format(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
-    """Returns those of *others* with the same input format as *first*, and unloads the rest."""
+def _with_same_input_format(
+    first: LoadedModel, others: Sequence[LoadedModel], in_use: Sequence[LoadedModel] = ()
+) -> list[LoadedModel]:
+    """Returns those of *others* with the same input format as *first*, and unloads the rest,
+    except the sessions of the instances *in_use*."""
     compatible = [instance for instance in others if instance.codec.form == first.codec.form]
     for instance in others:
         if instance not in compatible:
             message = "%s cannot run %s together with %s: its variant has a different input format"
             log.warning(message, instance.runs_on, instance.name, first.runs_on)
-            instance.unload()
+            instance.unload(keep=in_use)
     return compatible
 
 
-def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:
+def _nothing_runs(card: ModelCard, refusals: Refusals) -> EdgeError:
     """Combines the failures of all ways into one error. A single failure is returned unchanged."""
     errors = [error for _, error in refusals if error is not None]
     if len(refusals) == len(errors) == 1:

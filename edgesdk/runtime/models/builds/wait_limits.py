@@ -1,0 +1,41 @@
+"""Decides how long a start or a reload waits for an accelerator."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+# A board loads a cached engine within this time, and most faults of a model have shown by then.
+START_WAIT_S = 10.0
+RELOAD_WAIT_S = 3.0
+
+
+class WaitLimits(NamedTuple):
+    """Limits the wait for a model's builds. By default, it lasts until they have ended.
+
+    Attributes:
+        interim_s: The limit if another device can run the model meanwhile.
+        unserved_s: The limit if none can.
+        max_cost_ns: A device that needs longer for an inference does not count.
+    """
+
+    interim_s: float = math.inf
+    unserved_s: float = math.inf
+    max_cost_ns: float = math.inf
+
+
+UNLIMITED = WaitLimits()
+NO_WAIT = WaitLimits(0.0, 0.0)
+
+
+def wait_limits(
+    *, is_running: bool, has_other_work: bool, replaces_model: bool, max_cost_ns: float
+) -> WaitLimits:
+    """Returns the limits for a node with live cameras.
+
+    has_other_work: it has a use without the model, such as recording.
+    replaces_model: a model that analyses frames now would stop doing so.
+    """
+    interim_s = RELOAD_WAIT_S if is_running else START_WAIT_S
+    may_go_unserved = (is_running or has_other_work) and not replaces_model
+    return WaitLimits(interim_s, START_WAIT_S if may_go_unserved else math.inf, max_cost_ns)

@@ -1,0 +1,83 @@
+"""Moves a running node's streams to the accelerators whose builds have ended."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from edgesdk.errors import Cancelled, EdgeError
+from edgesdk.models import ModelCard
+from edgesdk.runtime.models.builds.wait_limits import NO_WAIT
+from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.manager import ModelManager
+from edgesdk.support.background import BackgroundLoop, loop_time
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 30.0
+_RETRY_S = 300.0
+
+
+class DeviceTakeover:
+    """Replaces the interim models of *manager*. Its thread starts only if there is a build.
+
+    applying: the lock that excludes reloads.
+    switch: makes the pipelines use the manager's current models, as a reload would. Their
+        operators, and so their tracks, continue.
+    """
+
+    def __init__(
+        self, manager: ModelManager, applying: threading.Lock, switch: Callable[[], None]
+    ) -> None:
+        self._manager = manager
+        self._applying = applying
+        self._switch = switch
+        self._retry_at_s: dict[str, float] = {}  # by the digest of a model that nothing runs
+        self._has_work_left = False
+        self._loop = BackgroundLoop("accelerator takeover", self._step, self._interval_s)
+
+    def start(self) -> None:
+        """Call it once the node runs."""
+        self._manager.builds.on_done = self._wake
+        if self._manager.interim_cards():
+            self._wake()
+
+    def close(self) -> None:
+        self._loop.stop()
+
+    def _wake(self) -> None:
+        self._loop.wake()
+        self._loop.start()
+
+    def _interval_s(self) -> float | None:
+        return _INTERVAL_S if self._has_work_left else None
+
+    def _step(self) -> None:
+        with self._applying, suppress(Cancelled):
+            for card in self._manager.interim_cards():
+                self._advance(card)
+            self._switch()
+        are_released = self._manager.release_predecessors()
+        self._has_work_left = not are_released or bool(self._manager.interim_cards())
+
+    def _advance(self, card: ModelCard) -> None:
+        """Adopts the ended builds of *card*, or repeats them a while after all have failed."""
+        has_builds = bool(self._manager.builds.of(card.digest))
+        if not has_builds and loop_time() < self._retry_at_s.get(card.digest, 0.0):
+            return
+
+        predecessor = self._manager.models.get(card.digest)
+        try:
+            model = self._manager.load_within(card, NO_WAIT)
+        except Cancelled:
+            raise
+        except EdgeError as error:
+            log.error("model %s was not loaded: %s", card.name, error)
+            self._retry_at_s[card.digest] = loop_time() + _RETRY_S
+            return
+
+        if isinstance(model, LoadedModel) and model is not predecessor:
+            devices = ", ".join(instance.runs_on for instance in model.instances)
+            log.warning("model %s now runs on %s", model.name, devices)
