@@ -63,6 +63,8 @@ class KnownObjects:
     @property
     def clear_boxes(self) -> set[Box]:
         """Returns the targets' boxes of the objects that the whole area has just shown well."""
+        if not len(self._clear_boxes):
+            return set()
         boxes = self._objects.boxes
         is_clear = _at_same_place(boxes, self._clear_boxes).any(axis=1)
         return set(map(tuple, boxes[is_clear].astype(int).tolist()))
@@ -104,28 +106,35 @@ class KnownObjects:
         if motion is None or self._moving(motion).all():
             return Detections.empty()
 
-        no_boxes = objects.boxes[:0]  # there may be no regions
-        detected_boxes = np.concatenate([no_boxes, *(part.boxes for part in region_detections)])
-        is_found = _at_same_place(objects.boxes, detected_boxes).any(axis=1)
         is_weak = objects.scores < _CREDIBLE_SCORE
         is_overdue = self._overdue(sweep_step)
+        # A weak detection gets no region that could confirm it.
+        has_expired = is_weak & is_overdue
+        may_repeat = ~(has_expired | self._moving(motion))
+        is_shown = shown_by(objects.boxes, regions, scales, self._layout)
+        if not (may_repeat & is_shown).any():
+            return objects.select(may_repeat)
+
+        detected_boxes = np.concatenate([part.boxes for part in region_detections])
+        is_found = _at_same_place(objects.boxes, detected_boxes).any(axis=1)
 
         # A region that is only just fine enough can confirm a parked object, but not end it.
-        is_shown = shown_by(objects.boxes, regions, scales, self._layout)
         is_shown_in_detail = shown_by(
             objects.boxes, regions, scales, self._layout, _RESOLUTION_MARGIN
         )
         is_examined = np.where(is_found | is_weak | is_overdue, is_shown, is_shown_in_detail)
-
-        # A weak detection gets no region that could confirm it.
-        has_expired = is_weak & is_overdue
-        return objects.select(~(is_examined | has_expired | self._moving(motion)))
+        return objects.select(may_repeat & ~is_examined)
 
     def with_steady_scores(self, detections: Detections, motion: MotionMap) -> Detections:
         """Averages the scores of the stationary objects in *detections* over their inferences.
 
         Such a detection is repeated for many frames, so one high score would make a post a person.
         """
+        is_repeated = self._rows_of(detections) >= 0
+        keeps_score = motion.affects(detections.boxes) | is_repeated
+        if keeps_score.all():
+            return detections
+
         is_same_object = _at_same_place(detections.boxes, self._objects.boxes)
         is_same_object &= detections.label_ids[:, None] == self._objects.label_ids
         # For each detection, the best score among its known objects; 0 if it has none.
@@ -138,8 +147,6 @@ class KnownObjects:
         # An object that appears without motion was missed before: it is doubtful, but not absent.
         mean_scores = np.maximum(mean_scores, doubtful_scores)
 
-        is_repeated = self._rows_of(detections) >= 0
-        keeps_score = motion.affects(detections.boxes) | is_repeated
         scores = np.where(keeps_score, detections.scores, mean_scores)
         return replace(detections, scores=scores.astype(np.float32))
 
@@ -190,13 +197,17 @@ class KnownObjects:
             return has_motion
         margins = sizes[:, None] * [-_PATH_MARGIN, -_PATH_MARGIN, _PATH_MARGIN, _PATH_MARGIN]
         paths = (boxes + margins)[is_passing]
-        is_in_a_path = (iou(boxes[:, None], paths[None]) > 0).any(axis=1)
+        is_in_a_path = _overlap_any(boxes, paths)
         return np.asarray(has_motion & (was_moving | is_large | ~is_in_a_path))
 
     def _note_lost(self, detections: Detections) -> None:
         """Records the credible and the recently lost objects that none of *detections* touches."""
         candidates = [(target, retries - 1) for target, retries in self._lost if retries > 1]
         rows = np.flatnonzero(self._objects.scores >= _CREDIBLE_SCORE)
+        if not candidates and _is_touched(self._objects.boxes[rows].astype(int), detections).all():
+            self._lost = []
+            return
+
         keys = _keys_of(self._objects) if self._keys_of_better_model else []
         for row, target in zip(rows, _targets_of(self._objects.boxes[rows]), strict=True):
             if target.size < self._layout.large_size:  # search for it at a higher resolution
@@ -227,7 +238,14 @@ def _at_same_place(boxes: NDArray[Any], known_boxes: NDArray[Any]) -> NDArray[np
 def _is_touched(boxes: NDArray[Any], detections: Detections) -> NDArray[np.bool_]:
     """Marks each of *boxes* ``[n, 4]`` that overlaps any but the weakest *detections*."""
     detected_boxes = detections.boxes[detections.scores >= _CREDIBLE_SCORE / 2]
-    return np.asarray((iou(boxes[:, None], detected_boxes[None]) > 0).any(axis=1))
+    return _overlap_any(boxes, detected_boxes)
+
+
+def _overlap_any(boxes: NDArray[Any], other_boxes: NDArray[Any]) -> NDArray[np.bool_]:
+    """Marks each of *boxes* ``[n, 4]`` that shares an area with any of *other_boxes*."""
+    starts = np.maximum(boxes[:, None, :2], other_boxes[:, :2])
+    ends = np.minimum(boxes[:, None, 2:], other_boxes[:, 2:])
+    return np.asarray((starts < ends).all(axis=2).any(axis=1))
 
 
 def _keys_of(detections: Detections) -> list[tuple[float, ...]]:

@@ -84,12 +84,14 @@ def as_detections(regions: Sequence[Region]) -> Detections:
 
 def contains(outer: Sequence[float], inner: Sequence[float]) -> bool:
     """Returns whether the box *inner* lies within the box *outer*."""
-    return all(outer[axis] <= inner[axis] and inner[axis + 2] <= outer[axis + 2] for axis in (0, 1))
+    left, top, right, bottom = outer
+    return left <= inner[0] and inner[2] <= right and top <= inner[1] and inner[3] <= bottom
 
 
 def intersects(first: Box, second: Box) -> bool:
     """Returns whether two boxes share an area."""
-    return all(first[axis] < second[axis + 2] and second[axis] < first[axis + 2] for axis in (0, 1))
+    left, top, right, bottom = first
+    return left < second[2] and second[0] < right and top < second[3] and second[1] < bottom
 
 
 def union(first: Box, second: Box) -> Box:
@@ -173,16 +175,16 @@ class Layout:
         pieces = []
         for target in targets:
             for box in self._grid(target.box, self.scale_for(target.size)):
-                pieces.append(target._replace(box=box))
+                pieces.append(Target(box, target.kind, target.size))
 
-        # Any of these orders can give the best packing.
-        orders = (
-            sorted(pieces, key=lambda piece: piece.box[0]),
-            sorted(pieces, key=lambda piece: -piece.box[2]),
-            sorted(pieces, key=lambda piece: piece.box[1]),
-            sorted(pieces, key=lambda piece: piece.size),
-        )
-        groups = min(map(self._pack, orders), key=len)
+        groups = self._pack(sorted(pieces, key=lambda piece: piece.box[0]))
+        if len(groups) > 1:  # any of these orders can give a better packing
+            orders = (
+                sorted(pieces, key=lambda piece: -piece.box[2]),
+                sorted(pieces, key=lambda piece: piece.box[1]),
+                sorted(pieces, key=lambda piece: piece.size),
+            )
+            groups = min(groups, *map(self._pack, orders), key=len)
         return list(dict.fromkeys(map(self._region_around, groups)))
 
     def scale_of(self, box: Sequence[float]) -> float:
@@ -278,6 +280,9 @@ class Layout:
     def _grid(self, box: Box, scale: float) -> list[Box]:
         """Returns overlapping boxes with this *scale* that cover *box*, row by row."""
         width, height = self._sides(scale)
+        if box[2] - box[0] <= width and box[3] - box[1] <= height:
+            return [box]
+
         columns = _spans(box[0], box[2], width)
         rows = _spans(box[1], box[3], height)
         return [(x1, y1, x2, y2) for (y1, y2), (x1, x2) in itertools.product(rows, columns)]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import reduce
 from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.regions.layout import Box, Layout, Region, object_sizes
+from edgesdk.graph.regions.layout import Box, Layout, Region, object_sizes, union
 from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
@@ -111,8 +112,9 @@ def _candidates(
     is_cut = ~_is_inside(detections.boxes, interiors)
     part_scales = np.array([*scales, 0.0])  # a repeated detection is never coarse
     is_coarse = ~layout.suits(part_scales[region_indices], detections.boxes)
-    is_doubtful = is_cut | (is_coarse & ~are_clear(detections, layout))
-    is_superseded = is_doubtful & shown_by(detections.boxes, regions, scales, layout)
+    is_superseded = is_cut | (is_coarse & ~are_clear(detections, layout))
+    if is_superseded.any():
+        is_superseded &= shown_by(detections.boxes, regions, scales, layout)
     return _Candidates(detections, region_indices, region_boxes, is_cut, is_coarse, is_superseded)
 
 
@@ -157,7 +159,7 @@ def _comparable_boxes(candidates: _Candidates, rows: Array, partner_rows: Array)
     return np.where(candidates.is_cut[partner_rows, None], clipped_boxes, boxes)
 
 
-def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[Array]:
+def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[list[int]]:
     """Joins *pairs* into objects; returns the sorted rows of each, the best object first.
 
     Two boxes of one region stay apart: the detector itself told them apart.
@@ -172,13 +174,14 @@ def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[A
             first_cluster += second_cluster
             for row in second_cluster:
                 cluster_of[row] = first_cluster
-    return [np.array(sorted(rows)) for row, rows in enumerate(cluster_of) if row == min(rows)]
+    return [sorted(rows) for row, rows in enumerate(cluster_of) if row == min(rows)]
 
 
-def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detections, Array]:
+def _fuse(candidates: _Candidates, clusters: Sequence[list[int]]) -> tuple[Detections, Array]:
     """Returns one detection for each cluster, with the score and class of its best member, and
     whether each is "partial": assembled from boxes that were all cut."""
     detections = candidates.detections
+    candidate_boxes = detections.boxes.tolist()
     best_rows = []
     boxes = []
     box_sources = []  # for each object, the rows that define its box
@@ -187,9 +190,8 @@ def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detection
         if all(candidates.is_superseded[row] for row in rows):
             continue
         source_rows, is_whole = _box_source(candidates, rows)
-        lefts, tops, rights, bottoms = zip(*detections.boxes[source_rows].tolist(), strict=True)
         best_rows.append(rows[0])
-        boxes.append([min(lefts), min(tops), max(rights), max(bottoms)])
+        boxes.append(reduce(union, [candidate_boxes[row] for row in source_rows]))
         box_sources.append(source_rows)
         is_partial.append(not is_whole)
 
@@ -201,7 +203,7 @@ def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detection
     return objects, np.array(is_partial, np.bool_)
 
 
-def _box_source(candidates: _Candidates, rows: Array) -> tuple[Array, bool]:
+def _box_source(candidates: _Candidates, rows: list[int]) -> tuple[list[int], bool]:
     """Returns those of a cluster's *rows* whose union is the object's box, and whether that is one
     uncut box. It prefers the best uncut box at a sufficient resolution, then the best uncut one,
     and otherwise takes all credible fragments."""
@@ -209,13 +211,11 @@ def _box_source(candidates: _Candidates, rows: Array) -> tuple[Array, bool]:
         return rows, not candidates.is_cut[rows[0]]
 
     scores = candidates.detections.scores
-    credible_rows = rows[scores[rows] >= _CREDIBLE_SHARE * scores[rows[0]]]
-    uncut_rows = credible_rows[~candidates.is_cut[credible_rows]]
-    precise_rows = uncut_rows[~candidates.is_coarse[uncut_rows]]
-    if len(precise_rows):
-        return precise_rows[:1], True
-    if len(uncut_rows):
-        return uncut_rows[:1], True
+    credible_rows = [row for row in rows if scores[row] >= _CREDIBLE_SHARE * scores[rows[0]]]
+    uncut_rows = [row for row in credible_rows if not candidates.is_cut[row]]
+    precise_rows = [row for row in uncut_rows if not candidates.is_coarse[row]]
+    if uncut_rows:
+        return (precise_rows or uncut_rows)[:1], True
     return credible_rows, False
 
 
@@ -232,14 +232,16 @@ def _redundant(detections: Detections, is_partial: Array) -> Array:
         return np.zeros(len(detections), np.bool_)
     better_boxes = detections.boxes[better]
     worse_boxes = detections.boxes[worse]
-    shared_areas = _area(_intersection(better_boxes, worse_boxes))
     has_same_label = detections.label_ids[better] == detections.label_ids[worse]
 
     is_redundant = np.zeros(len(detections), np.bool_)
     is_duplicate = has_same_label & (iou(better_boxes, worse_boxes) > _DUPLICATE_IOU)
     is_redundant[worse[is_duplicate]] = True
+    if not is_partial.any():
+        return is_redundant
 
     # Of any class: a fragment of a bus is often taken for a train or a truck.
+    shared_areas = _area(_intersection(better_boxes, worse_boxes))
     is_worse_contained = shared_areas > _CONTAINED_SHARE * _area(worse_boxes)
     is_redundant[worse[is_partial[worse] & is_worse_contained]] = True
 
@@ -312,5 +314,6 @@ def _intersecting_pairs(detections: Detections) -> tuple[Array, Array]:
     x1, y1, x2, y2 = detections.boxes.T
     overlaps_in_x = (x1[:, None] < x2) & (x1 < x2[:, None])
     overlaps_in_y = (y1[:, None] < y2) & (y1 < y2[:, None])
-    better, worse = np.nonzero(np.triu(overlaps_in_x & overlaps_in_y, 1))
-    return better, worse
+    better, worse = (overlaps_in_x & overlaps_in_y).nonzero()
+    is_in_order = better < worse
+    return better[is_in_order], worse[is_in_order]

@@ -116,7 +116,7 @@ class _Skyline:
         ledges.append(new_ledge)
         for ledge in self._ledges:
             if ledge.right > new_ledge.right:
-                ledges.append(ledge._replace(left=max(ledge.left, new_ledge.right)))
+                ledges.append(_Ledge(max(ledge.left, new_ledge.right), ledge.right, ledge.top))
         self._ledges = ledges
 
 

@@ -52,14 +52,15 @@ class MotionMap:
         x1, y1, x2, y2 = area
         cell_width = (x2 - x1) / columns
         cell_height = (y2 - y1) / rows
-        # Both have four entries, so that they convert whole boxes between cells and pixels.
+        # These have four entries, so that they convert whole boxes between cells and pixels.
         self._origin = np.array([x1, y1, x1, y1])
         self._cell_size = np.array([cell_width, cell_height, cell_width, cell_height])
+        self._limits = np.array([columns, rows, columns, rows], float)
         self._integral = cv2.integral(cells)
-        self._ignored = ignored
+        self._ignored = ignored if ignored is not None and ignored.any() else None
 
-        if ignored is not None:
-            cells = cells & ~ignored
+        if self._ignored is not None:
+            cells = cells & ~self._ignored
         pixel_boxes = (self._origin + _blob_boxes(cells) * self._cell_size).astype(int)
         self.boxes: list[Box] = [tuple(box) for box in pixel_boxes.tolist()]
 
@@ -91,12 +92,10 @@ class MotionMap:
     def affects(self, boxes: NDArray[Any]) -> NDArray[np.bool_]:
         """Marks each of *boxes* ``[n, 4]`` of which more than a speck moves."""
         cell_boxes = (boxes - self._origin) / self._cell_size
-        cell_boxes = np.hstack([np.floor(cell_boxes[:, :2]), np.ceil(cell_boxes[:, 2:])])
+        np.ceil(cell_boxes[:, 2:], out=cell_boxes[:, 2:])  # the cast rounds the starts down
+        x1, y1, x2, y2 = np.minimum(np.maximum(cell_boxes, 0), self._limits).astype(int).T
 
         integral = self._integral  # has one more row and column than there are cells
-        rows = integral.shape[0] - 1
-        columns = integral.shape[1] - 1
-        x1, y1, x2, y2 = cell_boxes.clip(0, [columns, rows, columns, rows]).astype(int).T
         moving_cells = integral[y2, x2] - integral[y1, x2] - integral[y2, x1] + integral[y1, x1]
         return np.asarray(moving_cells > _SPECK_SHARE * (x2 - x1) * (y2 - y1))
 
@@ -171,10 +170,16 @@ class MotionLocator:
         if not len(samples):
             return np.zeros(grey.shape, np.bool_)
 
-        exposure_shift = np.median(samples)  # automatic exposure shifts all pixels alike
-        noise = float(np.median(np.abs(samples - exposure_shift)))
+        exposure_shift = _median(samples)  # automatic exposure shifts all pixels alike
+        noise = _median(np.abs(samples - exposure_shift))
         threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), _MAX_DIFFERENCE)
         return np.asarray(np.abs(difference - exposure_shift) > threshold)
+
+
+def _median(samples: NDArray[np.float32]) -> float:
+    """Equals ``np.median``, whose checks take several times as long as this."""
+    ordered = np.sort(samples)
+    return (float(ordered[(len(ordered) - 1) // 2]) + float(ordered[len(ordered) // 2])) / 2
 
 
 def _is_everywhere(is_changed: NDArray[np.bool_]) -> bool:

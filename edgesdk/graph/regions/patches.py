@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from edgesdk.graph.regions.layout import (
@@ -95,6 +96,7 @@ def _cuts_of(targets: Sequence[Target], layout: Layout) -> list[_Cut]:
     return [*cuts, _Cut(layout.area, "frame", layout.scale_of(layout.area))]
 
 
+@lru_cache(maxsize=128)  # each search of a frame estimates its cost with all the other targets
 def _cut_of(target: Target, layout: Layout) -> _Cut:
     size = target.size or _OBJECT_SIZE * layout.tile_scale
     size_in_mosaic = _WIDE_OBJECT_SIZE if target.is_wide_object else _OBJECT_SIZE
@@ -117,7 +119,7 @@ def _joined(cuts: Sequence[_Cut], layout: Layout) -> list[_Cut]:
     while waiting:
         cut = waiting.pop()
         for other in joined:
-            if (both := _join(cut, other, layout)) is not None:
+            if intersects(cut.box, other.box) and (both := _join(cut, other, layout)):
                 joined.remove(other)
                 waiting.append(both)
                 break
@@ -127,7 +129,7 @@ def _joined(cuts: Sequence[_Cut], layout: Layout) -> list[_Cut]:
 
 
 def _join(first: _Cut, second: _Cut, layout: Layout) -> _Cut | None:
-    if "frame" in (first.kind, second.kind) or not intersects(first.box, second.box):
+    if "frame" in (first.kind, second.kind):
         return None
     kind = first.kind if first.kind == "object" else second.kind
     both = _Cut(union(first.box, second.box), kind, min(first.scale, second.scale))

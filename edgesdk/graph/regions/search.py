@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from edgesdk.graph.regions.layout import Box, Layout, Target, contains, object_size
+from edgesdk.graph.regions.layout import Box, Layout, Target, object_size
 from edgesdk.support.time_units import SECOND
 
 # A box of motion is larger than its object: it is dilated, and includes the previous position.
@@ -22,6 +22,8 @@ _INFERENCES_PER_SECOND = 0.25
 _BURST_INFERENCES = 3.0
 _RESERVE_INFERENCES = 1.0  # for first attempts
 _MAX_SEARCHES = 8  # per frame, since each repeats the packing
+
+_Point = tuple[float, float]
 
 
 @dataclass(slots=True)
@@ -62,14 +64,15 @@ class MotionSearch:
 
         *cost_of* returns the inferences that some targets need.
         """
-        self._refill_budget(targets, now_ns)
+        centres = [_centre_of(target.box) for target in targets if target.kind == "object"]
+        self._refill_budget(centres, now_ns)
         # A place that has yielded an object is an entrance, where the next one is new again.
-        self._sites = [site for site in self._sites if not _has_object(site.box, targets)]
+        self._sites = [site for site in self._sites if not _has_any(site.box, centres)]
         searches = self._due(unexplained, now_ns)
         if not searches:
             return targets
 
-        is_only_motion = len(unexplained) == 1 and all(one.kind == "frame" for one in targets)
+        is_only_motion = len(unexplained) == 1 and all(target.kind == "frame" for target in targets)
         total_cost = cost_of(targets)
         for box, site in searches:
             is_first_attempt = site.attempts == 0
@@ -92,10 +95,11 @@ class MotionSearch:
             site.examined_ns = now_ns
         return targets
 
-    def _refill_budget(self, targets: Sequence[Target], now_ns: int) -> None:
-        """Adds the inferences earned since the last frame, and refunds its successful searches."""
+    def _refill_budget(self, centres: Sequence[_Point], now_ns: int) -> None:
+        """Adds the inferences earned since the last frame, and refunds those of its searches that
+        have the *centres* of objects."""
         earnings = _INFERENCES_PER_SECOND * (now_ns - self._budget_updated_ns) / SECOND
-        refund = sum(cost for box, cost in self._last_searches if _has_object(box, targets))
+        refund = sum(cost for box, cost in self._last_searches if _has_any(box, centres))
         self._budget = min(_BURST_INFERENCES, self._budget + earnings + refund)
         self._budget_updated_ns = now_ns
         self._last_searches = []
@@ -114,12 +118,11 @@ class MotionSearch:
 
     def _site_of(self, box: Box) -> _MotionSite:
         """Returns the site that contains the centre of *box* and is of its size, or a new one."""
-        x = (box[0] + box[2]) / 2
-        y = (box[1] + box[3]) / 2
+        x, y = _centre_of(box)
         for site in self._sites:
             left, top, right, bottom = site.box
-            has_grown = object_size(box) > _MAX_GROWTH * object_size(site.box)
-            if left <= x <= right and top <= y <= bottom and not has_grown:
+            is_inside = left <= x <= right and top <= y <= bottom
+            if is_inside and object_size(box) <= _MAX_GROWTH * object_size(site.box):
                 return site
 
         self._sites.append(_MotionSite(box))
@@ -131,11 +134,10 @@ def _search_order(search: tuple[Box, _MotionSite]) -> tuple[int, float]:
     return site.attempts, -object_size(box)
 
 
-def _has_object(box: Box, targets: Sequence[Target]) -> bool:
-    """Returns whether the centre of an object among *targets* lies in *box*."""
-    for target in targets:
-        x = (target.box[0] + target.box[2]) / 2
-        y = (target.box[1] + target.box[3]) / 2
-        if target.kind == "object" and contains(box, (x, y, x, y)):
-            return True
-    return False
+def _centre_of(box: Box) -> _Point:
+    return (box[0] + box[2]) / 2, (box[1] + box[3]) / 2
+
+
+def _has_any(box: Box, points: Sequence[_Point]) -> bool:
+    left, top, right, bottom = box
+    return any(left <= x <= right and top <= y <= bottom for x, y in points)
