@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 import uuid
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -36,15 +38,21 @@ _PROBE = (
     "<w:Action>http://schemas.xmlsoap.org/ws/2005/04/discovery/Probe</w:Action></e:Header>"
     "<e:Body><d:Probe><d:Types>{type}</d:Types></d:Probe></e:Body></e:Envelope>"
 )
+_PLAUSIBLE_ID = re.compile(r"[!-~]{1,200}")
 _NAME_SCOPES = ("onvif://www.onvif.org/name/", "onvif://www.onvif.org/hardware/")
 
 
 class OnvifDevice(NamedTuple):
-    """Holds the *urls* of a device's service, the likeliest first, and the *name* that it states,
-    which is untrusted and may be empty."""
+    """Holds the *urls* of a device's service, the likeliest first, and the *name* and *id* that it
+    states, which are untrusted and may be empty."""
 
     urls: tuple[str, ...]
     name: str
+    id: str = ""
+
+    @property
+    def host(self) -> str:
+        return urlsplit(self.urls[0]).hostname or ""
 
 
 def discover_devices(seconds: float = 3.0) -> list[OnvifDevice]:
@@ -61,8 +69,9 @@ def discover_devices(seconds: float = 3.0) -> list[OnvifDevice]:
             for answer, sender in _receive_answers(udp_socket, seconds / _ROUNDS):
                 urls = _services(answer, sender)
                 if urls and len(devices) < _MAX_DEVICES:
-                    by_sender = devices.setdefault(_identity(answer, sender), {})
-                    by_sender[sender] = OnvifDevice(tuple(urls), _device_name(answer))
+                    device_id, hosts = _identity(answer, sender)
+                    by_sender = devices.setdefault((device_id, hosts), {})
+                    by_sender[sender] = OnvifDevice(tuple(urls), _device_name(answer), device_id)
 
     devices_by_urls = {}
     for by_sender in devices.values():
@@ -70,6 +79,16 @@ def discover_devices(seconds: float = 3.0) -> list[OnvifDevice]:
         device = by_sender[min(by_sender)]
         devices_by_urls[device.urls] = device
     return sorted(devices_by_urls.values())
+
+
+def addresses_by_id(devices: Sequence[OnvifDevice]) -> dict[str, str]:
+    """Returns the address of each of the *devices* that has an id of its own."""
+    id_counts = Counter(device.id for device in devices)
+    addresses = {}
+    for device in devices:
+        if id_counts[device.id] == 1 and _PLAUSIBLE_ID.fullmatch(device.id):
+            addresses[device.id] = device.host
+    return addresses
 
 
 def _device_name(answer: bytes) -> str:
@@ -137,7 +156,9 @@ def _identity(answer: bytes, sender: str) -> tuple[str, frozenset[str]]:
     for url in _element_tokens(answer, "XAddrs"):
         with suppress(ValueError):
             hosts.add(urlsplit(url).hostname or sender)
-    return " ".join(_element_tokens(answer, "Address")), frozenset(hosts)
+    # A header's ReplyTo has an Address too. That of the endpoint is in the body, which is last.
+    addresses = _element_tokens(answer, "Address")
+    return addresses[-1] if addresses else "", frozenset(hosts)
 
 
 def _services(answer: bytes, sender: str) -> list[str]:

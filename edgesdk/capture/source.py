@@ -123,6 +123,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds of one repeated image until the camera is reported, or 0 for never. None reports only
     streams in which that cannot be a still scene.
     """
+    onvif_id: str = ""
+    """The identity by which a search recognises the camera at another address."""
 
     @property
     def geometry(self) -> CameraGeometry:

@@ -26,6 +26,7 @@ from edgesdk.capture.demand import (
     private_ring,
 )
 from edgesdk.capture.fork_server import ForkServer
+from edgesdk.capture.network.moved_cameras import MovedCameras
 from edgesdk.capture.readers.decoder import warn_of_unused_decoders
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.ring_watch import RingWatch
@@ -158,6 +159,7 @@ class CaptureSupervisor:
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._selector.register(self._wake_read, selectors.EVENT_READ, None)
         self._ring_watch: RingWatch | None = None
+        self._moved_cameras = MovedCameras()
         self._last_tick_at = time.monotonic()
         self._tick_s = TICK_SECONDS
 
@@ -522,6 +524,7 @@ class CaptureSupervisor:
         camera.last_report = report
         if camera.inlet is not None:
             report = camera.inlet.status(report)
+        report = self._moved_cameras.explain(camera.source, report)
 
         previous = camera.status
         camera.origin_ns = report.origin_ns or camera.origin_ns
@@ -605,6 +608,8 @@ class CaptureSupervisor:
             cameras = list(self._cameras.values())
         for camera in cameras:
             self._tend_camera(camera, now, own_stall_s)
+        statuses = ((camera.source, camera.status) for camera in cameras)
+        self._moved_cameras.search_if_due(statuses, now)
 
         waits_s = [camera.seconds_until_due(now) for camera in cameras]
         self._tick_s = max(0.0, min([IDLE_TICK_SECONDS, *waits_s]))

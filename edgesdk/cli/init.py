@@ -161,6 +161,11 @@ def init(
         print(
             f"This machine has a GPU ({gpu}), so the cameras use {GPU_MODELS[0]} when it has time."
         )
+    if addresses := cameras.lan_addresses():
+        print(
+            "A camera needs a fixed address. Unless it has one, reserve it in your router's DHCP "
+            f"settings: {', '.join(addresses)}"
+        )
     print(f"Wrote {config} for {', '.join(cameras.tests)}. Start the node:")
     print(f"  edgesdk agent --config {shlex.quote(str(config))}")
     print(f"Then open http://{listen} for the live view and events.")

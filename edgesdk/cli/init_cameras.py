@@ -10,10 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from edgesdk.capture import Kind, onvif, parse_source
+from edgesdk.capture.network.reachability import lan_address
+from edgesdk.capture.readers.ffmpeg_open import USB_BUS_FULL
 from edgesdk.cli.doctor import show_camera
+from edgesdk.cli.init_usb import as_mjpeg, fit_on_bus
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
 from edgesdk.node.diagnostics.probing import login_of, with_login
@@ -211,13 +214,18 @@ class CameraCollector:
             return
         for number, device in enumerate(devices, 1):
             name = "".join(filter(str.isprintable, device.name))[:_SHOWN_NAME_LENGTH]
-            _print_status(f"{number:3}  {_host_of(device):15}  {name}".rstrip())
+            _print_status(f"{number:3}  {device.host:15}  {name}".rstrip())
 
         for device in self._choose(devices):
             try:
                 self._add_device(device)
             except (UsageError, CaptureError) as error:  # noqa: PERF203
                 _print_status(f"Not added: {error}")
+
+    def lan_addresses(self) -> list[str]:
+        """Returns the cameras' addresses that DHCP could change."""
+        addresses = (lan_address(parse_source(camera.uri)) for camera in self.cameras)
+        return list(dict.fromkeys(filter(None, addresses)))
 
     def _choose(self, devices: Sequence[OnvifDevice]) -> list[OnvifDevice]:
         while True:
@@ -228,7 +236,7 @@ class CameraCollector:
             _print_status(f"Expected numbers from 1 to {len(devices)}, or Enter for none.")
 
     def _add_device(self, device: OnvifDevice) -> None:
-        host = _host_of(device)
+        host = device.host
         channels = self._search(CameraAddress(host), device.urls)
         numbers = list(channels)
         if len(channels) > 1:
@@ -306,6 +314,13 @@ class CameraCollector:
 
         camera = self._checked(title, ChannelStreams(uri))
         test = self._test(camera)
+        if test is not None and _lacks_bandwidth(test) and as_mjpeg(uri) != uri:
+            mjpeg_camera = camera._replace(uri=as_mjpeg(uri))
+            mjpeg_test = self._test(mjpeg_camera)
+            if mjpeg_test is not None and mjpeg_test.ready:
+                camera = mjpeg_camera
+                test = mjpeg_test
+
         if test is not None and not test.ready and test.working:
             self._add_channel(title, _replacement(uri, test))
         else:
@@ -336,8 +351,21 @@ class CameraCollector:
             causes = [step.detail for step in test.steps if step.state == "broken"]
             cause = causes[0] if causes else "no frame arrived"
             raise CaptureError(f"no frames from {camera.name} ({cause})")
+
+        devices = [*filter(_is_v4l2, self.cameras), camera]
+        uris = [device.uri for device in devices]
+        if test is not None and _is_v4l2(camera) and len(devices) > 1:
+            _print_status(f"Testing together: {', '.join(device.name for device in devices)}")
+            uris = fit_on_bus(uris)
+
         self.cameras.append(camera)
         self.tests[camera.name] = test
+        for device, uri in zip(devices, uris, strict=True):
+            if uri != device.uri:
+                _print_status(f"{device.name} uses MJPEG, so that the cameras fit on the USB bus.")
+                mjpeg_device = device._replace(uri=uri)
+                self.cameras[self.cameras.index(device)] = mjpeg_device
+                self.tests[device.name] = self._test(mjpeg_device)
 
 
 def _replacement(uri: str, test: CameraDoctorDocument) -> ChannelStreams:
@@ -362,8 +390,12 @@ def _listed(numbers: Iterable[int]) -> str:
     return ", ".join(map(str, numbers))
 
 
-def _host_of(device: OnvifDevice) -> str:
-    return urlsplit(device.urls[0]).hostname or ""
+def _is_v4l2(camera: NewCamera) -> bool:
+    return parse_source(camera.uri).kind is Kind.V4L2
+
+
+def _lacks_bandwidth(test: CameraDoctorDocument) -> bool:
+    return any(USB_BUS_FULL in step.detail for step in test.steps)
 
 
 def _print_status(text: str) -> None:

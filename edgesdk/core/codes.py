@@ -6,6 +6,7 @@ import errno
 import math
 
 from edgesdk.core._native import ffi, lib
+from edgesdk.core.ring_files import ownership_problem
 from edgesdk.errors import RingBusy, RingError, RingInvalid, RingStale
 
 
@@ -28,17 +29,23 @@ _INVALID_ERRORS = {
     lib.EDGE_E_NAME,
     errno.EBADMSG,
 }
+_ACCESS_ERRORS = (errno.EACCES, errno.EPERM, lib.EDGE_E_OWNER)
 _FOREVER_NS = 2**64 - 1
 _MAX_TIMEOUT_S = 1e9
 
 
-def check(code: int, subject: str) -> int:
-    """Returns *code*, or raises the matching exception with *subject* and the C error message."""
+def check(code: int, subject: str, ring: str = "") -> int:
+    """Returns *code*, or raises the matching exception with *subject* and the C error message.
+
+    If access to *ring* was denied, the message names its file and the remedy.
+    """
     if code >= 0:
         return code
 
     error_number = -code
     text = f"{subject}: {ffi.string(lib.edge_strerror(code)).decode()}"
+    if ring and error_number in _ACCESS_ERRORS and (problem := ownership_problem(ring)):
+        text += f"; {problem}"
     if error_number == errno.ENOENT:
         raise RingMissing(text, code)
     if error_number == errno.ENOSPC:

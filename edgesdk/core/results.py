@@ -59,7 +59,8 @@ class ResultWriter:
     def __init__(self, name: str, *, records: int = 32, mode: int = 0o600) -> None:
         self.name = name
         out = ffi.new("edge_results_writer **")
-        check(lib.edge_results_create(out, name.encode(), records, mode), f"results of {name!r}")
+        code = lib.edge_results_create(out, name.encode(), records, mode)
+        check(code, f"results of {name!r}", f"{name}.results")
         self._writer: Any = out[0]
         self._record = ffi.new("edge_result *")
         self._record_count = records
@@ -113,7 +114,8 @@ class ResultWriter:
         if self._measurements_writer is None:
             out = ffi.new("edge_results_writer **")
             name = self.name.encode()
-            check(lib.edge_measurements_create(out, name, self._record_count, self._mode), subject)
+            code = lib.edge_measurements_create(out, name, self._record_count, self._mode)
+            check(code, subject, f"{self.name}.measure")
             self._measurements_writer = out[0]
 
         record = ffi.new("edge_measurements *")
@@ -146,7 +148,8 @@ class ResultReader:
         self.name = name
         out = ffi.new("edge_results_reader **")
         flags = lib.EDGE_RING_ANY_USER if any_user else 0
-        check(lib.edge_results_open(out, name.encode(), flags), f"results of {name!r}")
+        code = lib.edge_results_open(out, name.encode(), flags)
+        check(code, f"results of {name!r}", f"{name}.results")
         self._reader: Any = out[0]
         self._records = ffi.new("edge_result[]", _RECORDS_PER_TAKE)
 

@@ -64,7 +64,7 @@ def unlink(name: str) -> None:
 
     Raises RingBusy if the writer is alive, and RingMissing if the ring does not exist.
     """
-    check(lib.edge_ring_unlink(name.encode()), f"ring {name!r}")
+    check(lib.edge_ring_unlink(name.encode()), f"ring {name!r}", name)
 
 
 class RingWriter:
@@ -183,7 +183,7 @@ class RingWriter:
         return self._writer
 
     def _check(self, code: int) -> int:
-        return check(code, f"ring {self.name!r}")
+        return check(code, f"ring {self.name!r}", self.name)
 
 
 class RingReader:
@@ -331,4 +331,4 @@ class RingReader:
         return self._info
 
     def _check(self, code: int) -> int:
-        return check(code, f"ring {self.name!r}")
+        return check(code, f"ring {self.name!r}", self.name)

@@ -80,6 +80,13 @@ static int publish(const char *name, struct capture *capture, unsigned rate, uin
     edge_ring_config config = {.slot_bytes = bytes, .slots = 6};
     edge_ring_writer *ring;
     int error = edge_ring_create(&ring, name, &config);
+    if (error == -EACCES || error == -EPERM || error == -EDGE_E_OWNER) {
+        fprintf(stderr,
+                "camera: %s: %s; if another user has left the ring's file, remove it: "
+                "sudo rm /dev/shm/edgesdk.ring.%s\n",
+                name, edge_strerror(error), name);
+        return 1;
+    }
     if (error < 0)
         return fail(name, error);
 

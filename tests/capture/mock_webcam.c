@@ -3,10 +3,14 @@
  *
  * It follows the kernel's "Streaming I/O (Memory Mapping)" and "Buffer Flags". $WEBCAM_FORMAT is a
  * FourCC. $WEBCAM_FRAMES has a letter for each frame of a stream, and its last one is repeated:
- * i is intact, d has V4L2_BUF_FLAG_ERROR, s is too short, and w waits for ever. */
+ * i is intact, d has V4L2_BUF_FLAG_ERROR, s is too short, and w waits for ever.
+ * $WEBCAM_BUS names a lock file for a bus that carries one stream. Another fails with ENOSPC. */
+#include <errno.h>
+#include <fcntl.h>
 #include <linux/videodev2.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -78,6 +82,11 @@ int ioctl(int descriptor, unsigned long command, void *argument)
         dequeue(buffer);
         break;
     case VIDIOC_STREAMON:
+        if (getenv("WEBCAM_BUS") &&
+            flock(open(getenv("WEBCAM_BUS"), O_CREAT | O_RDWR, 0600), LOCK_EX | LOCK_NB) != 0) {
+            errno = ENOSPC;
+            return -1;
+        }
         next_frame = getenv("WEBCAM_FRAMES");
         break;
     case VIDIOC_ENUMINPUT:

@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from edgesdk.node.diagnostics.camera import diagnose_camera
+from edgesdk.node.diagnostics.camera import diagnose_camera, failure_of_devices
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_fork_server")]
@@ -59,6 +59,14 @@ def test_doctor_ends_on_a_silent_device_and_releases_it(webcam, monkeypatch):
     assert not report.ready
     assert "sends no frames" in report.steps[0].detail
     assert set(psutil.Process().children()) <= children
+
+
+def test_a_full_bus_is_explained_and_released(webcam, monkeypatch, tmp_path):
+    monkeypatch.setenv("WEBCAM_BUS", str(tmp_path / "bus"))
+    uri = webcam("i")
+
+    assert "format=mjpeg" in failure_of_devices([uri, uri])
+    assert not failure_of_devices([uri])
 
 
 def test_raw_frames_have_the_colours_that_the_driver_states(webcam, cameras):

@@ -16,6 +16,7 @@ import httpx
 
 from edgesdk.capture.authentication import CameraLogin, challenges
 from edgesdk.capture.frames import CameraRefusal, Silent
+from edgesdk.capture.network.reachability import REFUSED, connecting
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
 from edgesdk.errors import CaptureError
@@ -162,8 +163,9 @@ class _Transport(httpx.BaseTransport):
         return camera_tls_context(verify=self._verify)
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """See :class:`httpx.BaseTransport`. Errors of the connection are raised as OSError."""
-        connection = self._connect(request)
+        """See :class:`httpx.BaseTransport`. Raises OSError, or CaptureError if unreachable."""
+        with connecting():
+            connection = self._connect(request)
         try:
             response = self._exchange(connection, request)
         except http.client.HTTPException as error:
@@ -310,7 +312,7 @@ def http_error(error: Exception, timeout: float, *, expired: bool = False) -> Ca
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, ConnectionRefusedError):
-            return CaptureError("the connection was refused; check the host and port")
+            return CaptureError(REFUSED)
         if isinstance(cause, ssl.SSLCertVerificationError):
             return CaptureError(untrusted_certificate(cause))
         if isinstance(cause, socket.gaierror):

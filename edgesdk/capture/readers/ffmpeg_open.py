@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.capture.frames import CameraRefusal, SetupFailure, Silent, TcpRefusal
+from edgesdk.capture.network.reachability import NO_ROUTE_ERRORS, REFUSED, unreachable
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
 from edgesdk.errors import CaptureError
@@ -34,6 +35,7 @@ _QUICK_START = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe
 # Lines of FFmpeg's log about an RTSP camera's responses.
 _REDIRECT_LINE = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
 _FAILURE_LINE = re.compile(r"method (?P<method>\w+) failed: (?P<status>\d+) \(?(?P<reason>[^)\n]*)")
+_CONNECTION_LINE = re.compile(r"(?P<attempt>Starting connection attempt)|Successfully connected")
 _CHALLENGE_LINE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
 # The challenges that FFmpeg supports. Of several Digest challenges it uses the last.
 _SUPPORTED_CHALLENGE = re.compile(
@@ -44,6 +46,12 @@ _SUPPORTED_CHALLENGE = re.compile(
 _DAMAGED_BUFFER_LINE = "Dequeued v4l2 buffer contains"
 DAMAGED_DEVICE_ADVICE = (
     "check the camera's cable and power, use another USB port, or lower its size or frame rate"
+)
+# uvcvideo fails with ENOSPC if it cannot reserve a stream's bandwidth.
+USB_BUS_FULL = "the USB bus has too little bandwidth left for this camera (No space left on device)"
+_USB_BUS_ADVICE = (
+    "set format=mjpeg or a smaller width and height in the URI of each camera on that bus, as in "
+    "v4l2:/dev/video0?format=mjpeg, or move one to another USB controller"
 )
 
 _UNSUPPORTED_TRANSPORT = 461
@@ -74,7 +82,7 @@ _REDIRECTED_ADVICE = (
     "address in the URL"
 )
 _ERROR_MESSAGES = {
-    "ConnectionRefusedError": "the connection was refused; check the host and port",
+    "ConnectionRefusedError": REFUSED,
     "InvalidDataError": "the video is damaged or in a format that FFmpeg cannot read",
     "EOFError": "the server ended the connection",
 }
@@ -339,12 +347,24 @@ def capture_error(
     *silent_since_s* is the monotonic time of the last packet, or of the attempt to connect. *log*
     holds FFmpeg's log of that attempt.
     """
+    error_number = getattr(error, "errno", 0)
+    if source.kind is Kind.V4L2 and error_number == errno.ENOSPC:
+        return CaptureError(f"{source.redacted}: {USB_BUS_FULL}; {_USB_BUS_ADVICE}")
+    if source.is_network_camera and error_number in NO_ROUTE_ERRORS:
+        return CaptureError(f"{source.redacted}: {unreachable(error_number)}")
+
     error_name = type(error).__name__
+    connection = _last_match(_CONNECTION_LINE, log)
+    if error_name in ("ExitError", "TimeoutError") and connection and connection["attempt"]:
+        return CaptureError(f"{source.redacted}: {unreachable()}")
+
     silence_s = time.monotonic() - silent_since_s
     if error_name == "ExitError":  # PyAV's timeout has interrupted FFmpeg
         if any(line.startswith(_DAMAGED_BUFFER_LINE) for line in log):
             return only_damaged_frames(source, silence_s)
-        return Silent(f"{source.redacted}: connected, but silent for {silence_s:.1f} s")
+        # A camera that loses power leaves its connection open, so only a new one is evidence.
+        state = "connected, but silent" if connection else "silent"
+        return Silent(f"{source.redacted}: {state} for {silence_s:.1f} s")
     if (
         source.kind is Kind.RTSP
         and error_name == "InvalidDataError"
@@ -365,7 +385,7 @@ def capture_error(
         message = "the server did not answer in RTSP and ended the connection"
     elif any(line.startswith("Failed to resolve hostname") for line in log):
         message = "the host name is not known"
-    elif getattr(error, "errno", 0) == errno.EIO and source.is_network_camera:
+    elif error_number == errno.EIO and source.is_network_camera:
         message = _ERROR_MESSAGES["EOFError"]
     else:
         message = _ERROR_MESSAGES.get(error_name) or source.conceal(str(error.strerror or error))

@@ -17,6 +17,7 @@ import msgspec
 
 from edgesdk.capture.authentication import RtspLogin
 from edgesdk.capture.frames import CameraRefusal
+from edgesdk.capture.network.reachability import REFUSED, connecting
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.source import Source
 from edgesdk.capture.tls import untrusted_certificate
@@ -72,7 +73,7 @@ def _start_relay(source: Source, url: str, *, basic: bool) -> _Relay:
     except ssl.SSLCertVerificationError as error:
         raise _error(source, untrusted_certificate(error)) from None
     except ConnectionRefusedError:
-        raise _error(source, "the connection was refused; check the host and port") from None
+        raise _error(source, REFUSED) from None
     except (CaptureError, OSError) as error:
         raise _error(source, str(error)) from None
 
@@ -112,9 +113,10 @@ class _Relay(RtspLogin):
         super().__init__(url, basic=basic, timeout=source.timeout, verify=source.verify_rtsps)
 
     def _connect(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
-        if self._allows_private:
-            return super()._connect(endpoint, timeout)
-        return connect_checked(endpoint, timeout, refuse_private)
+        with connecting():
+            if self._allows_private:
+                return super()._connect(endpoint, timeout)
+            return connect_checked(endpoint, timeout, refuse_private)
 
     def _filter_response(self, message: bytes) -> bytes:
         """Rewrites *message* in a canonical form, so that FFmpeg cannot find a redirect where this

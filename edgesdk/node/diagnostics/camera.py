@@ -7,7 +7,8 @@ import signal
 import socket
 import ssl
 import time
-from contextlib import closing
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -21,6 +22,7 @@ from edgesdk.support.child import (
     ChildTimeout,
     send_reply,
     signal_on_parent_exit,
+    wait_for_close,
 )
 from edgesdk.support.records import Check, CheckState
 from edgesdk.support.redaction import split_url
@@ -99,7 +101,44 @@ def _examine_device(source: Source) -> CameraDoctorDocument:
     return CameraDoctorDocument(camera=source.redacted, ready=False, steps=[step])
 
 
+def failure_of_devices(uris: Sequence[str]) -> str:
+    """Streams from all the devices at once, each in a process of its own, as a node does.
+
+    Returns the first failure, or an empty string if each has delivered a frame.
+    """
+    from edgesdk.capture import parse_source
+
+    with ExitStack() as stack:
+        for source in map(parse_source, uris):
+            child = stack.enter_context(closing(Child(f"{__name__}:_stream_in_child")))
+            stack.callback(child.kill)
+            try:
+                child.send(msgspec.json.encode(source))
+                child.receive(time.monotonic() + _PROCESS_START_S)
+                child.receive(time.monotonic() + _DEVICE_TIMEOUTS * source.timeout)
+            except ChildTimeout:
+                return f"{source.redacted}: no frames; its USB bus may lack bandwidth or power"
+            except ChildFailure as failure:
+                return str(failure)
+    return ""
+
+
+def _stream_in_child(request: bytes) -> None:
+    """Replies after the first frame, and keeps the stream's bandwidth reserved."""
+    from edgesdk.capture.worker import open_reader
+
+    with closing(open_reader(_prepare_child(request), time.sleep)) as reader:
+        for _ in reader:
+            send_reply(b"")
+            wait_for_close()
+            return
+
+
 def _examine_in_child(request: bytes) -> bytes:
+    return msgspec.json.encode(_Examination(_prepare_child(request)).run())
+
+
+def _prepare_child(request: bytes) -> Source:
     """Sends an empty reply once the libraries are loaded, which takes a slow board long."""
     from edgesdk.capture import Kind, Source
 
@@ -114,7 +153,7 @@ def _examine_in_child(request: bytes) -> bytes:
         importlib.import_module("av")
 
     send_reply(b"")
-    return msgspec.json.encode(_Examination(source).run())
+    return source
 
 
 def _check_ring(name: str) -> Check:
@@ -185,6 +224,8 @@ class _Examination:
 
     def _connect(self) -> bool:
         """Resolves the host and connects to the port."""
+        from edgesdk.capture.network.reachability import DHCP_ADVICE, UNREACHABLE, lan_address
+
         parts = split_url(self._source.location)
         host = parts.hostname or ""
         port = parts.port or vendors.PORTS[parts.scheme][0]
@@ -210,7 +251,9 @@ class _Examination:
                 "check that the camera is on, in this network and not behind a firewall: ping "
                 + host
             )
-            detail = f"{host}, port {port}: {message}"
+            if lan_address(self._source):
+                advice += f"; {DHCP_ADVICE}"
+            detail = f"{host}, port {port}: {message}; {UNREACHABLE}"
             return self._step("connection", "broken", detail, self._port_advice(advice))
 
         self._step("connection", "ok", f"port {port} is open")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import struct
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from edgesdk.core.ring import RingReader
+from edgesdk.core.ring_files import RING_PREFIX, ownership_problem
 from edgesdk.errors import EdgeError
 from edgesdk.support.files import device_ioctl
 
@@ -56,8 +58,7 @@ _SCALED_WIDTH = 1088
 _ARGUS_IMX219_SIZE = (1024, 768)
 
 _I2C_ADDRESS = re.compile(r"\d+-[0-9a-f]{4}")
-_RING_PREFIX = "edgesdk.ring."
-_RING_OF_NODE = re.compile(r"agent-\d+-.*|live-loop-.*|.*\.results")
+_RING_OF_NODE = re.compile(r"agent-\d+-.*|live-loop-.*|.*\.(results|measure)")
 
 
 class OwnCamera(NamedTuple):
@@ -154,10 +155,31 @@ def _printable(field: bytes) -> str:
     return "".join(filter(str.isprintable, field.partition(b"\0")[0].decode(errors="replace")))
 
 
+def foreign_rings(root: Path = Path("/")) -> dict[str, str]:
+    """Returns the problem of each firmware's ring that another user keeps from this one."""
+    problems = {}
+    for name, file in _firmware_rings(root):
+        try:
+            if file.lstat().st_uid != os.geteuid():
+                RingReader(name).close()
+        except FileNotFoundError:  # noqa: PERF203
+            continue
+        except EdgeError:
+            problems[name] = ownership_problem(name, file.parent)
+    return problems
+
+
 def _live_rings(root: Path) -> Iterator[OwnCamera]:
-    for file in sorted(root.glob(f"dev/shm/{_RING_PREFIX}*")):
-        name = file.name.removeprefix(_RING_PREFIX)
+    for name, _ in _firmware_rings(root):
+        with suppress(EdgeError), closing(RingReader(name)) as reader:
+            if reader.writer_alive:
+                yield OwnCamera(f"ring:{name}", "Frames of another program")
+    for name in foreign_rings(root):
+        yield OwnCamera(f"ring:{name}", "No permission; it belongs to another user")
+
+
+def _firmware_rings(root: Path) -> Iterator[tuple[str, Path]]:
+    for file in sorted(root.glob(f"dev/shm/{RING_PREFIX}*")):
+        name = file.name.removeprefix(RING_PREFIX)
         if name.isprintable() and not _RING_OF_NODE.fullmatch(name):
-            with suppress(EdgeError), closing(RingReader(name)) as reader:
-                if reader.writer_alive:
-                    yield OwnCamera(f"ring:{name}", "Frames of another program")
+            yield name, file

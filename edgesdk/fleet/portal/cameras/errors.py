@@ -41,6 +41,7 @@ _PHRASES = {
     "connection was refused": "the connection was refused: nothing listens there",
     "host name is not known": "its host name is not known",
     "certificate is not trusted": "its certificate is not trusted",
+    "camera is unreachable": "the camera is unreachable",
     "unreachable|No route to host": "its network is unreachable",
     "silent for|timed out|no RTSP answer|no picture within|no frame (for|within)": (
         "the camera timed out"

@@ -1,0 +1,49 @@
+"""Words the failures to connect to a camera, in the same way for all protocols."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from edgesdk.capture.source import Source
+from edgesdk.errors import CaptureError
+from edgesdk.support.redaction import split_url
+
+UNREACHABLE = "the camera is unreachable"
+REFUSED = "the connection was refused; check the host and port"
+NO_ROUTE_ERRORS = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN)
+
+DHCP_ADVICE = "DHCP may have changed its address, so give it a fixed one in the router"
+
+
+def unreachable(error_number: int = errno.ETIMEDOUT) -> str:
+    """Returns the message for a connection that nothing has answered."""
+    return f"{UNREACHABLE} ({os.strerror(error_number)}); check its power and network"
+
+
+@contextmanager
+def connecting() -> Iterator[None]:
+    """Raises CaptureError if nothing answers the TCP connection that the block opens."""
+    try:
+        yield
+    except TimeoutError:
+        raise CaptureError(unreachable()) from None
+    except OSError as error:
+        if error.errno and error.errno in NO_ROUTE_ERRORS:
+            raise CaptureError(unreachable(error.errno)) from None
+        raise
+
+
+def lan_address(source: Source) -> str:
+    """Returns the host of *source* if it is an address that a LAN's DHCP server may have assigned,
+    and otherwise an empty string."""
+    if not source.is_network_camera or not source.private:
+        return ""
+    try:
+        address = ipaddress.IPv4Address(split_url(source.location).hostname)
+    except ValueError:
+        return ""
+    return str(address) if address.is_private and not address.is_loopback else ""
