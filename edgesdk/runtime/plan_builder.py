@@ -53,7 +53,8 @@ def workload_of(spec: NodeSpec, plan: ExecutionPlan | None = None) -> InferenceW
 
 def _can_wait(source: Source) -> bool:
     """Returns whether *source* loses nothing by starting later."""
-    return source.lossless or not (source.live or source.loop or source.kind is Kind.SYNTHETIC)
+    is_endless = source.live or source.loop or (source.kind is Kind.SYNTHETIC and not source.frames)
+    return source.lossless or not is_endless
 
 
 class PlanBuilder:

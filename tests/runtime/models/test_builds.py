@@ -1,0 +1,194 @@
+"""A node runs without an accelerator that is still building a model, and moves to it later."""
+
+import socket
+import threading
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import edgesdk as edge
+from edgesdk.config import CameraConfig, Config, NodeConfig
+from edgesdk.errors import BackendError, Cancelled
+from edgesdk.inference import discovery, register_backend
+from edgesdk.models.card import load_card
+from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
+from edgesdk.node.host import notify
+from edgesdk.runtime import Node
+from edgesdk.runtime.models.builds import wait_limits
+from edgesdk.runtime.models.builds.markers import builds_in_progress
+from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE
+from edgesdk.testing.devices import StandInBackend
+from tests.waiting import PATIENCE
+
+SCENE = "synthetic:?width=128&height=96&fps=25&seed=3"
+ONNX_DOC_STRING = b"\x32\x06better"  # gives a file another digest
+
+
+class MockCompiler(StandInBackend):
+    """Builds until the test lets it finish."""
+
+    comes_later = False
+
+    def __init__(self):
+        super().__init__("compiler", 0.0)
+        self.may_finish = threading.Event()
+        self.was_cancelled = threading.Event()
+        self.failure = ""
+
+    def prepare(self, model, device, options, progress=None, cancel=None):
+        while not self.may_finish.wait(0.01):
+            if cancel.is_set():
+                self.was_cancelled.set()
+                raise Cancelled("cancelled")
+        if self.failure:
+            raise BackendError(self.failure)
+        return super().prepare(model, device, options, progress, cancel)
+
+
+@pytest.fixture
+def compiler(monkeypatch):
+    monkeypatch.setattr(discovery, "_registered", {})
+    monkeypatch.setattr(wait_limits, "START_WAIT_S", 0.0)
+    monkeypatch.setattr(wait_limits, "RELOAD_WAIT_S", 0.0)
+    backend = MockCompiler()
+    register_backend(backend)
+    yield backend
+    backend.may_finish.set()
+
+
+@pytest.fixture
+def card_for(cards, tmp_path):
+    def write(*backends):
+        original = Path(cards.cells)
+        text = original.read_text().replace('"onnxruntime"', str(list(backends)))
+        (tmp_path / "cells.toml").write_text(text)
+        (tmp_path / "cells.onnx").write_bytes(original.with_suffix(".onnx").read_bytes())
+        return str(tmp_path / "cells.toml")
+
+    return write
+
+
+def tracking(model, **options):
+    @edge.app(deadline="20s", **options)
+    def tracked(camera):
+        return camera.detect(model).track()
+
+    return tracked
+
+
+def with_camera(config):
+    return msgspec.structs.replace(config, cameras={"cam": CameraConfig(uri=SCENE)})
+
+
+def backends_of(results):
+    steps = [step for result in results if result["state"] == "ok" for step in result["provenance"]]
+    return {step["backend"] for step in steps if step["operator"] == "detect"}
+
+
+def tracker_of(node):
+    stages = node.feeds["cam"].pipeline.graph.stages.values()
+    return next(stage.step for stage in stages if stage.planned.kind == "track")
+
+
+@pytest.mark.slow
+def test_the_cpu_analyses_until_the_device_takes_over(compiler, card_for, tmp_path, wait_for):
+    results = []
+    app = tracking(card_for("compiler", "onnxruntime"))
+    config = with_camera(Config(node=NodeConfig(cache=str(tmp_path))))
+    with Node([app], config=config, on_result=results.append, standing=True) as node:
+        wait_for(lambda: backends_of(results) == {"onnxruntime"}, "results from the CPU")
+        node.apply(config)
+        tracker = tracker_of(node)
+        (description,) = wait_for(lambda: builds_in_progress(tmp_path), "the marker")
+        assert "building cells for stand-in compiler (compiler) since" in description
+        assert IdleAccelerators(node).current() == [f"this node is {description}"]
+
+        (interim_model,) = node.model_manager.models.values()
+        compiler.may_finish.set()
+        wait_for(lambda: not node.executor_pool.executor.has_model(interim_model), "the takeover")
+        (port,) = node.feeds["cam"].pipeline.ports.values()
+        assert {instance.runs_on for instance in port.model.instances} == {"CPU", "compiler:chip"}
+        assert not builds_in_progress(tmp_path)
+
+        result_count = len(results)
+        wait_for(lambda: backends_of(results[result_count + 5 :]), "further results")
+        assert tracker_of(node) is tracker
+    assert "failed" not in {result["state"] for result in results}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("backends", "exact"), [(["compiler"], False), (["compiler", "onnxruntime"], True)]
+)
+def test_frames_fail_with_the_reason_if_nothing_can_stand_in(
+    compiler, card_for, wait_for, backends, exact
+):
+    results = []
+    app = tracking(card_for(*backends), exact=exact)
+    with Node([app], on_result=results.append, standing=True) as node:
+        node.apply(with_camera(node.config))
+        wait_for(lambda: AWAITS_DEVICE in str(results), "a failed frame")
+        assert node.not_ready() == (f"model 'cells' {AWAITS_DEVICE}",)
+        assert not backends_of(results)
+
+        compiler.may_finish.set()
+        assert len(wait_for(lambda: backends_of(results), "results")) == 1
+        assert not node.not_ready()
+
+
+@pytest.mark.slow
+def test_a_late_failure_of_the_only_device_is_reported(compiler, card_for, wait_for):
+    with Node([tracking(card_for("compiler"))], standing=True) as node:
+        node.apply(with_camera(node.config))
+        compiler.failure = "a layer is not supported"
+        compiler.may_finish.set()
+        wait_for(lambda: compiler.failure in str(node.not_ready()), "the reason")
+
+
+@pytest.mark.slow
+def test_a_reload_and_a_stop_do_not_wait_for_a_better_model(compiler, card_for, cards, wait_for):
+    better_model = card_for("compiler", "onnxruntime")
+    weights = Path(better_model).with_suffix(".onnx")
+    weights.write_bytes(weights.read_bytes() + ONNX_DOC_STRING)
+    results = []
+    app = tracking([better_model, str(cards.cells)])
+    with Node([app], {"cam": SCENE}, on_result=results.append, standing=True) as node:
+        wait_for(lambda: backends_of(results), "results of the cheaper model")
+        node.apply(node.config)
+        assert load_card(better_model).digest not in node.model_manager.models
+    assert compiler.was_cancelled.wait(PATIENCE)
+
+
+@pytest.mark.slow
+def test_a_finite_source_waits_for_the_device(compiler, card_for):
+    reports = []
+
+    def finish_after_a_few_reports(step, part):
+        reports.append(step)
+        if len(reports) > 4:
+            compiler.may_finish.set()
+
+    node = Node([tracking(card_for("compiler", "onnxruntime"))], {"cam": f"{SCENE}&frames=2"})
+    try:
+        node.start(finish_after_a_few_reports)
+        (model,) = node.model_manager.models.values()
+        assert len(model.instances) == 2
+    finally:
+        node.stop()
+
+
+def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
+    limits = wait_limits.wait_limits(
+        is_running=True, has_other_work=True, replaces_model=True, max_cost_ns=1
+    )
+    assert limits.interim_s < limits.unserved_s == float("inf")
+
+
+def test_progress_extends_the_timeout_of_systemd(monkeypatch):
+    monkeypatch.setattr(notify, "_EXTENSION_INTERVAL_S", 0.0)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
+        notify.ServiceManager().starting("building", None)
+        assert systemd.recv(100) == b"EXTEND_TIMEOUT_USEC=120000000"
