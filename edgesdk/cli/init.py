@@ -6,7 +6,7 @@ import os
 import shlex
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
@@ -111,7 +111,11 @@ def init(
         raise UsageError("--discover connects to the cameras; leave --no-test out")
     listen = web or free_web_address()
 
-    def compose(cameras: Sequence[NewCamera], model: Sequence[str] = ()) -> str:
+    def compose(
+        cameras: Sequence[NewCamera],
+        model: Sequence[str] = (),
+        onvif_ids: Mapping[str, str] | None = None,
+    ) -> str:
         text = first_config(
             cameras,
             file=shlex.quote(config.name),
@@ -120,6 +124,7 @@ def init(
             mqtt=mqtt,
             images=images,
             model=model,
+            onvif_ids=onvif_ids,
         )
         try:
             text.encode()
@@ -151,7 +156,7 @@ def init(
 
     gpu = working_gpu()
     models = _gpu_models() if gpu else ()
-    _write(config, compose(cameras.cameras, models))
+    _write(config, compose(cameras.cameras, models, cameras.find_onvif_ids()))
     _warn_of_idle_accelerators()
     if as_json:
         web_url = f"http://{listen}"

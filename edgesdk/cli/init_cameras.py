@@ -227,6 +227,24 @@ class CameraCollector:
         addresses = (lan_address(parse_source(camera.uri)) for camera in self.cameras)
         return list(dict.fromkeys(filter(None, addresses)))
 
+    def find_onvif_ids(self) -> dict[str, str]:
+        """Returns, by camera name, the id by which a node recognises it at another address."""
+        from edgesdk.capture.onvif_discovery import addresses_by_id, discover_devices
+
+        if not self._connects or not self.lan_addresses():
+            return {}
+        try:
+            addresses = addresses_by_id(discover_devices())
+        except (CaptureError, OSError):
+            return {}  # the cameras work without an id
+
+        ids_by_address = {address: onvif_id for onvif_id, address in addresses.items()}
+        onvif_ids = {}
+        for camera in self.cameras:
+            if onvif_id := ids_by_address.get(lan_address(parse_source(camera.uri))):
+                onvif_ids[camera.name] = onvif_id
+        return onvif_ids
+
     def _choose(self, devices: Sequence[OnvifDevice]) -> list[OnvifDevice]:
         while True:
             answer = self._prompts.ask('Numbers of the cameras to add, or "all"')

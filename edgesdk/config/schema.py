@@ -229,6 +229,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         nodes: The nodes of the cluster that share this RTSP, HTTP or client camera, such as
             ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
         results: Retention period of its results. Default: ``results`` under ``[history]``.
+        onvif_id: Its identity in ONVIF discovery, which ``edgesdk init`` writes. While the camera
+            is unreachable, the node searches for it and reports its new address.
     """
 
     uri: Annotated[
@@ -265,6 +267,9 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(max_length=256, description=_NODE_NAMES), OnReload.AT_ONCE
     ] = ()
     results: Annotated[Duration | None, OnReload.RETENTION] = None
+    onvif_id: Annotated[
+        str, Meta(max_length=200, description="text of up to 200 characters"), OnReload.REOPENS
+    ] = ""
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -238,7 +238,7 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
     """Returns the source of *camera*, with its sub-stream or idle mode if it can have them."""
     replace = msgspec.structs.replace
     source = parse_source(camera.uri)
-    source = replace(source, decode=source.decode or node.decode or "")
+    source = replace(source, decode=source.decode or node.decode or "", onvif_id=camera.onvif_id)
     if camera.substream is not None:
         substream = parse_source(camera.substream)
         if source.is_network_camera and substream.is_network_camera:

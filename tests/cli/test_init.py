@@ -6,6 +6,9 @@ import sys
 import pytest
 
 import edgesdk as edge
+from edgesdk.capture import onvif_discovery
+from edgesdk.cli import init as init_command
+from edgesdk.cli.init_cameras import CameraCollector
 from edgesdk.config import load_config, parse_config
 from edgesdk.errors import ConfigError
 from edgesdk.node.host.camera_arguments import CameraAddress, read_address, split_title
@@ -38,6 +41,17 @@ def test_it_writes_a_valid_private_file(tmp_path):
 def test_it_asks_again_after_a_camera_that_fails(tmp_path):
     assert init(tmp_path, answers=f"missing.mp4\nyard={WORKING}\n\n").returncode == 0
     assert list(load_config(tmp_path / "node.toml").cameras) == ["yard"]
+
+
+def test_it_notes_the_onvif_id_and_advises_a_fixed_address(tmp_path, monkeypatch, capsys):
+    device = onvif_discovery.OnvifDevice(("http://192.168.1.20/",), "", 'urn:"1"')
+    monkeypatch.setattr(onvif_discovery, "discover_devices", lambda: [device])
+    monkeypatch.setattr(CameraCollector, "_test", lambda *_: None)
+    file = tmp_path / "node.toml"
+
+    init_command.init(["door=rtsp://192.168.1.20/a", "yard=rtsp://192.168.1.21/a"], config=file)
+    assert [camera.onvif_id for camera in load_config(file).cameras.values()] == [device.id, ""]
+    assert "DHCP" in capsys.readouterr().out
 
 
 def test_it_never_overwrites(tmp_path):

@@ -78,6 +78,7 @@ OTHER = {
     "cameras.door.queue": 2,
     "cameras.door.slots": 20,
     "cameras.door.substream": "rtsp://127.0.0.1:9/sub",
+    "cameras.door.onvif_id": "urn:uuid:1",
     "cameras.door.idle": "keyframes",
     "cameras.door.frames": "node",
     "cameras.door.keep": "2d",

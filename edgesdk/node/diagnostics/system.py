@@ -93,6 +93,8 @@ def _core() -> Iterator[Check]:
 
 
 def _shared_memory(root: Path) -> Iterator[Check]:
+    from edgesdk.node.host.own_cameras import foreign_rings
+
     folder = root / "dev/shm"
     if not folder.is_dir() or not os.access(folder, os.W_OK):
         detail = f"{folder} is missing or cannot be written"
@@ -103,6 +105,10 @@ def _shared_memory(root: Path) -> Iterator[Check]:
     detail = f"{free_bytes >> 20} MB free in {folder}, {camera_count} cameras at 1080p"
     step = "enlarge /dev/shm (in a container: --shm-size=1g)"
     yield _component_check("shared memory", free_bytes >= _RECOMMENDED_SHM_BYTES, detail, step)
+
+    for ring, problem in foreign_rings(root).items():
+        step = "no change is needed if the node runs as the file's owner"
+        yield Check(f"ring {ring}", "limited", problem, step)
 
 
 def _clock(now: float) -> Iterator[Check]:

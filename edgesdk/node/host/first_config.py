@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import tomlkit
@@ -40,7 +40,7 @@ _NOTIFICATIONS = """
 _CAMERA = """
 [cameras.{key}]
 uri = {uri}
-{substream}title = {title}  # its name in the web UI and in Home Assistant
+{substream}{onvif_id}title = {title}  # its name in the web UI and in Home Assistant
 keep = {keep}  # how long its video is kept; remove this line to record nothing
 
 [apps.{key}]
@@ -87,8 +87,12 @@ def first_config(
     mqtt: str | None,
     images: bool,
     model: Sequence[str] = (),
+    onvif_ids: Mapping[str, str] | None = None,
 ) -> str:
-    """Returns the text of *file*. The other arguments are the values of the keys of their names."""
+    """Returns the text of *file*. The other arguments are the values of the keys of their names.
+
+    *onvif_ids* are by camera name.
+    """
     file = " ".join(file.split())
     text = _NODE.format(file=file, web=_quoted(web))
     broker = _quoted(mqtt or "mqtt://user:password@broker")
@@ -97,11 +101,14 @@ def first_config(
     text += _NOTIFICATIONS.format(file=file)
     for camera in cameras:
         substream = f"substream = {_quoted(camera.substream)}  # saves CPU while nothing moves\n"
+        onvif_id = (onvif_ids or {}).get(camera.name, "")
+        onvif_line = f"onvif_id = {_quoted(onvif_id)}  # to report a changed address\n"
         text += _CAMERA.format(
             key=tomlkit.key(camera.name).as_string(),
             name=_quoted(camera.name),
             uri=_quoted(camera.uri),
             substream=substream if camera.substream else "",
+            onvif_id=onvif_line if onvif_id else "",
             title=_quoted(camera.title),
             keep=_quoted(keep),
             model=f", model = [{', '.join(map(_quoted, model))}]" if model else "",
