@@ -2,8 +2,8 @@
 
 A device is named after its execution provider, without the ``ExecutionProvider`` suffix. Plugin
 providers (``onnxruntime-ep-webgpu``, ``onnxruntime-ep-nv-tensorrt-rtx-cu13``, ...) only need to be
-installed. After some errors CUDA fails until its process ends, so the registered backend runs
-NVIDIA's providers in a worker process.
+installed. After some errors CUDA fails until its process ends, and any driver may crash, so the
+registered backend runs each accelerator in a worker process.
 """
 
 from __future__ import annotations
@@ -261,19 +261,24 @@ class OnnxRuntime(PackageBackend):
 
 
 class IsolatedOnnxRuntime(OnnxRuntime):
-    """Runs NVIDIA's providers in a worker process each, and the others in this one. Thread-safe."""
+    """Runs each accelerator in a worker process, and the CPU in this one. Thread-safe."""
 
     def __init__(self) -> None:
         super().__init__()
         self._workers = DeviceWorkers(
             self.title, f"{__name__}:load_here", nvidia.explain, compiles=True
         )
+        self._other_workers = DeviceWorkers(self.title, f"{__name__}:load_here", compiles=True)
         self._no_tensorrt_message = ""  # the error of a load that found no TensorRT libraries
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
-        if device.partition(":")[0] not in _CUDA:
+        if device in _CPU or any(d.name == device and d.kind == "cpu" for d in self.devices()):
             return super().load(artifact, device, options)
+
         self.require(device)
+        options = replace(options, store=None, parallel=1)
+        if device.partition(":")[0] not in _CUDA:
+            return self._other_workers.load(artifact, device, options)
         if device == "CUDA":
             nvidia.check_supported(str(getattr(self.module(), "cuda_version", "")))
         # The GPU build always lists Tensorrt; do not start a worker for it with every model.
@@ -281,7 +286,7 @@ class IsolatedOnnxRuntime(OnnxRuntime):
             raise DeviceUnavailable(self._no_tensorrt_message, backend=self.name, device=device)
 
         try:
-            return self._workers.load(artifact, device, replace(options, store=None, parallel=1))
+            return self._workers.load(artifact, device, options)
         except DeviceUnavailable as error:
             if nvidia.NO_TENSORRT in str(error):
                 self._no_tensorrt_message = str(error)
@@ -299,7 +304,10 @@ def _worker_backend() -> OnnxRuntime:
 
 
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
-    """Loads a model on one of NVIDIA's providers; runs in a worker."""
+    """Loads a model on an accelerator; runs in a worker."""
+    if device.partition(":")[0] not in _CUDA:
+        return OnnxRuntime.load(backend(), artifact, device, options)
+
     worker_backend = _worker_backend()
     with suppress(BackendError):  # the provider reports what is missing
         cuda().use(int(device.partition(":")[2] or 0))

@@ -49,12 +49,13 @@ from edgesdk.inference.backend import (
     IOSpec,
     LoadOptions,
     Progress,
+    Session,
     Tensors,
     TensorSpec,
     Ticket,
 )
 from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.host import cores
+from edgesdk.inference.host import cores, driver_versions
 from edgesdk.inference.model_file import (
     ModelFile,
     check_outputs,
@@ -63,6 +64,8 @@ from edgesdk.inference.model_file import (
     real_path,
 )
 from edgesdk.inference.session import CheckedSession
+from edgesdk.inference.worker import DeviceWorkers, prepare_in_child
+from edgesdk.inference.worker_process import report
 from edgesdk.support.child import OwnerProcess
 
 if TYPE_CHECKING:
@@ -88,6 +91,8 @@ _DTYPES = {
 _PRECISIONS = {"f32": "fp32", "f16": "fp16", "bf16": "bf16"}
 _OTHER_GPU_VENDOR = re.compile(r"NVIDIA|GeForce|Quadro|Tesla|AMD|Radeon|gfx\d")
 _MAX_MESSAGE_LENGTH = 300
+# Otherwise the driver spins on a core while the GPU works (blakeblackshear/frigate#24088).
+_NO_SPINNING = {"GPU_QUEUE_THROTTLE": "LOW"}
 _TELEMETRY = "openvino_telemetry"
 
 _import_lock = threading.Lock()
@@ -97,7 +102,7 @@ _objects_with_threads: weakref.WeakSet[object] = weakref.WeakSet()  # see _keep_
 @cache
 def backend() -> OpenVino:
     """Returns the one backend of this process; the runtime is imported when it is first used."""
-    return OpenVino()
+    return IsolatedOpenVino()
 
 
 @cache
@@ -217,7 +222,7 @@ class OpenVino(CompilerBackend["Compiled"]):
                 options = replace(options, store=None)
         return super().prepare(model, device, options, progress, cancel)
 
-    def load(self, artifact: Artifact, device: str, options: LoadOptions) -> OpenVinoSession:
+    def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
         compiled, from_cache = self.open(artifact, device, options)
         return OpenVinoSession(compiled, self.version(), device, options, from_cache)
@@ -264,8 +269,17 @@ class OpenVino(CompilerBackend["Compiled"]):
             return []
         name = str(self.core().get_property(device, "FULL_DEVICE_NAME"))
         machine = [name, *sorted(self.core().get_property(device, "OPTIMIZATION_CAPABILITIES"))]
+        if device != "CPU":
+            machine += [self.driver_version(device), *driver_versions()]
         config = sorted(self._config(device, options).items())
         return [_REWRITES_VERSION, str(runtime().__version__), machine, config]
+
+    def driver_version(self, device: str) -> str:
+        """Returns the version of a GPU's or NPU's driver; empty if OpenVINO does not report it."""
+        try:
+            return str(self.core().get_property(device, f"{device.split('.')[0]}_DRIVER_VERSION"))
+        except (RuntimeError, TypeError):
+            return ""
 
     def _config(self, device: str, options: LoadOptions) -> dict[str, Any]:
         config: dict[str, Any] = {"PERFORMANCE_HINT": "LATENCY"}
@@ -275,6 +289,8 @@ class OpenVino(CompilerBackend["Compiled"]):
             # Its own default avoids hyper-threads and slow cores, but ignores a cgroup's quota.
             if options.threads or cores() < len(os.sched_getaffinity(0)):
                 config["INFERENCE_NUM_THREADS"] = options.threads or cores()
+        if device.startswith("GPU"):
+            config |= _NO_SPINNING
         if options.precision == "exact":
             config |= self._float32(device)
         return config
@@ -330,6 +346,65 @@ class OpenVino(CompilerBackend["Compiled"]):
             device=device,
             detail=str(error),
         )
+
+
+class IsolatedOpenVino(OpenVino):
+    """Compiles for GPUs and NPUs in a child process, because their drivers may crash or hang.
+
+    A cached model that has run there then runs in this process, which saves a worker's memory and
+    a copy of every tensor. A model that cannot be cached runs in a worker. Thread-safe. The store
+    in ``LoadOptions`` must be picklable, and keep its entries in files.
+    """
+
+    def __init__(self) -> None:
+        self._workers = DeviceWorkers(self.title, f"{__name__}:load_here", compiles=True)
+
+    def prepare(
+        self,
+        model: ModelFile,
+        device: str,
+        options: LoadOptions,
+        progress: Progress | None = None,
+        cancel: threading.Event | None = None,
+    ) -> Artifact:
+        if device == "CPU" or _is_virtual(device) or options.store is None:
+            return super().prepare(model, device, options, progress, cancel)
+        self.require(device)
+        function = f"{__name__}:prepare_here"
+        return prepare_in_child(self.title, function, model, device, options, progress, cancel)
+
+    def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
+        members = _members(device) or self.core().available_devices
+        if members == ["CPU"] and "-CPU" not in device:
+            return super().load(artifact, device, options)
+        if _is_cached(artifact, options):
+            batches = [size for size in options.batches if size in artifact.keys]
+            return super().load(artifact, device, replace(options, batches=batches))
+        self.require(device)
+        return self._workers.load(artifact, device, replace(options, store=None, parallel=1))
+
+
+def prepare_here(model: ModelFile, device: str, options: LoadOptions) -> Artifact:
+    """Compiles and stores a model, and tries the stored one; runs in a child."""
+    artifact = OpenVino().prepare(model, device, options, report)
+    if _is_cached(artifact, options):
+        OpenVino().load(artifact, device, replace(options, batches=(1,))).warm(rounds=1)
+    return artifact
+
+
+def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
+    """Loads a model on *device*; runs in a worker."""
+    if _is_virtual(device):
+        with suppress(RuntimeError):
+            # Otherwise the CPU would answer for the accelerator while that is being tested.
+            OpenVino.core().set_property("AUTO", {"ENABLE_STARTUP_FALLBACK": False})
+            OpenVino.core().set_property("GPU", _NO_SPINNING)
+    return OpenVino().load(artifact, device, options)
+
+
+def _is_cached(artifact: Artifact, options: LoadOptions) -> bool:
+    store = options.store
+    return store is not None and 1 in artifact.keys and all(map(store.get, artifact.keys.values()))
 
 
 def _is_virtual(device: str) -> bool:

@@ -44,7 +44,7 @@ from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.host import processor
 from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.session import CheckedSession, rows_agree
-from edgesdk.inference.worker import COMPILE_S, LOAD_S, DeviceWorkers, evidence
+from edgesdk.inference.worker import LOAD_S, DeviceWorkers, evidence, prepare_in_child
 from edgesdk.inference.worker_process import call_once, report
 
 _MIN_MAJOR_VERSION = 10
@@ -151,6 +151,8 @@ class TensorRt(CompilerBackend["Engine"]):
 
         uses_fp16 = fp16_flag(self.imported(), device, options) is not None
         precision = "fp16" if uses_fp16 else artifact.model.precision
+        if precision == "unknown" and options.precision == "exact":
+            precision = "fp32"
         return TensorRtSession(
             engine, (1, *verified_batches), artifact, device, precision, from_cache
         )
@@ -164,6 +166,9 @@ class TensorRt(CompilerBackend["Engine"]):
         cancel: threading.Event | None = None,
     ) -> Callable[[int], Engine]:
         def build(batch: int) -> Engine:
+            from edgesdk.models.memory import require_builder_memory  # only a build needs it
+
+            require_builder_memory(model)
             plan = build_plan(self.imported(), model, device, options, progress, cancel)
             return Engine(self.imported(), plan, device, model)
 
@@ -213,17 +218,8 @@ class IsolatedTensorRt(TensorRt):
         if options.store is None:  # load builds the engine
             return super().prepare(model, device, options, progress, cancel)
         self.stop_if(cancel, model)
-        artifact: Artifact = call_once(
-            f"TensorRT's build of {model.path.name}",
-            f"{__name__}:prepare_here",
-            model,
-            device,
-            options,
-            seconds=COMPILE_S,
-            progress=progress,
-            cancel=cancel,
-        )
-        return artifact
+        function = f"{__name__}:prepare_here"
+        return prepare_in_child(self.title, function, model, device, options, progress, cancel)
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)

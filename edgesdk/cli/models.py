@@ -382,11 +382,17 @@ def verify(
     Example:
       edgesdk models verify yolox-nano
     """
+    from edgesdk.inference.artifacts import ArtifactCache
     from edgesdk.models.validation.verify import verify as run_golden
+    from edgesdk.runtime.models.cpu_comparison import CpuComparison
 
-    card = ModelRegistry(cache).resolve(name)
+    registry = ModelRegistry(cache)
+    card = registry.resolve(name)
+    comparison = CpuComparison(ArtifactCache(registry.cache / "artefacts"), retests=True)
+    device_test = None if record else comparison.test_device  # golden outputs are in float32
+
     verdicts = []
-    for verdict in run_golden(card, recording=record):
+    for verdict in run_golden(card, recording=record, device_test=device_test):
         verdicts.append(verdict)
         if not as_json:
             _print_verify_result(verdict)
@@ -478,6 +484,8 @@ def _print_verify_result(verdict: VerifyResult) -> None:
     runtime_text = (
         f" {verdict.backend_version} on {verdict.executed_on}" if verdict.executed_on else ""
     )
+    if verdict.precision and verdict.device != "CPU":
+        runtime_text += f" in {verdict.precision}"
     timing = f", {verdict.milliseconds:.1f} ms" if verdict.milliseconds is not None else ""
     console = Console()
     console.print(verdict.outcome, style=style.get(verdict.outcome, "yellow"), end="")

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
@@ -26,6 +27,11 @@ API = 1
 
 Tensors = dict[str, NDArray[Any]]
 Progress = Callable[[float, str], None]
+
+COMPILE_S = 3600.0
+# Backend.load and Session.infer have no such parameters, although some runtimes compile in them.
+load_cancel: ContextVar[threading.Event | None] = ContextVar("cancel", default=None)
+compile_limit_s: ContextVar[float] = ContextVar("compile_s", default=COMPILE_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -504,3 +510,15 @@ def device_errors(backend: str, device: str = "") -> Iterator[None]:
             backend=backend,
             device=device,
         ) from error
+
+
+@contextmanager
+def load_limits(cancel: threading.Event | None, compile_s: float = COMPILE_S) -> Iterator[None]:
+    """Ends a worker that loads or compiles for this thread on *cancel*, or after *compile_s*."""
+    cancel_token = load_cancel.set(cancel)
+    time_token = compile_limit_s.set(compile_s)
+    try:
+        yield
+    finally:
+        load_cancel.reset(cancel_token)
+        compile_limit_s.reset(time_token)

@@ -112,3 +112,15 @@ def proportional_bytes(pid: int) -> int:
         return 0
     match = re.search(r"^Pss:\s+(\d+) kB", text, re.M)
     return int(match[1]) * 1024 if match else 0
+
+
+def driver_versions(root: Path = Path("/")) -> list[str]:
+    """Returns texts that change with the kernel, NVIDIA's driver and the OpenCL drivers."""
+    versions = [platform.release()]
+    with suppress(OSError):
+        versions.append((root / "sys/module/nvidia/version").read_text())
+    for vendor_file in sorted(root.glob("etc/OpenCL/vendors/*.icd")):
+        with suppress(OSError, ValueError):
+            library = Path(vendor_file.read_text().strip()).stat()
+            versions.append(f"{library.st_size} {library.st_mtime_ns}")
+    return versions

@@ -6,6 +6,7 @@ Runtimes that need a vendor's compiler on a PC (Coral, Hailo, Rockchip) have no 
 from __future__ import annotations
 
 import tempfile
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -18,7 +19,14 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.errors import DeviceUnavailable, EdgeError, ModelUnsupported
+from edgesdk.errors import (
+    Cancelled,
+    DeviceLost,
+    DeviceUnavailable,
+    EdgeError,
+    ModelUnsupported,
+    WorkerCrashed,
+)
 from edgesdk.inference.backend import (
     ArtifactStore,
     Backend,
@@ -26,7 +34,7 @@ from edgesdk.inference.backend import (
     LoadOptions,
     Session,
     device_errors,
-    open_session,
+    load_limits,
 )
 from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.protobuf import encode_field
@@ -34,8 +42,12 @@ from edgesdk.inference.session import samples
 
 # As a fraction of the output's range. It admits float16 and bfloat16 arithmetic.
 TOLERANCE = 0.02
+FAILED_SELF_TEST = "failed its self-test"
 _SIZE = 16
 _CHANNELS = 8
+# A driver that takes longer to compile one layer has hung. The second is for engine builders.
+_COMPILE_S = 120.0
+_BUILD_S = 600.0
 
 
 @dataclass(frozen=True)
@@ -72,7 +84,8 @@ class SelfTest:
 class SelfTestResult(NamedTuple):
     """The result of a self-test. *difference* is as in :meth:`SelfTest.difference`.
 
-    The outcome is ``unavailable`` if the model did not load, and ``failed`` if it did not run.
+    The outcome is ``unavailable`` if the model did not load, and ``failed`` if it did not run,
+    or if the driver crashed or hung.
     """
 
     file: str
@@ -83,7 +96,7 @@ class SelfTestResult(NamedTuple):
     precision: str = ""
 
 
-_passed: weakref.WeakKeyDictionary[Backend, set[str]] = weakref.WeakKeyDictionary()
+_passed: weakref.WeakKeyDictionary[Backend, set[tuple[str, str]]] = weakref.WeakKeyDictionary()
 
 
 def self_test_of(backend: Backend, device: str) -> SelfTest | None:
@@ -93,20 +106,31 @@ def self_test_of(backend: Backend, device: str) -> SelfTest | None:
 
 
 def run_self_test(
-    backend: Backend, device: str, store: ArtifactStore | None = None
+    backend: Backend,
+    device: str,
+    store: ArtifactStore | None = None,
+    precision: Literal["exact", "fast"] = "fast",
+    cancel: threading.Event | None = None,
 ) -> SelfTestResult | None:
-    """Tests *device* at the precision that nodes use. Returns None if it has no self-test."""
+    """Tests *device*, by default at the precision that nodes prefer. Returns None if it has no
+    self-test. Raises Cancelled."""
     test = self_test_of(backend, device)
     if test is None:
         return None
 
-    with test.file() as model:
-        options = LoadOptions(threads=1, precision="fast", store=store)
+    compile_s = _BUILD_S if backend.caps.prepare_cost == "minutes" else _COMPILE_S
+    with test.file() as model, load_limits(cancel, compile_s):
+        options = LoadOptions(threads=1, precision=precision, store=store)
         try:
             with device_errors(backend.name, device):
-                session = open_session(backend, model, device, options)
+                artifact = backend.prepare(model, device, options, None, cancel)
+                session = backend.load(artifact, device, options)
         except ModelUnsupported:  # for example, an NPU that runs quantised models only
             return None
+        except Cancelled:
+            raise
+        except (WorkerCrashed, DeviceLost) as error:
+            return SelfTestResult(test.name, "failed", str(error))
         except EdgeError as error:
             return SelfTestResult(test.name, "unavailable", str(error))
         try:
@@ -115,33 +139,42 @@ def run_self_test(
                 start_s = time.perf_counter()
                 session.warm((1,), rounds=1)
             elapsed_ms = round((time.perf_counter() - start_s) * 1e3, 2)
+        except Cancelled:
+            raise
         except EdgeError as error:
             return SelfTestResult(test.name, "failed", str(error))
         finally:
             session.unload()
 
-    precision = session.describe().precision
+    used_precision = session.describe().precision
     if difference > TOLERANCE:
         detail = f"its result differs from the CPU's by {difference:.2g} of the range"
-        return SelfTestResult(test.name, "disagrees", detail, None, elapsed_ms, precision)
-    _passed.setdefault(backend, set()).add(device)
-    return SelfTestResult(test.name, "agrees", "", difference, elapsed_ms, precision)
+        return SelfTestResult(test.name, "disagrees", detail, None, elapsed_ms, used_precision)
+    _passed.setdefault(backend, set()).add((device, precision))
+    return SelfTestResult(test.name, "agrees", "", difference, elapsed_ms, used_precision)
 
 
-def require_correct(backend: Backend, device: Device, store: ArtifactStore | None = None) -> None:
+def require_correct(
+    backend: Backend,
+    device: Device,
+    store: ArtifactStore | None = None,
+    precision: Literal["exact", "fast"] = "fast",
+    cancel: threading.Event | None = None,
+) -> None:
     """Raises DeviceUnavailable if a local accelerator computes the self-test wrongly or not at all.
 
     A device that passed is not tested again in this process. One that cannot load the self-test is
     judged by the model that is loaded next.
     """
-    if device.kind in ("cpu", "other") or device.name in _passed.get(backend, ()):
+    if device.kind in ("cpu", "other") or (device.name, precision) in _passed.get(backend, ()):
         return
-    result = run_self_test(backend, device.name, store)
+    result = run_self_test(backend, device.name, store, precision, cancel)
     if result is not None and result.outcome in ("disagrees", "failed"):
         raise DeviceUnavailable(
-            f"{device.name} failed its self-test: {result.detail}; see: edgesdk doctor",
+            f"{device.name} {FAILED_SELF_TEST}: {result.detail}; see: edgesdk doctor",
             backend=backend.name,
             device=device.name,
+            detail=FAILED_SELF_TEST,
         )
 
 

@@ -17,6 +17,7 @@ from importlib.util import find_spec
 from typing import Any, Literal
 
 from edgesdk.errors import BackendError, EdgeError
+from edgesdk.inference.backend import COMPILE_S as COMPILE_S
 from edgesdk.inference.backend import (
     Artifact,
     BaseBackend,
@@ -24,9 +25,13 @@ from edgesdk.inference.backend import (
     Device,
     LoadOptions,
     Probe,
+    Progress,
     Session,
     Tensors,
+    compile_limit_s,
+    load_cancel,
 )
+from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.session import CheckedSession
 from edgesdk.inference.worker_process import (
     Explain,
@@ -36,16 +41,40 @@ from edgesdk.inference.worker_process import (
     main,
     resolve_function,
 )
+from edgesdk.support.child import MAX_OOM_SCORE, set_oom_score
 
 __all__ = ["DeviceWorkers", "Worker", "WorkerBackend", "WorkerSession", "evidence", "main"]
 
 LOAD_S = 60.0
-COMPILE_S = 3600.0
 _GPU_INFER_S = 10.0
 _KNOWN_SHAPES = 64
 _LOG_LINES = 16
 # Rules, and the frames of a Python traceback with their source lines.
 _LOG_NOISE = re.compile(r"^\W*$|^.*Traceback \(most.*$|^  File .*(\n    .*)*$", re.M)
+
+
+def prepare_in_child(
+    title: str,
+    function: str,
+    model: ModelFile,
+    device: str,
+    options: LoadOptions,
+    progress: Progress | None,
+    cancel: threading.Event | None,
+) -> Artifact:
+    """Calls ``function(model, device, options)`` of the runtime *title* in a process of its own."""
+    artifact: Artifact = call_once(
+        f"{title}'s build of {model.path.name}",
+        f"{__name__}:prepare",
+        function,
+        model,
+        device,
+        options,
+        seconds=compile_limit_s.get(),
+        progress=progress,
+        cancel=cancel or load_cancel.get(),
+    )
+    return artifact
 
 
 class WorkerSession(CheckedSession):
@@ -73,9 +102,10 @@ class WorkerSession(CheckedSession):
         self._shapes: set[tuple[tuple[int, ...], ...]] = set()
         worker.join()
         self._line = worker.new_line() if compiles else None
+        load_s = compile_limit_s.get() if compiles else LOAD_S
         try:
             self._number, spec = self._call(
-                "load", load, artifact, device, options, seconds=COMPILE_S if compiles else LOAD_S
+                "load", load, artifact, device, options, seconds=load_s, cancel=load_cancel.get()
             )
         except BaseException:
             self._leave()
@@ -84,8 +114,10 @@ class WorkerSession(CheckedSession):
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
         shapes = tuple(array.shape for array in inputs.values())
-        seconds = COMPILE_S if self._compiles and shapes not in self._shapes else self._seconds
-        outputs: Tensors = self._call("infer", self._number, inputs, seconds=seconds)
+        may_compile = self._compiles and shapes not in self._shapes
+        seconds = compile_limit_s.get() if may_compile else self._seconds
+        cancel = load_cancel.get() if may_compile else None
+        outputs: Tensors = self._call("infer", self._number, inputs, seconds=seconds, cancel=cancel)
         if len(self._shapes) < _KNOWN_SHAPES:
             self._shapes.add(shapes)
         return outputs
@@ -96,9 +128,11 @@ class WorkerSession(CheckedSession):
                 self._call("unload", self._number, seconds=5)
         self._leave()
 
-    def _call(self, function: str, *arguments: Any, seconds: float) -> Any:
+    def _call(
+        self, function: str, *arguments: Any, seconds: float, cancel: threading.Event | None = None
+    ) -> Any:
         name = f"{__name__}:{function}"
-        return self._worker.call(name, *arguments, seconds=seconds, line=self._line)
+        return self._worker.call(name, *arguments, seconds=seconds, line=self._line, cancel=cancel)
 
     def _leave(self) -> None:
         if self._line is not None:
@@ -243,6 +277,12 @@ def evidence(version: str) -> Literal["real", "stand-in"]:
 
 _sessions: dict[int, Session] = {}
 _numbers = itertools.count(1)
+
+
+def prepare(function: str, model: ModelFile, device: str, options: LoadOptions) -> Any:
+    """Compiles a model in the child, which the kernel kills first if memory runs out."""
+    set_oom_score(MAX_OOM_SCORE)
+    return resolve_function(function)(model, device, options)
 
 
 def load(function: str, artifact: Artifact, device: str, options: LoadOptions) -> Any:

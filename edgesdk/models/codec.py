@@ -41,7 +41,7 @@ from edgesdk.models.input_range import UNIT, convention_of, input_range
 from edgesdk.models.metadata import RT_DETR_HEAD, facts_of, labels_of, ultralytics_sidecar
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
-from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
+from edgesdk.models.postprocess.outputs import Binding, bind_outputs, not_finite, real_values
 from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
 from edgesdk.models.signature import input_quantisation
 from edgesdk.support import deprecated
@@ -187,15 +187,21 @@ class Codec:
         *score* and *iou* override the card's thresholds. Unless *named*, detections are labelled
         with their class numbers. With *raw_scores*, those of a YOLOX model get that attribute; see
         :meth:`Detector.raw_scores`. The outputs are read but not retained.
-        Raises ModelInvalid if one of the card's outputs is missing or has an invalid shape.
+        Raises ModelInvalid if one of the card's outputs is missing or has an invalid shape, and
+        InferFailed if NaN or infinity takes the place of a result.
         """
         roles = self.by_role(outputs)
         decode = self.card.decode
         count = len(geometries)
         if isinstance(decode, Raw):
+            if outputs and all(map(_is_all_nan, outputs.values())):
+                raise not_finite(self.card.name)
             return [_raw_of(outputs, i, count, geometry) for i, geometry in enumerate(geometries)]
         if isinstance(decode, Embed):
-            return list(embed(roles["vector"], count, decode, self._widths.get("vector")))
+            embeddings = list(embed(roles["vector"], count, decode, self._widths.get("vector")))
+            if not all(np.isfinite(embedding.vector).all() for embedding in embeddings):
+                raise not_finite(self.card.name)
+            return list(embeddings)
 
         if isinstance(decode, Classify):
             return list(self._classifications(roles, count, decode))
@@ -206,6 +212,8 @@ class Codec:
         name_of = self._name_of if named else str
         values: list[Value] = []
         for i, detected in enumerate(self._detector.detect(roles, mappings, threshold, iou)):
+            if not len(detected.scores) and self._detector.may_hide_objects(roles, i, threshold):
+                raise not_finite(self.card.name)
             detections = Detections(
                 detected.boxes,
                 detected.scores,
@@ -259,6 +267,8 @@ class Codec:
         for head, scores in scores_by_head.items():
             labels = self.card.heads.get(head, self._labels)
             heads[head] = list(classify(scores, count, decode, labels, self._widths.get(head)))
+            if any(math.isnan(score) for result in heads[head] for score in result.scores):
+                raise not_finite(self.card.name)
         first_head, *other_heads = heads.values()
         if not other_heads:
             return first_head
@@ -450,6 +460,11 @@ def _check_keypoints(card: ModelCard, variant: Variant, spec: IOSpec) -> None:
 @lru_cache(maxsize=256)  # a model is loaded on each device, and again after it was unused
 def _warn_once(message: str) -> None:
     log.warning("%s", message)
+
+
+def _is_all_nan(array: NDArray[Any]) -> bool:
+    # The first value spares an ordinary output the scan.
+    return array.size > 0 and math.isnan(array.flat[0]) and bool(np.isnan(array).all())
 
 
 def _raw_of(

@@ -9,9 +9,11 @@
  * Claims the nodes named edgetpu-custom-op, which give 255 - x for each float. EDGETPU_COUNT is the
  * number of sticks (1). The file EDGETPU_FAULT holds what goes wrong now: error, abort, hang, busy
  * (no stick opens) or gone (nor is one listed). EDGETPU_LOG gets the options of each delegate.
+ * The faults slow, crash and blind are as in stand_ins/device_faults.py.
  * EDGETPU_PATH is the first stick's path in sysfs.
  *
  * The structs mirror tensorflow/lite/core/c/common.h as far as they are used. */
+#include <signal.h>
 #include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -141,8 +143,9 @@ static int invoke(context *c, node *n)
     }
     const tensor *in = &c->tensors[n->inputs->data[0]];
     tensor *out = &c->tensors[n->outputs->data[0]];
+    bool is_blind = fault("blind");
     for (size_t i = 0; i < out->bytes / sizeof(float); i++)
-        out->data[i] = 255 - in->data[i];
+        out->data[i] = is_blind ? 0 : 255 - in->data[i];
     return 0;
 }
 
@@ -187,6 +190,14 @@ delegate *tflite_plugin_create_delegate(char **keys, char **values, size_t n,
         fprintf(log, "%s=%s\n", keys[i], values[i]);
     if (log)
         fclose(log);
+    if (fault("crash"))
+        raise(SIGSEGV);
+    if (fault("slow")) {
+        FILE *file = fopen(getenv("EDGETPU_FAULT"), "w");
+        fputs("building", file);
+        fclose(file);
+        pause();
+    }
     if (fault("gone") || fault("busy"))
         return NULL;
     delegate *made = calloc(1, sizeof *made);

@@ -9,9 +9,13 @@ import numpy as np
 import pytest
 from onnx import helper
 
+from edgesdk.errors import PrepareFailed
 from edgesdk.inference import Device, discovery
+from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.backend import Support
 from edgesdk.models.card import ModelCard, load_card
+from edgesdk.runtime.models import cpu_comparison
+from edgesdk.runtime.models.comparison import verdicts
 from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import StandInBackend
@@ -120,3 +124,96 @@ def test_the_comparison_does_not_warn_about_classes_without_labels(
     card = card_with(tmp_path, detector(0.8))
     compare_with_cpu(card, card.model_file(card.variants[0]).path, npu, "chip")
     assert "no label" not in caplog.text
+
+
+class MockGpu(StandInBackend):
+    """A GPU whose float16 passes the detector's rows through *distort*."""
+
+    distort = staticmethod(np.float16)
+
+    def devices(self) -> list[Device]:
+        return [replace(device, kind="gpu") for device in super().devices()]
+
+    def load(self, artifact, device, options):
+        session = super().load(artifact, device, options)
+        if options.precision == "fast" and artifact.model.path.name == "gpu.onnx":
+            run = session._run
+            session._run = lambda *given: {"rows": np.float32(self.distort(run(*given)["rows"]))}
+            session._spec = replace(session._spec, precision="fp16")
+        return session
+
+
+@pytest.fixture
+def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MockGpu:
+    backend = MockGpu("mock", 0)
+    monkeypatch.setitem(discovery._registered, "mock", backend)
+    monkeypatch.setenv("EDGESDK_BACKENDS", "mock,onnxruntime")
+    (tmp_path / "gpu.onnx").write_bytes(detector(0.8))
+    variants = 'variants = [{ file = "gpu.onnx", backend = ["mock", "onnxruntime"] }]'
+    (tmp_path / "probe.toml").write_text(CARD.partition("variants")[0] + variants)
+    return backend
+
+
+def precision_at_start(folder: Path) -> str:
+    loader = ModelLoader(threads=1, backends=["mock"], store=ArtifactCache(folder / "artefacts"))
+    precision = loader.load(load_card(folder / "probe.toml")).execution().precision
+    loader.close()
+    assert ("uses float32" in str(loader.failures)) == (precision == "fp32")
+    return precision
+
+
+@pytest.mark.parametrize(
+    ("distort", "precision"),
+    [
+        pytest.param(lambda rows: rows * 0.97, "fp16", id="rounded"),
+        pytest.param(lambda rows: np.where(rows, rows, -np.inf), "fp16", id="masked"),
+        pytest.param(lambda rows: np.where(rows < 1, rows * 0.7, rows), "fp32", id="less certain"),
+        pytest.param(lambda rows: np.where(rows, rows, np.nan), "fp32", id="partly NaN"),
+        pytest.param(lambda rows: rows * 0, "fp32", id="blind"),
+    ],
+)
+def test_float16_is_used_if_it_only_rounds(
+    gpu: MockGpu, tmp_path: Path, distort, precision: str
+) -> None:
+    gpu.distort = distort
+    assert precision_at_start(tmp_path) == precision
+
+
+@pytest.mark.parametrize("event", ["verify", "new driver", "damage"])
+def test_a_verdict_lasts_until(
+    gpu: MockGpu, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process, event: str
+) -> None:
+    gpu.distort = np.zeros_like
+    precision_at_start(tmp_path)
+    gpu.distort = np.float16
+    with monkeypatch.context() as patch:
+        patch.delattr(cpu_comparison, "cpu_session")
+        assert precision_at_start(tmp_path) == "fp32"
+
+    if event == "verify":
+        code, shown, _ = in_process(
+            "models", "verify", str(tmp_path / "probe.toml"), "--cache", str(tmp_path)
+        )
+        assert (code, "fp16" in shown) == (0, True)
+    elif event == "new driver":
+        monkeypatch.setattr(verdicts, "driver_versions", lambda: ["new"])
+    else:
+        for file in tmp_path.glob("artefacts/verdict-*"):
+            file.write_bytes(b"\xff")
+    assert precision_at_start(tmp_path) == "fp16"
+
+
+def test_a_lack_of_memory_is_no_verdict(gpu: MockGpu, tmp_path: Path) -> None:
+    def fail(rows):
+        raise PrepareFailed("Error Code 2: OutOfMemory")
+
+    gpu.distort = fail
+    assert precision_at_start(tmp_path) == "fp32"
+    gpu.distort = np.float16
+    assert precision_at_start(tmp_path) == "fp16"
+
+
+def test_an_unwritable_cache_is_harmless(gpu: MockGpu, tmp_path: Path) -> None:
+    (tmp_path / "artefacts").touch()
+    gpu.distort = np.zeros_like
+    assert precision_at_start(tmp_path) == "fp32"

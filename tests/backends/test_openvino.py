@@ -262,6 +262,8 @@ def test_exact_precision_is_requested_from_every_device_that_has_float32(
     mock_core = SimpleNamespace(available_devices=["CPU", "GPU", "NPU"])
     monkeypatch.setattr(OpenVino, "core", staticmethod(lambda: mock_core))
     latency = {"PERFORMANCE_HINT": "LATENCY"}
+    if device.startswith("GPU"):
+        latency["GPU_QUEUE_THROTTLE"] = "LOW"
     assert OpenVino()._config(device, LoadOptions(precision="exact")) == latency | expected
     assert OpenVino()._config(device, LoadOptions(precision="fast")) == latency
 

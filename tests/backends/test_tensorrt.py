@@ -161,7 +161,8 @@ def test_a_fatal_cuda_error_ends_the_worker_and_the_cached_engine_loads_in_a_new
 
 
 _CHECK = """
-import importlib.util, sys
+import importlib.util, os, sys
+sys.path.append(os.path.dirname(sys.argv[1]))
 import tensorrt_bindings as real
 spec = importlib.util.spec_from_file_location("stand_in", sys.argv[1])
 stand_in = importlib.util.module_from_spec(spec)

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from edgesdk.core.boxes import BoxSelector, ScoredBoxes
-from edgesdk.errors import CardError, ModelInvalid
+from edgesdk.errors import CardError, InferFailed, ModelInvalid
 from edgesdk.inference import IOSpec, TensorSpec
 from edgesdk.models import Codec, ModelCard
 from edgesdk.models.card_schema import Anchors
@@ -324,6 +324,31 @@ def test_a_non_finite_value_is_never_a_detection(detector_card: Make, bad: float
     (found,) = decode(card, {"output0": out})
     assert np.isfinite(found.boxes).all()
     assert np.isfinite(found.scores).all()
+
+
+@pytest.mark.parametrize("kind", ["yolo-v8", "yolo-nmsfree"])
+@pytest.mark.parametrize(
+    ("side", "score", "is_error"),
+    [
+        (np.nan, np.nan, True),
+        (np.inf, np.inf, True),
+        (20, np.nan, True),
+        (np.nan, 0.9, True),
+        (np.inf, 0, False),
+        (20, -np.inf, False),
+    ],
+)
+def test_a_non_finite_value_is_an_error_where_it_may_hide_an_object(
+    detector_card: Make, kind: str, side: float, score: float, is_error: bool
+) -> None:
+    card = detector_card(f'kind = "{kind}"', labels=LABELS)
+    rows = np.zeros((1, 84, 7 if kind == "yolo-v8" else 6), np.float32)
+    rows[0, 0, :5] = 10, 10, side, side, score
+    if is_error:
+        with pytest.raises(InferFailed, match="not finite"):
+            decode(card, {"output0": rows})
+    else:
+        assert len(decode(card, {"output0": rows})[0]) == 0
 
 
 def test_quantised_outputs_are_made_real_first(detector_card: Make) -> None:

@@ -46,6 +46,9 @@ _CORNERS = ("x1", "y1", "x2", "y2")
 _CENTRE = ("cx", "cy", "w", "h")
 _COLUMNS_OF_ORDER = {"turned": (*_CENTRE, "angle"), "centre": _CENTRE, "xyxy": _CORNERS}
 MAX_NORMALISED = 2.0  # boxes in pixels span the input, and those in [0, 1] never reach this
+# As a probability or a logit, the first passes every threshold, and the second none.
+_CERTAIN = 10.0
+_IMPOSSIBLE = -100.0
 _NO_BOXES = ScoredBoxes(
     np.empty((0, 4), np.float32), np.empty(0, np.float32), np.empty(0, np.int32)
 )
@@ -126,6 +129,33 @@ class Detector:
                 candidates = self._selector.select(candidates, mapping, iou)
             detections.append(candidates)
         return detections
+
+    def may_hide_objects(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> bool:
+        """Returns whether NaN or infinity may be why image number *image* has no detections.
+
+        They are harmless in padding, in the box of a row below *score*, and as a score of minus
+        infinity.
+        """
+        if all(np.isfinite(array).all() for array in roles.values()):
+            return False
+
+        if self._yolo is not None:
+            rows = self._predictions(roles, image, self._yolo)
+            scores = rows[:, 4 : rows.shape[1] - self._yolo.extra]
+            best_scores = scores[:, 0] if self._yolo.objectness else scores.max(axis=1)
+            has_boxes = np.isfinite(rows[best_scores >= score, :4]).all()
+            return not (has_boxes and (scores < np.inf).all() and np.isfinite(rows).any())
+
+        deciding_roles = {"count"} & roles.keys() or roles.keys() - {"boxes", "classes"}
+        if any(roles[role].size and not (roles[role] < np.inf).any() for role in deciding_roles):
+            return True
+
+        finite_roles = {
+            role: np.nan_to_num(array, nan=_CERTAIN, posinf=_CERTAIN, neginf=_IMPOSSIBLE)
+            for role, array in roles.items()
+        }
+        possible = self._candidates(finite_roles, image, score)
+        return len(possible.scores) > len(self._candidates(roles, image, score).scores)
 
     def keypoints(
         self,

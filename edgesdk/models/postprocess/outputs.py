@@ -14,10 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.errors import CardError
+from edgesdk.errors import CardError, InferFailed
 from edgesdk.inference import Quantisation
 from edgesdk.models.card import ModelCard, roles_of
 from edgesdk.models.card_schema import AnchorFree, Classify, SsdNms, Variant, YoloAnchors
+
+NOT_FINITE = "its output is not finite"
 
 
 @dataclass(frozen=True)
@@ -109,6 +111,15 @@ def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArr
         values *= quantisation.scale
         return values
     return array.astype(np.float32) if array.dtype == np.float16 else array
+
+
+def not_finite(model: str) -> InferFailed:
+    """Returns the error for NaN or infinity in place of a result. Its detail is ``NOT_FINITE``."""
+    return InferFailed(
+        f"{model}: {NOT_FINITE} (NaN or infinity); set golden.input in its card to an image from "
+        f"this camera, and run: edgesdk models verify {model}",
+        detail=NOT_FINITE,
+    )
 
 
 def _find(name: str, tensors: Mapping[str, Any]) -> str | None:

@@ -87,7 +87,8 @@ def validate_batches(codec: Codec, run: Run, sizes: Sequence[int]) -> dict[int, 
     return valid
 
 
-def _images(codec: Codec) -> Iterator[Any]:
+def probe_inputs(codec: Codec) -> Iterator[Any]:
+    """Yields test images for ``Codec.encode``."""
     if codec.features is not None:
         yield codec.features.example()
         return
@@ -103,17 +104,18 @@ def _choose_probes(codec: Codec, run: Run) -> tuple[_Probe, _Probe] | None:
     """Returns a test image with a result and one whose result differs most; None without one."""
     is_raw = isinstance(codec.card.decode, Raw)
     probes = []
-    for image in _images(codec):
+    for image in probe_inputs(codec):
         feeds, geometries = codec.encode([image], codec.batch)
         outputs = run(feeds)
-        boxes = [] if is_raw else probe_boxes(codec, outputs, geometries)[0]
-        probes.append(_Probe(image, outputs, boxes))
+        with suppress(InferFailed):  # a model may divide by the contrast of a blank image
+            boxes = [] if is_raw else probe_boxes(codec, outputs, geometries)[0]
+            probes.append(_Probe(image, outputs, boxes))
 
     if is_raw:  # where an output differs between two images, it is not empty for both
         first = probes[0]
         return next(((first, other) for other in probes if _all_differ(first, other)), None)
     probes.sort(key=lambda probe: probe.best)
-    return (probes[-1], probes[0]) if probes[-1].boxes else None
+    return (probes[-1], probes[0]) if probes and probes[-1].boxes else None
 
 
 def _all_differ(a: _Probe, b: _Probe) -> bool:

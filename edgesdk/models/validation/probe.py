@@ -20,6 +20,8 @@ from edgesdk.models.preprocess import Geometry
 from edgesdk.values import Detections
 
 MAX_INPUT_BYTES = 64 << 20
+# The test figures are also drawn this many times smaller, since some detectors find only those.
+SHRINK_FACTORS = (3, 6)
 _LOWEST_SCORE = 1e-6  # probes are decoded far below any card's threshold
 _COMPARED = 20  # the best detections; lower ones may fall to either side of max_detections
 _SAME_OBJECT = 0.4  # IoU; NMS may keep either of two boxes that overlap by its threshold

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
@@ -18,7 +18,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
-from edgesdk.inference import Backend, LoadOptions, Session, discover, open_session
+from edgesdk.inference import Backend, Device, LoadOptions, Session, discover, open_session
 from edgesdk.inference.backend import device_errors
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import (
@@ -44,7 +44,7 @@ from edgesdk.models.validation.probe import golden_image as golden_image
 Outcome = Literal["agrees", "disagrees", "runs", "failed", "unavailable", "absent"]
 MAX_GOLDEN_BYTES = 16 << 20
 SAMPLES = 64
-_ROUNDS = 5
+ROUNDS = 5
 TOLERANCE = 0.02  # of an output's range, for a card without golden outputs
 EVIDENT = 0.1  # quantisation may remove a detection with a lower score
 _SCORE_TOLERANCE = 0.2  # by which quantisation may lower a score
@@ -97,13 +97,23 @@ class VerifyResult:
     detections: list[ProbeBox] | None = field(default=None, repr=False)
 
 
-def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Iterator[VerifyResult]:
+DeviceTest = Callable[[ModelCard, Variant, Backend, Device], VerifyResult | None]
+
+
+def verify(
+    card: ModelCard,
+    *,
+    threads: int = 0,
+    recording: bool = False,
+    device_test: DeviceTest | None = None,
+) -> Iterator[VerifyResult]:
     """Runs the golden input through every variant on every device of the backends that the card
     names.
 
     Outputs and decoded detections are compared with the card's golden ones; where it has none, with
     the first run. If *recording*, the golden file is about to be written, so it may be missing.
-    Yields as each run ends; failures are yielded as results, not raised.
+    Yields as each run ends; failures are yielded as results, not raised. A result of *device_test*
+    replaces the run in float32 on that device.
     """
     golden_entry = card.document.golden
     is_new = (
@@ -113,9 +123,13 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
     )
     reference = None if is_new else load_golden(card)
     for variant in card.variants:
-        for verdict in _run_everywhere(card, variant, threads):
-            if verdict.outcome == "runs":
-                verdict = judged(card, verdict, reference)
+        for verdict in _run_everywhere(card, variant, threads, device_test):
+            if verdict.outcome != "runs":
+                yield verdict
+                continue
+
+            min_tolerance = TOLERANCE if verdict.precision == "fp16" else 0.0
+            verdict = judged(card, verdict, reference, min_tolerance)
             if verdict.outcome in ("runs", "agrees"):
                 as_golden = golden_of(verdict)
                 if reference is None:
@@ -233,7 +247,9 @@ def _detection_fault(
     return ""
 
 
-def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator[VerifyResult]:
+def _run_everywhere(
+    card: ModelCard, variant: Variant, threads: int, device_test: DeviceTest | None
+) -> Iterator[VerifyResult]:
     """Runs *variant* on each device of each backend that may run it."""
 
     def not_run(backend: str, outcome: Outcome, detail: str) -> VerifyResult:
@@ -269,7 +285,7 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
 
         try:
             with device_errors(name):
-                devices = [device.name for device in backend.devices()]
+                devices = backend.devices()
             no_device_reason = probe.detail or "none of its devices is available"
         except EdgeError as error:
             devices = []
@@ -277,8 +293,9 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
         if not devices and name not in extra_backends:
             yield not_run(name, "unavailable", no_device_reason)
         for device in devices:
-            verdict = run_variant(card, variant, backend, device, threads)
-            yield replace(verdict, backend_version=probe.version, device=device)
+            verdict = device_test(card, variant, backend, device) if device_test else None
+            verdict = verdict or run_variant(card, variant, backend, device.name, threads)
+            yield replace(verdict, backend_version=probe.version, device=device.name)
 
 
 def run_variant(
@@ -295,7 +312,7 @@ def run_variant(
         with device_errors(backend.name, device):
             session = open_session(backend, card.model_file(variant), device, LoadOptions(threads))
             try:
-                return measure(card, variant, session, distance, _ROUNDS, backend.name)
+                return measure(card, variant, session, distance, ROUNDS, backend.name)
             finally:
                 session.unload()
     except EdgeError as e:
@@ -396,6 +413,9 @@ def sample_outputs(card: ModelCard, roles: Mapping[str, NDArray[Any]]) -> dict[s
 
 def _sample(array: NDArray[Any], *, ranked: bool) -> GoldenOutput:
     flat = array.astype(np.float64).ravel()
+    # Infinities, as in a mask, have no difference and no place in JSON.
+    finite = flat[np.isfinite(flat)]
+    flat = flat.clip(finite.min(), finite.max()) if finite.size else np.sign(flat)
     if ranked:
         flat = -np.sort(-flat)
     indices = np.linspace(0, flat.size - 1, min(SAMPLES, flat.size)).round().astype(np.intp)

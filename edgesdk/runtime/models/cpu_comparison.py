@@ -1,49 +1,59 @@
-"""Compares an accelerator's variant of a model with the card's variant for the CPU.
-
-Coral, Hailo and Rockchip devices have no self-test, so this is their only evidence. Their variants
-are quantised, which leaves three outcomes: the results agree, they are wrong beyond what
-quantisation can explain, or they lie in between. Only wrong results take a device out of service.
-"""
+"""Admits a model to an accelerator at the fastest precision at which it agrees with the CPU."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
+import logging
+import re
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
-import numpy as np
 
-from edgesdk.errors import CardError, DeviceUnavailable, EdgeError
-from edgesdk.inference import Backend, Device, Session, discover, open_session
-from edgesdk.inference.backend import PROCESSOR
-from edgesdk.inference.selftest import self_test_of
+from edgesdk.errors import (
+    BackendError,
+    Cancelled,
+    CardError,
+    DeviceLost,
+    DeviceUnavailable,
+    EdgeError,
+    InferFailed,
+    PrepareFailed,
+    WorkerCrashed,
+)
+from edgesdk.inference import (
+    ArtifactStore,
+    Backend,
+    Device,
+    LoadOptions,
+    Probe,
+    Session,
+    open_session,
+)
+from edgesdk.inference.backend import Progress, device_errors, load_limits
+from edgesdk.inference.discovery import CPU_RUNTIMES
+from edgesdk.inference.selftest import FAILED_SELF_TEST, require_correct
 from edgesdk.models.card import ModelCard
-from edgesdk.models.card_schema import Classify, Variant
+from edgesdk.models.card_schema import Variant
+from edgesdk.models.postprocess.outputs import NOT_FINITE
 from edgesdk.models.validation import verify
-from edgesdk.models.validation.probe import ProbeBox, same_object
-from edgesdk.models.validation.verify import GoldenDocument, GoldenOutput, VerifyResult
+from edgesdk.models.validation.verify import VerifyResult
+from edgesdk.runtime.models.comparison.quantised import cpu_session, gross_fault, reference_of
+from edgesdk.runtime.models.comparison.rounding import rounding_fault
+from edgesdk.runtime.models.comparison.verdicts import CORRECT, Verdicts, verdict_key
 
-# Quantisation does not move a score from above the first to below the second.
-_CONFIDENT_SCORE = 0.5
-_TRACE_SCORE = 0.05
-# Nor does it round a score above this to zero.
-_VISIBLE_SCORE = 0.25
-# The limits of the RMS error, as fractions of the reference's standard deviation and of its range.
-_MAX_ERROR_OF_DEVIATION = 0.7
-_MAX_ERROR_OF_RANGE = 0.1
+log = logging.getLogger(__name__)
+
+Precision = Literal["exact", "fast"]
+Load = Callable[[Precision], tuple[Session, Mapping[int, int]]]
+"""Returns a warmed-up session, and the duration of each batch size."""
+
 _TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
-# The test figures are also drawn this many times smaller, since some detectors find only those.
-_SHRINK_FACTORS = (3, 6)
-
-
-class _Reference(NamedTuple):
-    """The expected result, if there is one, for the test image at *distance*."""
-
-    result: GoldenDocument | None
-    distance: int = 1
+_WRONG = "wrong results"
+# Drivers report a lack of memory as any kind of error, and the kernel answers it with SIGKILL.
+_TRANSIENT = re.compile(r"memory|alloc|resources|busy|SIGKILL|SIGTERM|did not respond", re.I)
 
 
 def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str) -> VerifyResult:
@@ -55,7 +65,7 @@ def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str)
     variant = next(
         candidate for candidate in card.variants if card.model_file(candidate).path == file
     )
-    reference, distance = _reference(card, backend.name)
+    reference, distance = reference_of(card, backend.name)
     verdict = verify.run_variant(card, variant, backend, device, distance=distance)
     verdict = replace(verdict, device=device)
 
@@ -76,161 +86,210 @@ def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str)
     return verdict if verdict.outcome == "agrees" else replace(verdict, outcome="runs")
 
 
-class CpuComparison:
-    """Keeps a node's devices from running models whose results are wrong on them. Not thread-safe.
+@dataclass(frozen=True)
+class Candidate:
+    """Describes a variant of a card on one device."""
 
-    It remembers its refusals, because a node looks for unused devices periodically.
-    """
+    card: ModelCard
+    variant: Variant
+    backend: Backend
+    device: Device
+    probe: Probe
 
-    def __init__(self) -> None:
-        # The fault by card digest, variant file, backend and device.
-        self._refused: dict[tuple[str, str, str, str], str] = {}
-        # The last reference, and its card digest and backend: the cores of one NPU share it.
-        self._reference_key = "", ""
-        self._last_reference = _Reference(None)
+    @property
+    def is_compared(self) -> bool:
+        """Returns whether the device is a local accelerator, which includes OpenVINO's AUTO."""
+        if self.device.kind == "other":
+            return self.backend.name in CPU_RUNTIMES
+        return self.device.kind != "cpu"
 
-    def require_correct(
-        self,
-        card: ModelCard,
-        variant: Variant,
-        backend: Backend,
-        device: Device,
-        session: Session | None = None,
-    ) -> None:
-        """Raises DeviceUnavailable if *variant* gives wrong results on *device*.
+    @property
+    def has_float32(self) -> bool:
+        return self.device.kind not in ("npu", "tpu")
 
-        It is tested in *session*; without one, only earlier refusals count. Devices with a
-        self-test, and cards without a reference, are not compared.
-        """
-        key = card.digest, variant.file, backend.name, device.name
-        is_local = device.kind not in ("cpu", "other")
-        if session is not None and is_local and self_test_of(backend, device.name) is None:
-            try:
-                if fault := self._fault(card, variant, backend.name, session):
-                    self._refused[key] = fault
-            except CardError:  # a golden file is missing, which `models verify` reports
-                return
-        if key in self._refused:
-            raise DeviceUnavailable(
-                f"{variant.file} gives wrong results on {device.name}: {self._refused[key]}; "
-                "check its conversion and its card, then see: edgesdk doctor",
-                backend=backend.name,
-                device=device.name,
-            )
-
-    def _fault(self, card: ModelCard, variant: Variant, backend: str, session: Session) -> str:
-        if self._reference_key != (card.digest, backend):
-            self._last_reference = _reference(card, backend)
-            self._reference_key = card.digest, backend
-        reference, distance = self._last_reference
-        if reference is None:
-            return ""
-        return gross_fault(card, reference, verify.measure(card, variant, session, distance))
-
-
-def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResult) -> str:
-    """Describes how *verdict* differs from *reference* beyond quantisation; "" if it does not."""
-    expected = reference.detections
-    actual = verdict.detections
-    if expected is None or actual is None:
-        for role, output in reference.outputs.items():
-            if _is_unrelated(output, verdict.outputs.get(role), isinstance(card.decode, Classify)):
-                return f"its output {role!r} is far from that of {reference.made_by}"
-        return ""
-
-    # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
-    has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
-    min_score = _VISIBLE_SCORE if has_raw_scores and not actual else _CONFIDENT_SCORE
-    missed = _best_unconfirmed_box(expected, actual, min_score)
-    invented = _best_unconfirmed_box(actual, expected, _CONFIDENT_SCORE)
-    differing = missed or invented
-    if not differing:
-        return ""
-    name = card.labels.get(differing.label_id) or f"class {differing.label_id}"
-    if missed:
-        return (
-            f"it misses every object that {reference.made_by} detects ({name}, "
-            f"{differing.score:.2f})"
+    def key(self, precision: Precision) -> str:
+        return verdict_key(
+            self.card, self.variant, self.backend, self.device, self.probe, precision
         )
-    return (
-        f"it detects only objects that {reference.made_by} does not ({name}, {differing.score:.2f})"
-    )
+
+    def refusal(self, fault: str) -> DeviceUnavailable:
+        return DeviceUnavailable(
+            f"{fault}; to test it again, run: edgesdk models verify {self.card.name}",
+            backend=self.backend.name,
+            device=self.device.name,
+            detail=_WRONG,
+        )
 
 
-def _best_unconfirmed_box(
-    boxes: Sequence[ProbeBox], others: Sequence[ProbeBox], min_score: float
-) -> ProbeBox | None:
-    """Returns the best of the *boxes* that reach *min_score*, unless *others* confirms any of them.
+class Admission(NamedTuple):
+    """Holds the result of a :data:`Load` that may get frames.
 
-    *boxes* are sorted best first.
+    *is_confirmed* means that it has just agreed with the same file on the CPU. *fallback* explains
+    why it uses float32.
     """
-    confident_boxes = [box for box in boxes if box.score >= min_score]
-    traces = [other for other in others if other.score >= _TRACE_SCORE]
-    for box in confident_boxes:
-        for trace in traces:
-            if trace.label_id == box.label_id and same_object(box.box, trace.box):
-                return None
-    return confident_boxes[0] if confident_boxes else None
+
+    session: Session
+    costs: Mapping[int, int]
+    is_confirmed: bool = False
+    fallback: str = ""
 
 
-def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores: bool) -> bool:
-    if actual is None or actual.shape != expected.shape:
-        return False  # a variant may lay out its outputs differently
-    if len(actual.samples) != len(expected.samples) or not expected.high > expected.low:
-        return False
+class CpuComparison:
+    """Keeps a node's devices from running models whose results are wrong on them. Thread-safe.
 
-    error = np.subtract(actual.samples, expected.samples)
-    if not np.isfinite(error).all():
-        return True
-    if is_scores and np.abs(error).max() <= _CONFIDENT_SCORE:  # uncertain classes may swap places
-        return actual.high == actual.low and expected.high - expected.low > _VISIBLE_SCORE
-
-    limit = max(
-        _MAX_ERROR_OF_DEVIATION * np.std(expected.samples),
-        _MAX_ERROR_OF_RANGE * (expected.high - expected.low),
-    )
-    is_constant = actual.high == actual.low
-    rms_error = np.sqrt(np.mean(error**2))
-    return bool(is_constant or rms_error > limit)
-
-
-def _reference(card: ModelCard, backend: str) -> _Reference:
-    """Returns the result of a variant on the CPU, or else the card's golden outputs.
-
-    Neither may come from *backend* itself. Raises CardError if the golden file is wrong.
+    Verdicts are remembered in *store*; with *retests*, earlier ones are replaced. Only wrong
+    results exclude a device for good, since any other failure may pass.
     """
-    for variant in filter(card.is_present, card.variants):
-        for entry in discover():
-            if entry.name == backend or entry.name not in variant.backends:
-                continue
-            if entry.backend is not None and entry.probe().available:
-                with suppress(EdgeError):
-                    return _on_cpu(card, variant, entry.backend)
 
-    golden = verify.load_golden(card)
-    if golden is None or golden.made_by.split(" ")[0] == backend:
-        return _Reference(None)
-    return _Reference(golden)
+    def __init__(self, store: ArtifactStore | None = None, *, retests: bool = False) -> None:
+        self._store = store
+        self._verdicts = Verdicts(store)
+        self._retests = retests
+        self._fallbacks: dict[str, dict[str, str]] = {}
+
+    def fallbacks(self, card: ModelCard) -> dict[str, str]:
+        """Returns why the latest load of *card* uses float32, by physical device."""
+        return dict(self._fallbacks.get(card.name, {}))
+
+    def admit(
+        self,
+        candidate: Candidate,
+        load: Load,
+        progress: Progress | None = None,
+        cancel: threading.Event | None = None,
+    ) -> Admission:
+        """Loads *candidate* at its runtime's default precision, or else in float32.
+
+        Raises DeviceUnavailable if its results are wrong, and the errors of *load*.
+        """
+        if not candidate.is_compared:
+            return Admission(*load("fast"))
+
+        fallbacks = self._fallbacks.setdefault(candidate.card.name, {})
+        physical_device = candidate.device.chip(candidate.backend.name)
+        fallbacks.pop(physical_device, None)
+        try:
+            return self._attempt(candidate, "fast", load, progress, cancel)
+        except (PrepareFailed, InferFailed, WorkerCrashed, DeviceLost, DeviceUnavailable) as error:
+            if not candidate.has_float32:
+                raise
+            fault = str(error)
+            has_worked = not self._retests and self._verdicts.get(candidate.key("fast")) == CORRECT
+            is_lasting = _is_lasting(error) and not has_worked
+            if is_lasting and isinstance(error, PrepareFailed):
+                self._verdicts.put(candidate.key("fast"), fault)
+
+        admission = self._attempt(candidate, "exact", load, progress, cancel)
+        if is_lasting:  # the device works, so the precision was the cause
+            self._verdicts.put(candidate.key("fast"), fault)
+        fallback = f"uses float32, because float16 failed: {fault}"
+        log.warning("%s on %s %s", candidate.card.name, candidate.device.name, fallback)
+        fallbacks[physical_device] = fallback
+        return admission._replace(fallback=fallback)
+
+    def test_device(
+        self, card: ModelCard, variant: Variant, backend: Backend, device: Device
+    ) -> VerifyResult | None:
+        """Runs *variant* as a node does. Returns None unless *device* is a local accelerator."""
+        candidate = Candidate(card, variant, backend, device, backend.probe())
+        if not candidate.is_compared:
+            return None
+
+        def load(precision: Precision) -> tuple[Session, Mapping[int, int]]:
+            options = LoadOptions(precision=precision, store=self._store)
+            return open_session(backend, card.model_file(variant), device.name, options), {}
+
+        try:
+            card.check_file(variant)
+            with device_errors(backend.name, device.name):
+                admission = self.admit(candidate, load)
+                try:
+                    result = verify.measure(card, variant, admission.session, rounds=verify.ROUNDS)
+                finally:
+                    admission.session.unload()
+        except EdgeError as error:
+            is_wrong = isinstance(error, BackendError) and error.detail == _WRONG
+            outcome: verify.Outcome = "disagrees" if is_wrong else "failed"
+            return VerifyResult(variant.file, backend.name, outcome, str(error))
+
+        if admission.is_confirmed and result.detections != []:
+            return replace(result, outcome="agrees", detail=admission.fallback)
+        return replace(result, detail=admission.fallback or result.detail)
+
+    def _attempt(
+        self,
+        candidate: Candidate,
+        precision: Precision,
+        load: Load,
+        progress: Progress | None,
+        cancel: threading.Event | None,
+    ) -> Admission:
+        """Loads *candidate* at one precision, and compares it unless it has a verdict."""
+        key = candidate.key(precision)
+        verdict = "" if self._retests else self._verdicts.get(key)
+        if not verdict:
+            require_correct(candidate.backend, candidate.device, self._store, precision, cancel)
+        elif verdict != CORRECT:
+            raise candidate.refusal(verdict)
+
+        with load_limits(cancel):
+            session, costs = load(precision)
+        if verdict == CORRECT:
+            return Admission(session, costs)
+
+        try:
+            if cancel is not None and cancel.is_set():
+                raise Cancelled(f"loading {candidate.card.name} was cancelled")
+            if progress is not None:
+                progress(1.0, "comparing with the CPU")
+            fault, is_same_file = _compare(candidate, session, precision)
+            if fault:
+                file = candidate.variant.file
+                verdict = f"{file} gives {_WRONG} on {candidate.device.name}: {fault}"
+                self._verdicts.put(key, verdict)
+                raise candidate.refusal(verdict)
+        except BaseException:
+            session.unload()
+            raise
+
+        if fault is None:  # the CPU may be able to run it at the next start
+            self._verdicts.forget(key)
+        else:
+            self._verdicts.put(key, CORRECT)
+        return Admission(session, costs, is_same_file)
 
 
-def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
-    """Runs *variant* on the test image in which it detects most confidently. Raises EdgeError."""
-    has_own_image = card.document.golden is not None and card.document.golden.input is not None
-    card.check_file(variant)
-    session = open_session(backend, card.model_file(variant), PROCESSOR)
+def _is_lasting(error: BackendError) -> bool:
+    """Returns whether *error* is a new failure that another attempt would repeat."""
+    if isinstance(error, DeviceLost | DeviceUnavailable):
+        return error.detail == FAILED_SELF_TEST and not _TRANSIENT.search(str(error))
+    return not _TRANSIENT.search(f"{error} {error.detail}")
+
+
+def _compare(
+    candidate: Candidate, session: Session, precision: Precision
+) -> tuple[str | None, bool]:
+    """Returns the fault of *session*, and whether the reference was the same file on the CPU.
+
+    The fault is empty if the results agree, and None if there is no reference.
+    """
+    card = candidate.card
+    variant = candidate.variant
+    is_strict = precision == "fast" and candidate.has_float32
     try:
-        results = {1: verify.measure(card, variant, session)}
-        if results[1].detections is not None and not has_own_image:
-            results |= {
-                distance: verify.measure(card, variant, session, distance)
-                for distance in _SHRINK_FACTORS
-            }
-    finally:
-        session.unload()
+        with cpu_session(card, variant) as on_cpu:
+            if on_cpu is not None and "int8" not in (
+                variant.precision,
+                on_cpu.describe().precision,
+            ):
+                return rounding_fault(card, variant, on_cpu, session, is_strict=is_strict), True
 
-    def best_score(distance: int) -> float:
-        return max([0, *(box.score for box in results[distance].detections or ())])
-
-    best_distance = max(results, key=best_score)
-    best_result = replace(results[best_distance], backend_version="on the CPU")
-    return _Reference(verify.golden_of(best_result), best_distance)
+        reference, distance = reference_of(card, candidate.backend.name)
+        result = verify.measure(card, variant, session, distance)
+    except CardError:  # a golden file is missing, which `models verify` reports
+        return None, False
+    except InferFailed as error:
+        if error.detail != NOT_FINITE:
+            raise
+        return NOT_FINITE, False
+    return None if reference is None else gross_fault(card, reference, result), False

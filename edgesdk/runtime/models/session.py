@@ -22,13 +22,13 @@ from edgesdk.inference import (
     Device,
     LoadOptions,
     ModelFile,
+    Probe,
     Session,
     discover,
 )
 from edgesdk.inference.backend import PROCESSOR, device_errors
 from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.host import cores
-from edgesdk.inference.selftest import require_correct
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard, at_size
 from edgesdk.models.card_schema import Variant
@@ -52,7 +52,7 @@ from edgesdk.runtime.models.costs import (
     warm_up,
     worthwhile_sizes,
 )
-from edgesdk.runtime.models.cpu_comparison import CpuComparison
+from edgesdk.runtime.models.cpu_comparison import Candidate, CpuComparison, Precision
 from edgesdk.runtime.models.device_report import DeviceReport
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, LoadedModel
 from edgesdk.runtime.models.runtime_comparison import (
@@ -108,7 +108,7 @@ class _RunOption:
     variant: Variant
     backend: Backend
     device: Device
-    version: str  # the runtime's
+    probe: Probe
 
     @property
     def runs_on(self) -> str:
@@ -170,7 +170,7 @@ class ModelLoader:
         self._loaded: dict[str, LoadedModel] = {}
         self._attempts: dict[str, _LoadAttempt] = {}  # those that have not ended
         self._may_have_accelerator = cache(may_have_accelerator)
-        self._comparison = CpuComparison()
+        self._comparison = CpuComparison(store)
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
         self.failures: Mapping[str, Mapping[str, str]] = {}
         """Why a model did not load on a device, by model name and device, for the latest attempts.
@@ -300,7 +300,7 @@ class ModelLoader:
         else:
             self._attempts.pop(card.digest, None)
             self._remember_losers(loaded, attempt.by_device)
-        self._report(card, attempt.failures | pending)
+        self._report(card, self._comparison.fallbacks(card) | attempt.failures | pending)
         self._loaded[card.digest] = loaded
         return loaded
 
@@ -483,7 +483,7 @@ class ModelLoader:
         _, separator, size = card.name.partition("@")
         return (
             f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
-            f"{option.version} {self.initial_threads}/{self._parallel}{device_suffix}"
+            f"{option.probe.version} {self.initial_threads}/{self._parallel}{device_suffix}"
         )
 
     def _run_options(
@@ -531,7 +531,7 @@ class ModelLoader:
                     refusals.append((f"{entry.name}: {why_not}", None))
                 for device in devices:
                     assert entry.backend is not None
-                    option = _RunOption(variant, entry.backend, device, entry.probe().version)
+                    option = _RunOption(variant, entry.backend, device, entry.probe())
                     by_device.setdefault(option.runs_on, []).append(option)
 
         if not by_device and not refusals:
@@ -547,8 +547,6 @@ class ModelLoader:
         support = backend.supports(file, device.name)
         if not support:
             raise BackendError(support.reason, backend=backend.name, device=device.name)
-        require_correct(backend, device, self._store)
-        self._comparison.require_correct(card, variant, backend, device)
 
         on_cpu = device.kind == "cpu"
         if on_cpu and not self._may_batch_on_cpu(card, file, request.batches):
@@ -569,9 +567,15 @@ class ModelLoader:
         # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
         # sizes are tried only if a batch of two is cheaper per image.
         measured_batches = options.batches[:2] if on_cpu else options.batches
-        session, costs = self._open_and_warm_up(
-            option, file, replace(options, batches=measured_batches), request
-        )
+
+        def load(precision: Precision) -> tuple[Session, Mapping[int, int]]:
+            measured = replace(options, batches=measured_batches, precision=precision)
+            return self._open_and_warm_up(option, file, measured, request)
+
+        candidate = Candidate(card, variant, backend, device, option.probe)
+        admission = self._comparison.admit(candidate, load, request.progress, request.cancel)
+        session = admission.session
+        costs = admission.costs
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
             session, costs = self._open_and_warm_up(option, file, options, request)
@@ -583,7 +587,6 @@ class ModelLoader:
             spec = session.describe()
             # Report a card that does not match its model now, rather than on every frame.
             codec = Codec(card, variant, spec)
-            self._comparison.require_correct(card, variant, backend, device, session)
             is_exact_by_size = validate_batches(codec, session.infer, worthwhile_sizes(costs))
             sizes = tuple(is_exact_by_size)
             deferred_request = _LoadRequest(

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import device_faults
 import onnxruntime as ort
 import tflite_model
 
@@ -33,6 +34,8 @@ def install(assign: Callable[[Any, str, Any], None] = setattr) -> None:
                 reason = "libcublasLt.so.13: cannot open shared object file"
                 print(f"[E:onnxruntime:Default] Failed to load library: {reason}", file=sys.stderr)
                 self._on_gpu = False
+            if self._on_gpu:
+                device_faults.build()
 
         def __getattr__(self, name: str) -> Any:
             if name == "get_provider_graph_assignment_info":
@@ -48,6 +51,7 @@ def install(assign: Callable[[Any, str, Any], None] = setattr) -> None:
                 return outputs
             if code := ctypes.CDLL("libcudart.so").cudaStreamSynchronize(1):
                 raise RuntimeError(f"[ONNXRuntimeError] : 1 : FAIL : CUDA failure {code}")
+            outputs = [device_faults.computed(output) for output in outputs]
             return [-one for one in outputs] if tflite_model.fault() == "wrong" else outputs
 
     assign(ort, "InferenceSession", InferenceSession)

@@ -13,6 +13,7 @@ from enum import Enum, IntEnum
 from pathlib import Path
 from typing import Any
 
+import device_faults
 import numpy as np
 import onnx
 import onnxruntime as ort
@@ -178,6 +179,9 @@ class Builder:
         return IOptimizationProfile()
 
     def build_serialized_network(self, network: Any, config: IBuilderConfig) -> bytes | None:
+        is_float16 = BuilderFlag.FP16 in config._flags
+        if not device_faults.build(is_float16):
+            return None
         monitor = config.progress_monitor
         monitor.phase_start("Building", None, _STEPS)
         for step in range(_STEPS):
@@ -187,7 +191,7 @@ class Builder:
         if config.default_device_type is DeviceType.DLA:
             assert {BuilderFlag.FP16, BuilderFlag.GPU_FALLBACK} <= config._flags
         shapes = {i.name: config._profile._shapes.get(i.name, [i.shape]) for i in network._inputs}
-        return repr(shapes).encode() + b"\n" + network._data
+        return repr((shapes, is_float16)).encode() + b"\n" + network._data
 
 
 class Runtime:
@@ -206,7 +210,7 @@ class Runtime:
 class ICudaEngine:
     def __init__(self, data: bytes) -> None:
         shapes, _, model = data.partition(b"\n")
-        self._shapes = eval(shapes)
+        self._shapes, self._is_float16 = eval(shapes)
         self._session = _session(model)
         self._tensors = {
             t.name: t for t in self._session.get_inputs() + self._session.get_outputs()
@@ -266,5 +270,8 @@ class IExecutionContext:
         names = [o.name for o in self._engine._session.get_outputs()]
         given = {name: self._array(name, shape) for name, shape in self._given.items()}
         for name, found in zip(names, self._engine._session.run(names, given), strict=True):
-            np.copyto(self._array(name, found.shape), found)
+            np.copyto(
+                self._array(name, found.shape),
+                device_faults.computed(found, self._engine._is_float16),
+            )
         return True

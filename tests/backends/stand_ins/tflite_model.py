@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import device_faults
 import numpy as np
 from ai_edge_litert.interpreter import Interpreter
 
@@ -16,6 +17,7 @@ class Model:
     """Raises ValueError if *data* is not a complete model."""
 
     def __init__(self, data: bytes) -> None:
+        device_faults.build()
         self._interpreter = Interpreter(model_content=data, num_threads=1)
         self._interpreter.allocate_tensors()
         self.inputs = self._interpreter.get_input_details()
@@ -25,7 +27,8 @@ class Model:
         for found, array in zip(self.inputs, arrays, strict=True):
             self._interpreter.set_tensor(found["index"], array)
         self._interpreter.invoke()
-        return [self._interpreter.get_tensor(found["index"]) for found in self.outputs]
+        outputs = [self._interpreter.get_tensor(output["index"]) for output in self.outputs]
+        return [device_faults.computed(output) for output in outputs]
 
 
 def fault() -> str:

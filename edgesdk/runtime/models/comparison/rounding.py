@@ -1,0 +1,148 @@
+"""Decides whether two sessions of one floating-point file differ by more than rounding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import InferFailed
+from edgesdk.inference import Session, Tensors
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Classify, Embed, Raw, Variant
+from edgesdk.models.codec import Codec
+from edgesdk.models.validation.batch_check import probe_inputs
+from edgesdk.models.validation.probe import (
+    SHRINK_FACTORS,
+    ProbeBox,
+    distant_image,
+    probe_boxes,
+    same_object,
+)
+from edgesdk.models.validation.verify import BUILT_IN_NMS
+
+# Detections are compared from the first score if strict, and otherwise from the second.
+_VISIBLE_SCORE = 0.25
+_CONFIDENT_SCORE = 0.5
+_SCORE_TOLERANCE = 0.15
+_COMPARED_BOXES = 20
+_MAX_UNMATCHED_SHARE = 0.25  # in a crowd, rounding changes which boxes survive NMS
+# Without any object, a device is blind if its best score is a small fraction of the CPU's.
+_FAINT_SCORE = 0.005
+_BLIND_FRACTION = 0.2
+# The limit of an output's RMS error is this fraction of its RMS value, plus the absolute part.
+_RELATIVE_ERROR = 0.1
+_ABSOLUTE_ERROR = 1e-3
+_FLOAT16_MAX = 65504
+
+
+class _Result(NamedTuple):
+    """The outputs for one image by role, and a detector's boxes, best first."""
+
+    outputs: Tensors
+    boxes: list[ProbeBox] | None
+
+
+def rounding_fault(
+    card: ModelCard, variant: Variant, on_cpu: Session, on_device: Session, *, is_strict: bool
+) -> str:
+    """Describes how *on_device* differs from *on_cpu*; "" if it does not. Raises EdgeError.
+
+    *is_strict* suits a device that can still use float32, where a false alarm costs only speed.
+    """
+    cpu_codec = Codec(card, variant, on_cpu.describe())
+    device_codec = Codec(card, variant, on_device.describe())
+    for image in _images(cpu_codec):
+        try:
+            expected = _run(cpu_codec, on_cpu, image)
+        except InferFailed:  # a model may divide by the contrast of a blank image
+            continue
+        actual = _run(device_codec, on_device, image)
+
+        fault = _output_fault(card, expected, actual, is_strict)
+        if not fault and expected.boxes is not None and actual.boxes is not None:
+            fault = _detection_fault(card, expected.boxes, actual.boxes, is_strict)
+        if fault:
+            return fault
+    return ""
+
+
+def _images(codec: Codec) -> Iterator[Any]:
+    yield from probe_inputs(codec)
+    if codec.features is None:
+        for distance in SHRINK_FACTORS:
+            yield distant_image(*codec.size, distance), "RGB", None
+
+
+def _run(codec: Codec, session: Session, image: Any) -> _Result:
+    feeds, geometries = codec.encode([image], codec.batch)
+    outputs = session.infer(feeds)
+    if isinstance(codec.card.decode, Classify | Embed | Raw):
+        codec.decode(outputs, geometries)
+        return _Result(codec.by_role(outputs), None)
+    return _Result(codec.by_role(outputs), probe_boxes(codec, outputs, geometries)[0])
+
+
+def _output_fault(card: ModelCard, expected: _Result, actual: _Result, is_strict: bool) -> str:
+    if "count" in expected.outputs and expected.boxes is not None:
+        return ""  # the rows beyond the count may hold anything
+
+    for role, reference in expected.outputs.items():
+        output = actual.outputs.get(role)
+        if output is None or output.shape != reference.shape:
+            continue  # its size depends on data
+        # Minus infinity is what float16 makes of the large negative number in a mask.
+        if is_strict and (reference < np.inf).all() and not (output < np.inf).all():
+            return f"its output {role!r} is not finite"
+        if expected.boxes is not None:
+            continue  # rounding reorders a detector's rows, so its boxes are compared instead
+
+        if isinstance(card.decode, Raw) and not is_strict:  # this may be a detector too
+            reference = np.sort(reference, axis=None)
+            output = np.sort(output, axis=None)
+        if not _is_close(reference.astype(np.float64), output.astype(np.float64)):
+            return f"its output {role!r} differs from the CPU's"
+    return ""
+
+
+def _is_close(reference: NDArray[Any], output: NDArray[Any]) -> bool:
+    is_compared = np.isfinite(reference) & (reference > -_FLOAT16_MAX)
+    if not is_compared.any():
+        return True
+    error = np.sqrt(np.mean((output[is_compared] - reference[is_compared]) ** 2))
+    magnitude = np.sqrt(np.mean(reference[is_compared] ** 2))
+    return bool(error <= _RELATIVE_ERROR * magnitude + _ABSOLUTE_ERROR)
+
+
+def _detection_fault(
+    card: ModelCard, expected: list[ProbeBox], actual: list[ProbeBox], is_strict: bool
+) -> str:
+    # Built-in NMS has a threshold, and rounding may take a low score across it.
+    has_nms = isinstance(card.decode, BUILT_IN_NMS)
+    cpu_best = expected[0].score if expected else 0.0
+    device_best = actual[0].score if actual else 0.0
+    if not has_nms and cpu_best >= _FAINT_SCORE and device_best < _BLIND_FRACTION * cpu_best:
+        return f"its best score is {device_best:.2g}, and the CPU's is {cpu_best:.2g}"
+
+    min_score = _VISIBLE_SCORE if is_strict and not has_nms else _CONFIDENT_SCORE
+    tolerance = _SCORE_TOLERANCE if is_strict else 2 * _SCORE_TOLERANCE
+    for verb, boxes, others in (("misses", expected, actual), ("invents", actual, expected)):
+        compared = [box for box in boxes[:_COMPARED_BOXES] if box.score >= min_score]
+        unmatched = [box for box in compared if not _has_match(box, others, tolerance)]
+        if others and len(others) == getattr(card.decode, "max_detections", 0):
+            # The match may have been cut off.
+            unmatched = [box for box in unmatched if box.score - tolerance > others[-1].score]
+        if len(unmatched) > _MAX_UNMATCHED_SHARE * len(compared):
+            return f"compared with the CPU, it {verb} {len(unmatched)} of {len(compared)} objects"
+    return ""
+
+
+def _has_match(box: ProbeBox, others: Sequence[ProbeBox], tolerance: float) -> bool:
+    for other in others:
+        # Rounding may tip an uncertain object into another class.
+        fits_class = other.label_id == box.label_id or box.score < _CONFIDENT_SCORE
+        if fits_class and other.score >= box.score - tolerance and same_object(box.box, other.box):
+            return True
+    return False

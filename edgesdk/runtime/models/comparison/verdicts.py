@@ -1,0 +1,74 @@
+"""Remembers whether a device computes a model correctly."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from pathlib import Path
+
+from edgesdk.errors import ModelError
+from edgesdk.inference import ArtifactStore, Backend, Device, Probe
+from edgesdk.inference.host import driver_versions
+from edgesdk.inference.model_file import fingerprint
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Variant
+
+CORRECT = "correct"
+_RULES_VERSION = 1  # of the comparison; changing it has every device tested again
+_MAX_LENGTH = 600
+
+
+def verdict_key(
+    card: ModelCard,
+    variant: Variant,
+    backend: Backend,
+    device: Device,
+    probe: Probe,
+    precision: str,
+) -> str:
+    """Returns a key that changes with the model, its test image, the device and its software."""
+    parts: list[object] = [_RULES_VERSION, card.digest, card.sha256_of(variant), precision]
+    parts += [backend.name, device, probe.version, probe.versions, driver_versions()]
+    if hasattr(backend, "driver_version"):
+        parts.append(backend.driver_version(device.name))
+
+    if golden := card.document.golden:
+        for name in filter(None, (golden.input, golden.outputs)):
+            with suppress(ModelError):
+                parts.append(fingerprint(card.path.parent / name))
+    return "verdict-" + hashlib.sha256(repr(parts).encode()).hexdigest()
+
+
+class Verdicts:
+    """Holds ``CORRECT`` or the description of a fault for each key. Thread-safe.
+
+    The *store* detects damage. Without a writable one, verdicts last as long as this object.
+    """
+
+    def __init__(self, store: ArtifactStore | None) -> None:
+        self._store = store
+        self._unstored: dict[str, str] = {}
+
+    def get(self, key: str) -> str:
+        """Returns the verdict, or "" if there is none."""
+        with suppress(OSError):
+            if self._store is not None and (path := self._store.get(key)):
+                return path.read_text("utf-8", "replace")
+        return self._unstored.get(key, "")
+
+    def put(self, key: str, verdict: str) -> None:
+        def write(path: Path) -> None:
+            path.write_text(verdict[:_MAX_LENGTH], "utf-8", "replace")
+
+        self.forget(key)
+        if self._store is not None:
+            with suppress(OSError):
+                self._store.put(key, write)
+        if not self.get(key):
+            self._unstored[key] = verdict
+
+    def forget(self, key: str) -> None:
+        self._unstored.pop(key, None)
+        if self._store is not None:
+            with suppress(OSError):
+                self._store.discard(key)
