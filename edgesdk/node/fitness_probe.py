@@ -102,8 +102,11 @@ class FitnessProbe:
             known[camera] = faults
 
         awaited = {card.digest for card in node.model_manager.awaited_cards()}
-        for operator in node.plan.operators if awaited and node.plan else ():
-            if operator.card_digest in awaited and operator.camera in known:
+        unbuilt = {card.digest for card in node.model_manager.interim_cards()}
+        for operator in node.plan.operators if (awaited or unbuilt) and node.plan else ():
+            # A build is no reason to give a camera up, but one not to take it from a ready node.
+            missing = awaited if operator.camera in node.feeds else awaited | unbuilt
+            if operator.card_digest in missing and operator.camera in known:
                 known[operator.camera] |= Fault.MODEL_FILES
 
         health = node.health() if known else {}

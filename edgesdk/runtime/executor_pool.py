@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -35,6 +36,8 @@ from edgesdk.runtime.privacy import CameraPrivacy
 
 if TYPE_CHECKING:
     from edgesdk.runtime.user_operators import OperatorRegistry
+
+log = logging.getLogger(__name__)
 
 _CROPS_WAITING = 64
 _UNUSED_LOAD = 0.02  # reached 20 to 40 s after the last optional work
@@ -71,6 +74,8 @@ class ExecutorPool:
         self._apps: dict[str, tuple[int, float]] = {}  # number and weight
         self._archive_app: int | None = None
         self._open: dict[LocalQueue, tuple[int, Runnable]] = {}  # the streams opened on demand
+        # The digests and deadlines that were accepted before a build had ended.
+        self._unchecked_deadlines: set[tuple[str, int]] = set()
         self._leaving: set[Runnable] = set()
         self._search_budget = SearchBudget(self._is_idle)
 
@@ -239,6 +244,8 @@ class ExecutorPool:
                 elif isinstance(model, RemoteModel) and not model.is_interim:
                     _require_offloading(model, terms, camera.frames, lossless)
                 queue = _queue(plan, stage, terms.app, camera.queue, lossless)
+                if model.is_interim:
+                    self._unchecked_deadlines.add((model.digest, queue.deadline_ns))
                 has_no_device = isinstance(model, RemoteModel) and registry is None
                 if model.is_interim and (terms.exact or has_no_device):
                     port = _waiting_port(stage, model)
@@ -321,6 +328,10 @@ class ExecutorPool:
             if model.is_interim:  # the accelerator may meet the deadline
                 return _waiting_port(stage, model)
             message = f"{stage.planned.location}: {stage.planned.name}: {error}"
+            if (model.digest, queue.deadline_ns) in self._unchecked_deadlines:
+                # It is too late to refuse the configuration, whose other streams must go on.
+                log.error("%s", message)
+                return _waiting_port(stage, model, message)
             raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
         # The executor splits a group until the model's larger batches are loaded.
         group_size = MAX_GROUP if model.load_batched else min(MAX_GROUP, model.max_batch)
@@ -372,10 +383,10 @@ class ExecutorPool:
         )
 
 
-def _waiting_port(stage: Stage, model: KnownModel) -> Port:
-    """Returns a port whose requests fail with the reason, until a build of *model* has ended."""
+def _waiting_port(stage: Stage, model: KnownModel, failure: str = "") -> Port:
+    """Returns a port whose requests fail with *failure*, or because *model* is being built."""
     if not isinstance(model, RemoteModel):
-        model = RemoteModel.awaiting_device(model)
+        model = RemoteModel.awaiting_device(model, failure)
     return Port(NO_STREAM, MAX_GROUP, model, stage.options)
 
 

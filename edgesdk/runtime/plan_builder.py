@@ -10,13 +10,19 @@ from typing import TYPE_CHECKING
 
 from edgesdk.capture.source import Kind, Source
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.models import ModelRegistry
+from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.choices import ClusterChoice
+from edgesdk.runtime.execution.request import MAX_GROUP
 from edgesdk.runtime.models.builds.wait_limits import UNLIMITED, WaitLimits, wait_limits
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.loaded_model import KnownModel
-from edgesdk.runtime.models.manager import Progress, prepare_models
-from edgesdk.runtime.models.session import ModelLoader
+from edgesdk.runtime.models.manager import (
+    ModelManager,
+    Progress,
+    download_progress,
+    raise_if_cancelled,
+)
+from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.workload import InferenceWorkload, inference_rate
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
 from edgesdk.runtime.pipeline.ladders import with_ladders
@@ -55,6 +61,62 @@ def _can_wait(source: Source) -> bool:
     """Returns whether *source* loses nothing by starting later."""
     is_endless = source.live or source.loop or (source.kind is Kind.SYNTHETIC and not source.frames)
     return source.lossless or not is_endless
+
+
+def _streams_of(plan: ExecutionPlan, digest: str) -> set[tuple[str, str]]:
+    """Returns the application and camera of each stream that needs the model *digest*."""
+    streams = set()
+    for operator in plan.operators:
+        if operator.card_digest == digest and not operator.is_optional:
+            streams |= {(application, operator.camera) for application in operator.applications}
+    return streams
+
+
+def prepare_models(
+    plan: ExecutionPlan,
+    manager: ModelManager,
+    registry: ModelRegistry,
+    progress: Progress,
+    cancel: threading.Event,
+    *,
+    standing: bool = False,
+    limits: Callable[[str], WaitLimits] = lambda digest: UNLIMITED,
+) -> dict[str, KnownModel]:
+    """Downloads the missing models of *plan*, and returns all of its models by card digest.
+
+    Each is passed to :meth:`ModelManager.own`, with the *limits* for its digest.
+
+    A *standing* (long-lived) node asks for every batch size, because future streams are unknown.
+    Raises ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already
+    loaded stay loaded.
+    """
+    cards = {card.digest: card for card in plan.required_cards if isinstance(card, ModelCard)}
+    missing = [card for card in cards.values() if manager.must_download(card)]
+    if missing:
+        registry.pull(missing, download_progress(progress, cancel))
+
+    loaded = {}
+    for digest, card in cards.items():
+        raise_if_cancelled(cancel)
+        progress(f"loading {card.name}", None)
+        if standing:  # a short run would rather start sooner
+            manager.compare_runtimes(card, cancel)
+        loaded[digest] = manager.own(
+            card,
+            batches=BATCHES if standing else _batches_wanted(plan, digest),
+            progress=lambda part, step: progress(step, part),
+            cancel=cancel,
+            limits=limits(digest),
+        )
+    return loaded
+
+
+def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
+    """Returns the batch sizes that the model *digest* may need: 1 for one stream of frames."""
+    operators = [operator for operator in plan.operators if operator.card_digest == digest]
+    has_crops = any(len(operator.inputs) > 1 for operator in operators)
+    largest = MAX_GROUP if has_crops else min(MAX_GROUP, len(operators))
+    return tuple(size for size in BATCHES if size <= largest)
 
 
 class PlanBuilder:
@@ -120,27 +182,27 @@ class PlanBuilder:
 
     def _wait_limits(self, spec: NodeSpec, plan: ExecutionPlan, digest: str) -> WaitLimits:
         """Returns how long to wait for the builds of the model *digest*."""
-        sources = [spec.sources[camera] for camera in plan.cameras]
-        if self._is_finite or any(map(_can_wait, sources)):
+        has_services = self._inference.history is not None or self._inference.member is not None
+        has_other_work = has_services or spec.config.web.has_ui
+        # A job, such as a profile, may end before a build does, and would never see the device.
+        is_job = self._is_finite or not (self._standing or has_other_work)
+        if is_job or any(_can_wait(spec.sources[camera]) for camera in plan.cameras):
             return UNLIMITED
 
+        streams = _streams_of(plan, digest)
         max_cost_ns = math.inf
-        for operator in plan.operators:
-            for name in operator.applications if operator.card_digest == digest else ():
-                application = plan.applications[name]
-                allowed_ns = _INTERIM_SHARE_OF_DEADLINE * application.deadline_ns
-                max_cost_ns = min(max_cost_ns, 0 if application.exact else allowed_ns)
+        for name, _ in streams:
+            application = plan.applications[name]
+            allowed_ns = _INTERIM_SHARE_OF_DEADLINE * application.deadline_ns
+            max_cost_ns = min(max_cost_ns, 0 if application.exact else allowed_ns)
 
-        inference = self._inference
         running = self._model_lists.running
-        _, running_plan = running or (spec, plan)
-        leaving_digests = running_plan.models.keys() - plan.models.keys()
-        has_services = inference.history is not None or inference.member is not None
+        running_spec, running_plan = running or (spec, plan)
+        new_streams = streams - _streams_of(running_plan, digest)
         return wait_limits(
             is_running=running is not None,
-            has_other_work=has_services or spec.config.web.has_ui,
-            replaces_model=digest not in running_plan.models
-            and not leaving_digests.isdisjoint(inference.model_manager.models),
+            has_other_work=has_other_work,
+            interrupts_stream=not new_streams.isdisjoint(running_spec.pairs),
             max_cost_ns=max_cost_ns,
         )
 

@@ -109,6 +109,7 @@ class Reloader:
 
         sinks = self._result_store.sinks
         old_models = set(self._models.models)
+        old_builds = set(self._models.builds.in_progress())
         old_operator_ids = self._operators.ids
         old_sinks = sinks.opened()
         prepared: PreparedPlan | None = None
@@ -120,7 +121,10 @@ class Reloader:
                 self._pipelines.disconnect(prepared.diff.pipelines.values())
             self._pipelines.close_unused()
             self._operators.keep(old_operator_ids)
+            self._models.keep(self.current.models.keys())
             self._models.unload_all(self._models.models.keys() - old_models)
+            new_builds = set(self._models.builds.in_progress()) - old_builds
+            self._models.unload_all(build.card.digest for build in new_builds)
             sinks.close_some(set(sinks.opened()) - set(old_sinks), _CLOSE_SINKS_S)
             raise
 

@@ -33,7 +33,10 @@ class Absence(Enum):
 _FAULTS = {
     Fault.ANALYSIS: "cannot analyse {}; see its log",
     Fault.RECORDING: "cannot record {}; it needs a [history] table, and a disk with free space",
-    Fault.MODEL_FILES: "needs a peer for {}, since it lacks a model's files; copy them there",
+    Fault.MODEL_FILES: (
+        "needs a peer for {}, since it lacks a model's files or is still building a model; "
+        "copy them there, or wait for the build"
+    ),
     Fault.HISTORY: "cannot store the counts of {}; it needs a [history] table, and a writable disk",
     Fault.CLOCK: "would date {} wrongly, since its clock differs; run timedatectl set-ntp true",
     Fault.OUTDATED: "has not applied the latest edit of the applications of {}; see its log",

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -24,14 +24,13 @@ from edgesdk.errors import (
     OutOfMemory,
     UsageError,
 )
-from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declare_devices
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.memory import has_spare_memory
-from edgesdk.runtime.execution.request import MAX_GROUP, Execution
+from edgesdk.runtime.execution.request import Execution
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.builds.wait_limits import START_WAIT_S, UNLIMITED, WaitLimits
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
@@ -87,66 +86,19 @@ def download_progress(
     """Returns a download's callback, which reports to *progress* or raises Cancelled."""
 
     def report(title: str, done: int, total: int | None) -> None:
-        _raise_if_cancelled(cancel)
+        raise_if_cancelled(cancel)
         progress(f"fetching {title}", done / total if total else None)
 
     return report
 
 
-def _raise_if_cancelled(cancel: threading.Event) -> None:
+def raise_if_cancelled(cancel: threading.Event) -> None:
     if cancel.is_set():
         raise Cancelled("stopped before the first frame")
 
 
 def _without(models: Mapping[str, _Model], digest: str) -> dict[str, _Model]:
     return {key: model for key, model in models.items() if key != digest}
-
-
-def prepare_models(
-    plan: ExecutionPlan,
-    manager: ModelManager,
-    registry: ModelRegistry,
-    progress: Progress,
-    cancel: threading.Event,
-    *,
-    standing: bool = False,
-    limits: Callable[[str], WaitLimits] = lambda digest: UNLIMITED,
-) -> dict[str, KnownModel]:
-    """Downloads the missing models of *plan*, and returns all of its models by card digest.
-
-    Each is passed to :meth:`ModelManager.own`, with the *limits* for its digest.
-
-    A *standing* (long-lived) node asks for every batch size, because future streams are unknown.
-    Raises ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already
-    loaded stay loaded.
-    """
-    cards = {card.digest: card for card in plan.required_cards if isinstance(card, ModelCard)}
-    missing = [card for card in cards.values() if manager.must_download(card)]
-    if missing:
-        registry.pull(missing, download_progress(progress, cancel))
-
-    loaded = {}
-    for digest, card in cards.items():
-        _raise_if_cancelled(cancel)
-        progress(f"loading {card.name}", None)
-        if standing:  # a short run would rather start sooner
-            manager.compare_runtimes(card, cancel)
-        loaded[digest] = manager.own(
-            card,
-            batches=BATCHES if standing else _batches_wanted(plan, digest),
-            progress=lambda part, step: progress(step, part),
-            cancel=cancel,
-            limits=limits(digest),
-        )
-    return loaded
-
-
-def _batches_wanted(plan: ExecutionPlan, digest: str) -> tuple[int, ...]:
-    """Returns the batch sizes that the model *digest* may need: 1 for one stream of frames."""
-    operators = [operator for operator in plan.operators if operator.card_digest == digest]
-    has_crops = any(len(operator.inputs) > 1 for operator in operators)
-    largest = MAX_GROUP if has_crops else min(MAX_GROUP, len(operators))
-    return tuple(size for size in BATCHES if size <= largest)
 
 
 class ModelManager:
@@ -238,7 +190,7 @@ class ModelManager:
                 loaded = self.models.get(card.digest)
                 if loaded is not None and not loaded.is_interim:
                     return loaded
-                _raise_if_cancelled(self._stop)
+                raise_if_cancelled(self._stop)
                 start_ns = time.monotonic_ns() - waited_ns
                 loaded = self._sessions.load(
                     card,
@@ -260,7 +212,7 @@ class ModelManager:
 
     def _start_builds(self, card: ModelCard, batches: Sequence[int]) -> None:
         with self._one_at_a_time:
-            _raise_if_cancelled(self._stop)
+            raise_if_cancelled(self._stop)
             self._sessions.start_builds(card, batches)
 
     def _abandon(self, digest: str) -> None:
@@ -313,7 +265,7 @@ class ModelManager:
         except (ModelError, BackendError) as error:
             awaited = self.remote.get(card.digest)
             if awaited is not None and awaited.is_interim and not isinstance(error, Cancelled):
-                self._await_device(card, str(error))
+                self._await_device(card, f"model {card.name!r} was not loaded: {error}")
             raise
 
         try:
@@ -330,9 +282,9 @@ class ModelManager:
             self.remote = {**self.remote, card.digest: model}
         return model
 
-    def interim_cards(self) -> list[ModelCard]:
-        """Returns the cards of the interim models, after any load that is about to add one."""
-        with self._one_at_a_time:
+    def interim_cards(self, *, waits: bool = False) -> list[ModelCard]:
+        """Returns the cards of the interim models; if it *waits*, after a load that may add one."""
+        with self._one_at_a_time if waits else nullcontext():
             models = (*self.models.values(), *self.remote.values())
             return [model.card for model in models if model.is_interim]
 
@@ -369,6 +321,9 @@ class ModelManager:
         Only a standalone node defers larger batches. A member's peers rely on its costs for
         reservations and for placing models, so these must be complete from the start.
         """
+        awaited = self.remote.get(card.digest)
+        if awaited is not None and awaited.is_interim and limits.unserved_s < math.inf:
+            return awaited  # a reload neither waits for it again, nor fails with its build
         if self.full and card.digest not in self.models:
             self.unload_all(filter(self.is_optional, self.models))
         if self._may_offload and card.digest not in self.models:
@@ -429,7 +384,7 @@ class ModelManager:
         if card.digest not in self.models and self._device is None:
             with self._one_at_a_time:
                 self._sessions.compare_in_child(card, cancel)
-            _raise_if_cancelled(cancel)
+            raise_if_cancelled(cancel)
 
     def _leave_to_peers(self, card: ModelCard, obstacle: str) -> RemoteModel:
         for variant in filter(card.is_present, card.variants):

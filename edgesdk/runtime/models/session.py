@@ -9,20 +9,18 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from edgesdk.errors import BackendError, BackendUnavailable, Cancelled, EdgeError, ModelError
+from edgesdk.errors import BackendError, Cancelled, ModelError
 from edgesdk.inference import (
     ArtifactStore,
-    Backend,
     BackendEntry,
     Device,
     LoadOptions,
     ModelFile,
-    Probe,
     Session,
     discover,
 )
@@ -31,11 +29,16 @@ from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.host import cores
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard, at_size
-from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
 from edgesdk.runtime.execution.request import MAX_GROUP
+from edgesdk.runtime.models.builds.attempt import (
+    LoadAttempt,
+    RunOption,
+    nothing_runs,
+    with_same_input_format,
+)
 from edgesdk.runtime.models.builds.device_builds import (
     DeviceBuild,
     DeviceBuilds,
@@ -101,39 +104,6 @@ class _LoadRequest(NamedTuple):
             raise Cancelled("the node was stopped while a model was being loaded")
 
 
-@dataclass(frozen=True, eq=False)  # a variant with a table of outputs is not hashable
-class _RunOption:
-    """Describes one way to run a card: a variant in a backend on one of its devices."""
-
-    variant: Variant
-    backend: Backend
-    device: Device
-    probe: Probe
-
-    @property
-    def runs_on(self) -> str:
-        return self.device.chip(self.backend.name)
-
-
-@dataclass
-class _LoadAttempt:
-    """Collects the outcomes of loading one card, by physical device."""
-
-    by_device: dict[str, list[_RunOption]]
-    refusals: Refusals
-    instances: dict[str, LoadedModel] = field(default_factory=dict)
-    failures: dict[str, str] = field(default_factory=dict)
-    unlogged_failures: list[str] = field(default_factory=list)
-
-    def note(self, device: str, instance: LoadedModel | None, refusals: Refusals) -> None:
-        self.refusals += refusals
-        if instance is None:
-            self.failures[device], _ = refusals[0]
-            self.unlogged_failures.append(device)
-        else:
-            self.instances[device] = instance
-
-
 class ModelLoader:
     """Loads models, with one session per card and device. Not thread-safe.
 
@@ -168,7 +138,7 @@ class ModelLoader:
         self.records = RuntimeRecords(self._speeds, self.initial_threads, parallel, workload)
         self.builds = DeviceBuilds(None if speeds is None else speeds.parent)
         self._loaded: dict[str, LoadedModel] = {}
-        self._attempts: dict[str, _LoadAttempt] = {}  # those that have not ended
+        self._attempts: dict[str, LoadAttempt] = {}  # those that have not ended
         self._may_have_accelerator = cache(may_have_accelerator)
         self._comparison = CpuComparison(store)
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
@@ -228,7 +198,7 @@ class ModelLoader:
         self._attempts.pop(card.digest, None)
         if not self.records.forget_losers(card):
             self._report(card, attempt.failures)
-            raise _nothing_runs(card, attempt.refusals)
+            raise nothing_runs(card, attempt.refusals)
         return self.load(
             card,
             batches=batches,
@@ -248,7 +218,7 @@ class ModelLoader:
 
         refusals: Refusals = []
         by_device = self._run_options(card, refusals)
-        self._attempts[card.digest] = _LoadAttempt(by_device, refusals)
+        self._attempts[card.digest] = LoadAttempt(by_device, refusals)
 
         def work(build: DeviceBuild) -> LoadedModel | None:
             request = _LoadRequest(batches, build.note_progress, build.cancel)
@@ -261,7 +231,7 @@ class ModelLoader:
                 self.builds.start(DeviceBuild(card, option.backend.name, name, hardware), work)
 
     def _load_on_cpu(
-        self, card: ModelCard, attempt: _LoadAttempt, request: _LoadRequest, defer_batches: bool
+        self, card: ModelCard, attempt: LoadAttempt, request: _LoadRequest, defer_batches: bool
     ) -> None:
         run_options = attempt.by_device.get(PROCESSOR)
         if not run_options or PROCESSOR in attempt.instances.keys() | attempt.failures.keys():
@@ -279,12 +249,12 @@ class ModelLoader:
         best = best or self._fastest(card, run_options, request, refusals)
         attempt.note(PROCESSOR, best, refusals)
 
-    def _combine(self, card: ModelCard, attempt: _LoadAttempt) -> LoadedModel:
+    def _combine(self, card: ModelCard, attempt: LoadAttempt) -> LoadedModel:
         """Makes the model of *card* from the instances that have loaded so far."""
         predecessor = self._loaded.get(card.digest)
         in_use = [] if predecessor is None else predecessor.instances
         fastest, *others = sorted(attempt.instances.values(), key=lambda model: model.pace_ns)
-        loaded = replace(fastest, others=_with_same_input_format(fastest, others, in_use))
+        loaded = replace(fastest, others=with_same_input_format(fastest, others, in_use))
         for name in attempt.unlogged_failures:
             log.warning("%s does not run on %s: %s", card.name, name, attempt.failures[name])
         attempt.unlogged_failures.clear()
@@ -329,7 +299,7 @@ class ModelLoader:
         refusals: Refusals = []
         if self._run_options(card, refusals, assume_files=assume_files, needs_one=True):
             return ""
-        return str(_nothing_runs(card, refusals))
+        return str(nothing_runs(card, refusals))
 
     def has_device(self) -> bool:
         """Returns whether any backend has a device to run models on. Thread-safe."""
@@ -348,7 +318,7 @@ class ModelLoader:
                 instance = self._fastest(model.card, run_options, _LoadRequest(batches), [])
                 if instance is not None:
                     instances.append(instance)
-        model.others.extend(_with_same_input_format(model, instances))
+        model.others.extend(with_same_input_format(model, instances))
         return len(model.instances) > len(used_devices)
 
     def work_ns(self, model: LoadedModel) -> int:
@@ -372,17 +342,17 @@ class ModelLoader:
             self.unload(digest)
 
     def _cheapest(
-        self, card: ModelCard, run_options: list[_RunOption], request: _LoadRequest
+        self, card: ModelCard, run_options: list[RunOption], request: _LoadRequest
     ) -> LoadedModel | None:
         """Loads that of the CPU's *run_options* with the least CPU time. Returns None if there is
         no choice, if the workload needs the fastest one instead, or if it fails."""
         if self._preferred or len(run_options) < 2 or not self.records.ranks_by_cpu_time(card):
             return None
 
-        def work_ns(option: _RunOption) -> int:
+        def work_ns(option: RunOption) -> int:
             return self._speeds.get(self._work_key(card, option)) or 0
 
-        def rank(option: _RunOption) -> float:
+        def rank(option: RunOption) -> float:
             return weighted_work_ns(option.backend.name, work_ns(option)) or math.inf
 
         untimed = [option for option in run_options if not work_ns(option)]
@@ -400,7 +370,7 @@ class ModelLoader:
             return None
         return self._fastest(card, [cheapest], request, [])
 
-    def _measure_work(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> None:
+    def _measure_work(self, card: ModelCard, option: RunOption, request: _LoadRequest) -> None:
         """Caches the least CPU time of an inference on one thread, unless *option* fails."""
         request.check()
         backend = option.backend
@@ -421,7 +391,7 @@ class ModelLoader:
     def _fastest(
         self,
         card: ModelCard,
-        run_options: list[_RunOption],
+        run_options: list[RunOption],
         request: _LoadRequest,
         refusals: Refusals,
     ) -> LoadedModel | None:
@@ -459,7 +429,7 @@ class ModelLoader:
         return None
 
     def _remember_losers(
-        self, model: LoadedModel, by_device: Mapping[str, Sequence[_RunOption]]
+        self, model: LoadedModel, by_device: Mapping[str, Sequence[RunOption]]
     ) -> None:
         """Spares later starts the import of the runtimes that have only the CPU, and lost there."""
         if self._preferred or by_device.keys() != {PROCESSOR}:
@@ -469,13 +439,13 @@ class ModelLoader:
             if any(map(self._speeds.get, keys)) and option.backend.name != model.spec.backend:
                 self.records.note_loser(model.card, option.backend.name)
 
-    def _work_key(self, card: ModelCard, option: _RunOption) -> str:
+    def _work_key(self, card: ModelCard, option: RunOption) -> str:
         return f"{self._speed_key(card, option)} work"
 
-    def _last_work_key(self, card: ModelCard, option: _RunOption) -> str:
+    def _last_work_key(self, card: ModelCard, option: RunOption) -> str:
         return f"{self._speed_key(card, option)} last work"
 
-    def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
+    def _speed_key(self, card: ModelCard, option: RunOption) -> str:
         backend = option.backend
         device = option.device
         device_suffix = "" if device.name == PROCESSOR else f" {device.name}"
@@ -494,7 +464,7 @@ class ModelLoader:
         late: bool = False,
         assume_files: bool = False,
         needs_one: bool = False,
-    ) -> dict[str, list[_RunOption]]:
+    ) -> dict[str, list[RunOption]]:
         """Returns the ways to run *card*, by physical device. Several backends may offer one.
 
         With *late*, only backends whose devices can appear at run time are considered. With
@@ -514,7 +484,7 @@ class ModelLoader:
             losers = self.records.losers(card)
             entries = [entry for entry in entries if entry.name not in losers]
 
-        by_device: dict[str, list[_RunOption]] = {}
+        by_device: dict[str, list[RunOption]] = {}
         for entry in entries:
             if needs_one and by_device:
                 break
@@ -531,7 +501,7 @@ class ModelLoader:
                     refusals.append((f"{entry.name}: {why_not}", None))
                 for device in devices:
                     assert entry.backend is not None
-                    option = _RunOption(variant, entry.backend, device, entry.probe())
+                    option = RunOption(variant, entry.backend, device, entry.probe())
                     by_device.setdefault(option.runs_on, []).append(option)
 
         if not by_device and not refusals:
@@ -539,7 +509,7 @@ class ModelLoader:
             refusals.append((f"its variants are for {', '.join(backend_names)}", None))
         return by_device
 
-    def _open(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> LoadedModel:
+    def _open(self, card: ModelCard, option: RunOption, request: _LoadRequest) -> LoadedModel:
         variant = option.variant
         backend = option.backend
         device = option.device
@@ -635,7 +605,7 @@ class ModelLoader:
             session.unload()
             raise
 
-    def _starting_threads(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> int:
+    def _starting_threads(self, card: ModelCard, option: RunOption, request: _LoadRequest) -> int:
         """Returns the count that the node is about to choose, if an earlier start has timed
         *option*, so that it need not load the model twice."""
         workload = self.records.workload
@@ -654,7 +624,7 @@ class ModelLoader:
         return may_gain and has_spare_memory(card, len(batches))
 
     def _open_and_warm_up(
-        self, option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
+        self, option: RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
     ) -> tuple[Session, Mapping[int, int]]:
         """Returns a warmed-up session, and the duration of each batch size."""
         backend = option.backend
@@ -704,32 +674,3 @@ def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
     if devices:
         return devices, ""
     return devices, probe.detail or "none of its devices is available"
-
-
-def _with_same_input_format(
-    first: LoadedModel, others: Sequence[LoadedModel], in_use: Sequence[LoadedModel] = ()
-) -> list[LoadedModel]:
-    """Returns those of *others* with the same input format as *first*, and unloads the rest,
-    except the sessions of the instances *in_use*."""
-    compatible = [instance for instance in others if instance.codec.form == first.codec.form]
-    for instance in others:
-        if instance not in compatible:
-            message = "%s cannot run %s together with %s: its variant has a different input format"
-            log.warning(message, instance.runs_on, instance.name, first.runs_on)
-            instance.unload(keep=in_use)
-    return compatible
-
-
-def _nothing_runs(card: ModelCard, refusals: Refusals) -> EdgeError:
-    """Combines the failures of all ways into one error. A single failure is returned unchanged."""
-    errors = [error for _, error in refusals if error is not None]
-    if len(refusals) == len(errors) == 1:
-        return errors[0]
-    # A failed attempt explains more than a backend that is not installed.
-    failed_first = sorted(refusals, key=lambda refusal: refusal[1] is None)
-    texts = dict.fromkeys(text for text, _ in failed_first)
-    message = f"no backend runs model {card.name!r}: " + "; ".join(texts)
-    model_error = next((error for error in errors if isinstance(error, ModelError)), None)
-    if model_error is not None:
-        return type(model_error)(message)
-    return BackendUnavailable(message + "; see: edgesdk doctor", reason="package")

@@ -56,7 +56,7 @@ class DeviceTakeover:
 
     def _step(self) -> None:
         with self._applying, suppress(Cancelled):
-            for card in self._manager.interim_cards():
+            for card in self._manager.interim_cards(waits=True):
                 self._advance(card)
             self._switch()
         are_released = self._manager.release_predecessors()

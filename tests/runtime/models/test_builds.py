@@ -9,7 +9,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.config import CameraConfig, Config, NodeConfig
-from edgesdk.errors import BackendError, Cancelled
+from edgesdk.errors import BackendError, Cancelled, EdgeError
 from edgesdk.inference import discovery, register_backend
 from edgesdk.models.card import load_card
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
@@ -144,6 +144,18 @@ def test_a_late_failure_of_the_only_device_is_reported(compiler, card_for, wait_
         compiler.failure = "a layer is not supported"
         compiler.may_finish.set()
         wait_for(lambda: compiler.failure in str(node.not_ready()), "the reason")
+        node.apply(node.config)
+        assert node.not_ready() == (f"model 'cells' was not loaded: {compiler.failure}",)
+
+
+@pytest.mark.slow
+def test_a_refused_reload_cancels_its_build(compiler, card_for, tmp_path):
+    with Node([tracking(card_for("compiler"))], standing=True) as node:
+        results = msgspec.structs.replace(node.config.results, out=str(tmp_path))
+        with pytest.raises(EdgeError, match=tmp_path.name):
+            node.apply(msgspec.structs.replace(with_camera(node.config), results=results))
+        assert not node.model_manager.builds.in_progress()
+        assert not node.model_manager.remote
 
 
 @pytest.mark.slow
@@ -161,7 +173,8 @@ def test_a_reload_and_a_stop_do_not_wait_for_a_better_model(compiler, card_for, 
 
 
 @pytest.mark.slow
-def test_a_finite_source_waits_for_the_device(compiler, card_for):
+@pytest.mark.parametrize(("uri", "standing"), [(f"{SCENE}&frames=2", True), (SCENE, False)])
+def test_a_job_waits_for_the_device(compiler, card_for, uri, standing):
     reports = []
 
     def finish_after_a_few_reports(step, part):
@@ -169,7 +182,7 @@ def test_a_finite_source_waits_for_the_device(compiler, card_for):
         if len(reports) > 4:
             compiler.may_finish.set()
 
-    node = Node([tracking(card_for("compiler", "onnxruntime"))], {"cam": f"{SCENE}&frames=2"})
+    node = Node([tracking(card_for("compiler", "onnxruntime"))], {"cam": uri}, standing=standing)
     try:
         node.start(finish_after_a_few_reports)
         (model,) = node.model_manager.models.values()
@@ -180,7 +193,7 @@ def test_a_finite_source_waits_for_the_device(compiler, card_for):
 
 def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
     limits = wait_limits.wait_limits(
-        is_running=True, has_other_work=True, replaces_model=True, max_cost_ns=1
+        is_running=True, has_other_work=True, interrupts_stream=True, max_cost_ns=1
     )
     assert limits.interim_s < limits.unserved_s == float("inf")
 

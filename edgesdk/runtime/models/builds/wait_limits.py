@@ -29,13 +29,13 @@ NO_WAIT = WaitLimits(0.0, 0.0)
 
 
 def wait_limits(
-    *, is_running: bool, has_other_work: bool, replaces_model: bool, max_cost_ns: float
+    *, is_running: bool, has_other_work: bool, interrupts_stream: bool, max_cost_ns: float
 ) -> WaitLimits:
     """Returns the limits for a node with live cameras.
 
     has_other_work: it has a use without the model, such as recording.
-    replaces_model: a model that analyses frames now would stop doing so.
+    interrupts_stream: a stream that runs without the model now would need it.
     """
     interim_s = RELOAD_WAIT_S if is_running else START_WAIT_S
-    may_go_unserved = (is_running or has_other_work) and not replaces_model
+    may_go_unserved = (is_running or has_other_work) and not interrupts_stream
     return WaitLimits(interim_s, START_WAIT_S if may_go_unserved else math.inf, max_cost_ns)
