@@ -32,6 +32,7 @@ from edgesdk.graph.regions.layout import (
     has_whole_frame,
     object_sizes,
 )
+from edgesdk.graph.regions.main_stream import MainStreamSchedule
 from edgesdk.graph.regions.merging import merge
 from edgesdk.graph.regions.mosaics import Mosaic, unpack
 from edgesdk.graph.regions.motion import MotionLocator, MotionMap
@@ -66,7 +67,8 @@ class FramePlan(NamedTuple):
     *motion* the map that they come from. Both are None if motion was not located. The first
     regions are the patches of *mosaics*, in order. Their objects can be found in a copy of the
     frame that is up to *patch_scale* times smaller. *targets* are what the regions must show,
-    besides tiles. *stream_layout* is the planner's, if *layout* is that of another model."""
+    besides tiles. *stream_layout* is the planner's, if *layout* is that of another model.
+    *min_scale* is that of a sub-stream which must serve all regions, even those that are finer."""
 
     regions: Sequence[Region]
     layout: Layout
@@ -78,6 +80,7 @@ class FramePlan(NamedTuple):
     targets: Sequence[Target] = ()
     stream_layout: Layout | None = None
     is_for_better_model: bool = False
+    min_scale: float = 0.0
 
     @property
     def crops(self) -> Sequence[Region]:
@@ -95,12 +98,14 @@ class FramePlan(NamedTuple):
         scales = []
         for mosaic in self.mosaics:
             scales += [patch.scale for patch in mosaic.patches]
-        return scales + [self.layout.scale_of(crop.box) for crop in self.crops]
+        scales += [self.layout.scale_of(crop.box) for crop in self.crops]
+        return [max(scale, self.min_scale) for scale in scales]
 
     @property
     def finest_scale(self) -> float:
         """The factor by which the frame may be scaled down for all regions; infinite without."""
-        return min([self.patch_scale, *(self.layout.scale_of(crop.box) for crop in self.crops)])
+        scale = min([self.patch_scale, *(self.layout.scale_of(crop.box) for crop in self.crops)])
+        return max(scale, self.min_scale)
 
     def by_region(self, image_detections: Sequence[Detections]) -> list[Detections]:
         """Returns each region's detections, given those of each mosaic and then of each crop."""
@@ -153,6 +158,7 @@ class RegionPlanner:
         cell_side = max(self._layout.tile) / _CELLS_PER_TILE
         self._motion = MotionLocator(cell_side, hold_ns, self._ignore)
         self._search = MotionSearch()
+        self._main_stream = MainStreamSchedule(self._layout)
         self._known_objects = KnownObjects(self._layout, self._sweep.length)
         self._known_objects_ns = 0  # the capture time of the frame that they are from
 
@@ -218,7 +224,8 @@ class RegionPlanner:
             other = _with_tiles(other, tiles)
         else:
             other = _with_tiles(FramePlan([], layout, now_ns), tiles)
-        return other._replace(moving=plan.moving, motion=plan.motion, stream_layout=plan.layout)
+        other = other._replace(moving=plan.moving, motion=plan.motion, min_scale=plan.min_scale)
+        return other._replace(stream_layout=plan.layout)
 
     @deprecated.keyword("RegionPlanner.finish(found=)", "found", "region_detections")
     def finish(self, plan: FramePlan, region_detections: Sequence[Detections]) -> Detections:
@@ -286,23 +293,33 @@ class RegionPlanner:
 
         moving, overdue = self._known_objects.targets(motion, self._sweep.step)
         moving = _not_ignored(moving, motion)
-        objects = [*_not_ignored(self._known_objects.lost, motion), *moving]
+        lost = _not_ignored(self._known_objects.lost, motion)
+        objects = [*lost, *moving]
         clear_boxes = self._known_objects.clear_boxes
         required, unexplained = required_targets(motion.boxes, objects, clear_boxes, layout)
         first_overdue = _not_ignored(overdue, motion)[:1]
+        required += first_overdue
 
         # The first object is searched for in a crop, in case the model cannot find it in a patch.
         may_pack = bool(moving) and self._may_pack(now_ns)
         cost_of = partial(_estimated_cost, layout=layout, view=view, may_pack=may_pack)
-        targets = self._search.extend(
-            layout, [*required, *first_overdue], unexplained, cost_of, now_ns
-        )
+        targets = self._search.extend(layout, required, unexplained, cost_of, now_ns)
+
+        min_scale = 0.0
+        reduced = view.reduced
+        self._main_stream.follow(motion.boxes)
+        if reduced and self._main_stream.may_wait(reduced, moving, lost + first_overdue, now_ns):
+            self._main_stream.postpone(reduced, targets[len(required) :], now_ns)
+            min_scale = reduced.min_scale
+        else:
+            targets = [*targets, *self._main_stream.take_searches()]
+
         if self._stretches and has_whole_frame(targets):
             plan = _cheapest_plan(layout.small(targets), layout, now_ns, may_pack=may_pack)
             plan = _with_whole_frame(plan)
         else:
             plan = _cheapest_plan(targets, layout, now_ns, may_pack=may_pack)
-        return plan._replace(moving=motion.boxes, motion=motion)
+        return plan._replace(moving=motion.boxes, motion=motion, min_scale=min_scale)
 
     def _note_change(self, now_ns: int) -> bool:
         """Records a frame without located motion. Returns whether that calls for a search."""
@@ -343,7 +360,7 @@ class RegionPlanner:
             return plan
         planned_boxes = {region.box for region in plan.regions}
         new_regions = [region for region in due if region.box not in planned_boxes]
-        return plan._replace(regions=[*plan.regions, *new_regions])
+        return plan._replace(regions=[*plan.regions, *new_regions], min_scale=0.0)
 
 
 def _with_whole_frame(plan: FramePlan) -> FramePlan:

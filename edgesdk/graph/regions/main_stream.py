@@ -1,0 +1,83 @@
+"""Decides which frames of a camera with a sub-stream may have its main stream decoded.
+
+A request decodes every frame since the last keyframe. Objects that the sub-stream shows well would
+cause such requests all the time, with their shadows and whenever they are partly hidden. So beside
+them, a search uses the sub-stream, and is repeated in the main stream after the next keyframe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from edgesdk.graph.reduced_frames import ReducedFrame
+from edgesdk.graph.regions.layout import Box, Layout, Target, intersects, object_size
+from edgesdk.support.time_units import MILLISECOND
+
+# If keyframes are rare. The next frame then comes within 2 s of the first search at usual rates.
+_MAX_WAIT_NS = 1700 * MILLISECOND
+_MAX_WAITING_SEARCHES = 8
+# Motion of more than this many times the size of a search's box is another object's.
+_MAX_GROWTH = 2
+
+
+class MainStreamSchedule:
+    """Holds the searches of one stream that await its main stream. Not thread-safe; frames in
+    order. Times are capture times."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._searches: list[Target] = []
+        self._due_ns = 0
+        self._trusts_small_boxes = True
+
+    def may_wait(
+        self,
+        frame: ReducedFrame,
+        moving: Sequence[Target],
+        doubtful: Sequence[Target],
+        now_ns: int,
+    ) -> bool:
+        """Returns whether *frame* does without the main stream. *moving* and *doubtful* are known
+        objects; the latter are lost, or stationary and about to be confirmed."""
+        are_small = [self._is_small(frame, target.size) for target in moving]
+        has_no_large_object = all(are_small)
+        # A small box that the sub-stream shows in one frame is usually a part of a larger object.
+        has_small_object = any(are_small) and self._trusts_small_boxes
+        has_small_object |= any(self._is_small(frame, _size_of(target)) for target in doubtful)
+        is_due = bool(self._searches) and now_ns >= self._due_ns
+        is_due |= frame.follows_keyframe or len(self._searches) >= _MAX_WAITING_SEARCHES
+
+        may_request = has_no_large_object or has_small_object or is_due
+        self._trusts_small_boxes = may_request or any(are_small)
+        return not may_request
+
+    def postpone(self, frame: ReducedFrame, searches: Sequence[Target], now_ns: int) -> None:
+        """Remembers those *searches* for which *frame* is too coarse."""
+        if not self._searches:
+            self._due_ns = now_ns + _MAX_WAIT_NS
+        for search in searches:
+            if self._is_small(frame, search.size):
+                self._searches = [other for other in self._searches if other.box != search.box]
+                self._searches.append(search)
+
+    def follow(self, motion_boxes: Sequence[Box]) -> None:
+        """Moves each waiting search along with its motion. If that has ended, it stays."""
+        for index, search in enumerate(self._searches):
+            max_size = _MAX_GROWTH * object_size(search.box)
+            for box in motion_boxes:
+                if intersects(box, search.box) and object_size(box) <= max_size:
+                    self._searches[index] = search._replace(box=box)
+
+    def take_searches(self) -> list[Target]:
+        """Returns the waiting searches, and forgets them."""
+        searches = self._searches
+        self._searches = []
+        return searches
+
+    def _is_small(self, frame: ReducedFrame, size: float) -> bool:
+        return frame.lacks_detail(self._layout.scale_for(size))
+
+
+def _size_of(target: Target) -> float:
+    """Returns an object's size without the margin that the target of a lost one has."""
+    return max(target.size, object_size(target.box))
