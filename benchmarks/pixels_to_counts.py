@@ -8,6 +8,7 @@ ByteTrack of trackers: pip install supervision trackers. Both programs run on on
 CPU time includes their start and the decoding.
 
 --jpeg replaces the plain loop by runs of watch whose images are compressed as for offloading.
+--substream replaces it by a run with an emulated sub-stream, whose CPU time is not a camera's.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ import cv2
 import numpy as np
 from counts import Crossings, Row, Sequence, crossings_of, read_boxes, score
 from regions import EDGESDK, write
+from with_substream import encode_substream
 
 SIZE = 1920, 1080
 VIDEO_SIZE = 768, 576
@@ -39,6 +41,7 @@ RATE = 5
 VERTICAL_LINES = 0.2, 0.35, 0.5, 0.65, 0.8  # in fractions of the video
 HORIZONTAL_LINES = 0.4, 0.5, 0.65
 AS_OFFLOADED = Path(__file__).with_name("as_offloaded.py")
+WITH_SUBSTREAM = Path(__file__).with_name("with_substream.py")
 PLAIN_LOOP = Path(__file__).with_name("sliced_loop.py")
 
 
@@ -86,12 +89,20 @@ def run(*command: object) -> tuple[list[str], float]:
 
 
 def count_with_watch(
-    scene: Path, model: Path, sequence: Sequence, frames: list[int], quality: int = 0
+    scene: Path,
+    model: Path,
+    sequence: Sequence,
+    frames: list[int],
+    quality: int = 0,
+    *,
+    substream: bool = False,
 ) -> tuple[Crossings, float]:
     out = scene.with_suffix(".jsonl")
     lines = {f"line{number}": line for number, line in enumerate(sequence.lines)}
     parameters = [f"--param=lines.{name}={json.dumps(line)}" for name, line in lines.items()]
     edgesdk = [sys.executable, AS_OFFLOADED, quality] if quality else [EDGESDK]
+    if substream:
+        edgesdk = [sys.executable, WITH_SUBSTREAM, encode_substream(scene)]
     command = [*edgesdk, "run", "edgesdk.programs:watch", *parameters]
     camera = f"scene=file:{scene}?pace=fast"
     _, cpu_s = run(*command, f"--param=model={model}", "--camera", camera, "--out", out)
@@ -118,12 +129,15 @@ def main() -> None:
         parser.add_argument(name, type=Path)
     parser.add_argument("--scale", type=float, default=1, help="at most 1.875")
     parser.add_argument("--jpeg", type=int, nargs="+", metavar="QUALITY")
+    parser.add_argument("--substream", action="store_true")
     arguments = parser.parse_args()
 
     programs = {"watch": count_with_watch}
     for quality in arguments.jpeg or ():
         programs[f"watch, JPEG {quality}"] = partial(count_with_watch, quality=quality)
-    if not arguments.jpeg:
+    if arguments.substream:
+        programs["watch, sub-stream"] = partial(count_with_watch, substream=True)
+    elif not arguments.jpeg:
         programs["plain loop"] = count_with_plain_loop
 
     sequence = placed_sequence(arguments.labels, arguments.scale)

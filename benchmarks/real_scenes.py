@@ -144,8 +144,24 @@ def measure(
     return figures
 
 
+def measure_with_substream(scene: Scene, clip: Path, model: Path, delay_s: float) -> Counter[str]:
+    from with_substream import decoded_frames, emulated_substream, encode_substream
+
+    with emulated_substream(encode_substream(clip)) as requests:
+        figures = measure(scene, clip, model, delay_s)
+    figures["decoded"] = decoded_frames(requests)
+    return figures
+
+
 def measure_settings(
-    scene: Scene, footage: Path, model: Path, phases: int, scratch: Path, better: str = ""
+    scene: Scene,
+    footage: Path,
+    model: Path,
+    phases: int,
+    scratch: Path,
+    better: str = "",
+    *,
+    substream: bool = False,
 ) -> dict[str, Counter[str]]:
     """Returns the figures of each setting, summed over evenly spaced sampling phases."""
     clip = scratch / "clip.mp4"
@@ -155,6 +171,9 @@ def measure_settings(
         delay_s = 0 if "images" in scene else phase / phases / RATE
         encode_clip(scene, footage, clip, delay_s)
         sums["defaults"] += measure(scene, clip, model, delay_s)
+        if substream:
+            sums["sub-stream"] += measure_with_substream(scene, clip, model, delay_s)
+            continue
         if not better:
             sums["whole frame"] += measure(scene, clip, model, delay_s, regions="frame")
             if find_spec("trackers"):
@@ -177,7 +196,10 @@ def print_row(name: str, setting: str, cells: Iterable[str]) -> None:
 
 def print_figures(name: str, setting: str, sums: Counter[str], phases: int) -> None:
     means = [f"{round(sums[column] / phases, 1):g}" for column in COLUMNS]
-    print_row(name, setting, [*means, f"{sums['inferences'] / sums['frames']:.2f}"])
+    cells = [*means, f"{sums['inferences'] / sums['frames']:.2f}"]
+    if sums["decoded"]:
+        cells.append(f"({sums['decoded'] / sums['frames']:.0%} of the main stream decoded)")
+    print_row(name, setting, cells)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -188,6 +210,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--phases", type=int, default=1, help="the number of sampling phases")
     parser.add_argument("--only", nargs="+", default=[], metavar="SCENE")
     parser.add_argument("--jpeg", type=int, metavar="QUALITY", help="compress as for offloading")
+    parser.add_argument("--substream", action="store_true", help="compare with a 360p sub-stream")
     parser.add_argument("--better", default="", metavar="MODEL", help="the first model of a list")
     parser.add_argument("--cache", type=Path, metavar="DIR", help="keep that model's outputs here")
     arguments = parser.parse_args()
@@ -233,7 +256,13 @@ def main() -> None:
                 continue
 
             by_setting = measure_settings(
-                scene, footage, model, arguments.phases, scratch, arguments.better
+                scene,
+                footage,
+                model,
+                arguments.phases,
+                scratch,
+                arguments.better,
+                substream=arguments.substream,
             )
             for setting, sums in by_setting.items():
                 print_figures(name, setting, sums, arguments.phases)
