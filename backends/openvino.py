@@ -41,7 +41,7 @@ from edgesdk.errors import (
     ModelUnsupported,
     PrepareFailed,
 )
-from edgesdk.inference.adapter import CompilerBackend
+from edgesdk.inference.adapter import CompilerBackend, sizes
 from edgesdk.inference.backend import (
     Artifact,
     Caps,
@@ -370,8 +370,24 @@ class IsolatedOpenVino(OpenVino):
         if device == "CPU" or _is_virtual(device) or options.store is None:
             return super().prepare(model, device, options, progress, cancel)
         self.require(device)
+        keys = {batch: self._key(model, device, options, batch) for batch in sizes(options)}
+        trial_key = f"tried-{keys[1]}-{'-'.join(map(str, keys))}"
+        with suppress(OSError, ValueError, KeyError):
+            if trial := options.store.get(trial_key):  # it lists the batch sizes that compiled
+                artifact = super().prepare(model, device, replace(options, store=None))
+                batches = map(int, trial.read_text("ascii").split())
+                artifact = replace(artifact, keys={batch: keys[batch] for batch in batches})
+                if _is_cached(artifact, options):
+                    return artifact
+
         function = f"{__name__}:prepare_here"
-        return prepare_in_child(self.title, function, model, device, options, progress, cancel)
+        artifact = prepare_in_child(self.title, function, model, device, options, progress, cancel)
+
+        def write_trial(path: Path) -> None:
+            path.write_text(" ".join(map(str, artifact.keys)), "ascii")
+
+        options.store.put(trial_key, write_trial)
+        return artifact
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         members = _members(device) or self.core().available_devices

@@ -43,6 +43,11 @@ def available_bytes(root: Path = Path("/")) -> int:
     return max(0, min(amounts))
 
 
+def free_swap_bytes(root: Path = Path("/")) -> int:
+    """Returns the machine's unused swap space, which includes zram."""
+    return 1024 * _statistics(root / "proc/meminfo").get("SwapFree:", 0)
+
+
 def cpu_limit(root: Path = Path("/")) -> float | None:
     """Returns the CPU quota in cores; None without one."""
     limits = []

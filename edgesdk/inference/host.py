@@ -115,8 +115,8 @@ def proportional_bytes(pid: int) -> int:
 
 
 def driver_versions(root: Path = Path("/")) -> list[str]:
-    """Returns texts that change with the kernel, NVIDIA's driver and the OpenCL drivers."""
-    versions = [platform.release()]
+    """Returns texts that change with NVIDIA's driver and the OpenCL drivers."""
+    versions = []
     with suppress(OSError):
         versions.append((root / "sys/module/nvidia/version").read_text())
     for vendor_file in sorted(root.glob("etc/OpenCL/vendors/*.icd")):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from edgesdk.core.limits import available_bytes
+from edgesdk.core.limits import available_bytes, free_swap_bytes
 from edgesdk.errors import OutOfMemory
 from edgesdk.inference.model_file import ModelFile, model_files
 from edgesdk.models.card import ModelCard
@@ -39,10 +39,10 @@ def require_builder_memory(model: ModelFile) -> None:
     """Raises OutOfMemory unless building a TensorRT engine would leave the reserve free."""
     file_bytes = sum(file.stat().st_size for file in model_files(model.path))
     needed_bytes = _BUILDER_BYTES + _COPIES_OF_WEIGHTS * file_bytes + _RESERVE_BYTES
-    free_bytes = available_bytes()
+    free_bytes = available_bytes() + free_swap_bytes()  # small Jetsons rely on swap for builds
     if free_bytes < needed_bytes:
         raise OutOfMemory(
             f"building an engine for {model.path.name} needs {needed_bytes / 1e9:.2f} GB of "
-            f"memory, and {free_bytes / 1e9:.2f} GB is free; stop the node and other programs, "
-            "and build it with: edgesdk models verify NAME"
+            f"memory, and {free_bytes / 1e9:.2f} GB is free; add swap, or stop the node and other "
+            "programs, and build it with edgesdk models verify"
         )

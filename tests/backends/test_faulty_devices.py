@@ -162,6 +162,7 @@ def test_only_a_build_needs_the_builders_memory(
     backend.prepare(file, "gpu:0", LoadOptions(store=board.store))
 
     monkeypatch.setattr(memory, "available_bytes", lambda: 300_000_000)
+    monkeypatch.setattr(memory, "free_swap_bytes", lambda: 0)
     open_session(backend, file, "gpu:0", LoadOptions(store=board.store)).unload()
     with pytest.raises(OutOfMemory, match=r"0\.30 GB is free"):
         open_session(backend, file, "gpu:0")

@@ -176,8 +176,6 @@ class CpuComparison:
             fault = str(error)
             has_worked = not self._retests and self._verdicts.get(candidate.key("fast")) == CORRECT
             is_lasting = _is_lasting(error) and not has_worked
-            if is_lasting and isinstance(error, PrepareFailed):
-                self._verdicts.put(candidate.key("fast"), fault)
 
         admission = self._attempt(candidate, "exact", load, progress, cancel)
         if is_lasting:  # the device works, so the precision was the cause
@@ -186,6 +184,10 @@ class CpuComparison:
         log.warning("%s on %s %s", candidate.card.name, candidate.device.name, fallback)
         fallbacks[physical_device] = fallback
         return admission._replace(fallback=fallback)
+
+    def note_overflow(self, candidate: Candidate) -> None:
+        """Makes later loads of *candidate* use float32, although it passed the comparison."""
+        self._verdicts.put(candidate.key("fast"), f"{NOT_FINITE} on a camera's frames")
 
     def test_device(
         self, card: ModelCard, variant: Variant, backend: Backend, device: Device

@@ -8,12 +8,14 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+from edgesdk.errors import InferFailed
 from edgesdk.inference import IOSpec, Session
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
+from edgesdk.models.postprocess.outputs import NOT_FINITE
 from edgesdk.models.preprocess import ResizedImage
 from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatch
 
@@ -93,7 +95,7 @@ class LoadedModel(KnownModel):
     cancels that. If it *is_adjustable*, :meth:`revive` applies the loader's ``active_threads``,
     *work_ns* is the CPU time of an inference, and *threads* the count that it was loaded with.
     On a CPU, *load_resized* loads another instance with an input of the given height, and
-    *smaller_inputs* holds those that are in use.
+    *smaller_inputs* holds those that are in use. *on_not_finite* is called for each such output.
     """
 
     session: Session
@@ -111,6 +113,7 @@ class LoadedModel(KnownModel):
     smaller_inputs: list[LoadedModel] = field(default_factory=list)
     work_ns: int = 0
     threads: int = 0
+    on_not_finite: Callable[[], None] | None = None
     settled = True  # it is warmed up during loading
 
     @property
@@ -134,6 +137,10 @@ class LoadedModel(KnownModel):
     @cached_property
     def max_batch(self) -> int:
         return len(self.costs_ns)
+
+    def mark_interim(self) -> None:
+        """Tells all that hold this object to expect a successor, since a device builds it again."""
+        object.__setattr__(self, "is_interim", True)
 
     def revive(self) -> None:
         if isinstance(self.session, RenewableSession):
@@ -199,4 +206,9 @@ class LoadedModel(KnownModel):
             for part, part_geometries in zip(outputs.parts, geometries, strict=True):
                 values += self.decode(part, part_geometries, options)
             return values
-        return self.codec.decode(outputs, geometries, **dict(options))
+        try:
+            return self.codec.decode(outputs, geometries, **dict(options))
+        except InferFailed as error:
+            if error.detail == NOT_FINITE and self.on_not_finite is not None:
+                self.on_not_finite()
+            raise

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import Future
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -243,6 +243,7 @@ class ModelManager:
         if predecessor is not None:
             self._executor_pool.executor.unlist(predecessor)
             self._predecessors.append(predecessor)
+            self._smaller_inputs.pop(predecessor, None)
 
         with self._lock:
             self._load_times_ns[digest] = time.monotonic_ns() - start_ns
@@ -282,11 +283,15 @@ class ModelManager:
             self.remote = {**self.remote, card.digest: model}
         return model
 
-    def interim_cards(self, *, waits: bool = False) -> list[ModelCard]:
-        """Returns the cards of the interim models; if it *waits*, after a load that may add one."""
-        with self._one_at_a_time if waits else nullcontext():
-            models = (*self.models.values(), *self.remote.values())
-            return [model.card for model in models if model.is_interim]
+    def rebuild_overflowing(self) -> None:
+        """Calls :meth:`ModelLoader.rebuild_overflowing`, after any load that is being published."""
+        with self._one_at_a_time:
+            if self._device is None and not self._stop.is_set():
+                self._sessions.rebuild_overflowing()
+
+    def interim_cards(self) -> list[ModelCard]:
+        models = (*self.models.values(), *self.remote.values())
+        return [model.card for model in models if model.is_interim]
 
     def successor_of(self, model: KnownModel) -> KnownModel:
         """Returns what has replaced *model* if that is interim, and otherwise *model* itself."""

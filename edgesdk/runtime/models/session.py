@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -70,6 +71,7 @@ from edgesdk.runtime.models.workload import LARGE_RUNTIMES, InferenceWorkload, w
 log = logging.getLogger(__name__)
 
 _TIMING_ROUNDS = 10
+_MAX_OVERFLOWS = 3
 _MAX_EARLIER_FAILURES = 15  # earlier models whose failures are remembered
 _OTHER_FORMAT = (
     "its variant has a different input format; export all variants with the same input size"
@@ -139,6 +141,7 @@ class ModelLoader:
         self.builds = DeviceBuilds(None if speeds is None else speeds.parent)
         self._loaded: dict[str, LoadedModel] = {}
         self._attempts: dict[str, LoadAttempt] = {}  # those that have not ended
+        self._overflows: list[tuple[Candidate, RunOption, Sequence[int]]] = []
         self._may_have_accelerator = cache(may_have_accelerator)
         self._comparison = CpuComparison(store)
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
@@ -185,10 +188,9 @@ class ModelLoader:
                 self.unload(card.digest)
             raise
 
-        ended_builds = self.builds.take_ended(card.digest)
-        for build in ended_builds:
+        for build in self.builds.take_ended(card.digest):
             attempt.note(build.device, build.instance, build.refusals)
-        if loaded is not None and not ended_builds:
+        if loaded is not None and not attempt.has_changed:
             return loaded
         if attempt.instances:
             return self._combine(card, attempt)
@@ -219,16 +221,52 @@ class ModelLoader:
         refusals: Refusals = []
         by_device = self._run_options(card, refusals)
         self._attempts[card.digest] = LoadAttempt(by_device, refusals)
+        for name, run_options in by_device.items():
+            if name != PROCESSOR:
+                self._start_build(card, run_options, batches)
 
+    def _start_build(
+        self, card: ModelCard, run_options: list[RunOption], batches: Sequence[int]
+    ) -> None:
         def work(build: DeviceBuild) -> LoadedModel | None:
             request = _LoadRequest(batches, build.note_progress, build.cancel)
             request.check()
-            return self._fastest(card, by_device[build.device], request, build.refusals)
+            return self._fastest(card, run_options, request, build.refusals)
 
-        for name, (option, *_) in by_device.items():
-            if name != PROCESSOR:
-                hardware = option.device.full_name or name
-                self.builds.start(DeviceBuild(card, option.backend.name, name, hardware), work)
+        option = run_options[0]
+        hardware = option.device.full_name or option.runs_on
+        self.builds.start(DeviceBuild(card, option.backend.name, option.runs_on, hardware), work)
+
+    def rebuild_overflowing(self) -> None:
+        """Makes each model interim whose float16 has overflowed, and builds it in float32."""
+        while self._overflows:
+            candidate, option, batches = self._overflows.pop()
+            self._comparison.note_overflow(candidate)
+            model = self._loaded.get(candidate.card.digest)
+            if model is None:
+                continue
+
+            log.warning("float16 overflows in %s on %s", model.name, option.runs_on)
+            attempt = self._attempts.setdefault(model.digest, LoadAttempt({}, []))
+            for instance in model.instances:
+                alone = replace(instance, others=[], smaller_inputs=[], is_interim=False)
+                attempt.note(instance.runs_on, alone, [])
+            if model.others:  # otherwise it stays, since it may be right on other frames
+                attempt.instances.pop(option.runs_on, None)
+            model.mark_interim()
+            self._start_build(model.card, [option], batches)
+
+    def _overflow_counter(
+        self, candidate: Candidate, option: RunOption, batches: Sequence[int]
+    ) -> Callable[[], None]:
+        counts = itertools.count(1)
+
+        def count_overflow() -> None:
+            if next(counts) == _MAX_OVERFLOWS:
+                self._overflows.append((candidate, option, batches))
+                self.builds.on_change()
+
+        return count_overflow
 
     def _load_on_cpu(
         self, card: ModelCard, attempt: LoadAttempt, request: _LoadRequest, defer_batches: bool
@@ -258,6 +296,7 @@ class ModelLoader:
         for name in attempt.unlogged_failures:
             log.warning("%s does not run on %s: %s", card.name, name, attempt.failures[name])
         attempt.unlogged_failures.clear()
+        attempt.has_changed = False
 
         for instance in others:
             if instance not in loaded.others:
@@ -563,6 +602,10 @@ class ModelLoader:
                 request.deferred, single_ns=costs[1], is_adjustable=True
             )
 
+            on_not_finite = None
+            if candidate.is_compared and candidate.has_float32 and not admission.fallback:
+                on_not_finite = self._overflow_counter(candidate, option, request.batches)
+
             work_ns = 0
             if request.is_adjustable:
                 work_ns = self._speeds.get(self._work_key(card, option)) or cpu_time_ns(session, 1)
@@ -600,6 +643,7 @@ class ModelLoader:
                 load_resized=load_resized if on_cpu and backend.name in _RESIZING else None,
                 work_ns=work_ns,
                 threads=options.threads,
+                on_not_finite=on_not_finite,
             )
         except BaseException:
             session.unload()

@@ -40,7 +40,7 @@ class DeviceTakeover:
 
     def start(self) -> None:
         """Call it once the node runs."""
-        self._manager.builds.on_done = self._wake
+        self._manager.builds.on_change = self._wake
         if self._manager.interim_cards():
             self._wake()
 
@@ -56,7 +56,8 @@ class DeviceTakeover:
 
     def _step(self) -> None:
         with self._applying, suppress(Cancelled):
-            for card in self._manager.interim_cards(waits=True):
+            self._manager.rebuild_overflowing()
+            for card in self._manager.interim_cards():
                 self._advance(card)
             self._switch()
         are_released = self._manager.release_predecessors()

@@ -10,7 +10,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.errors import BackendError, Cancelled, EdgeError
-from edgesdk.inference import discovery, register_backend
+from edgesdk.inference import Device, discovery, register_backend
 from edgesdk.models.card import load_card
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
 from edgesdk.node.host import notify
@@ -189,6 +189,34 @@ def test_a_job_waits_for_the_device(compiler, card_for, uri, standing):
         assert len(model.instances) == 2
     finally:
         node.stop()
+
+
+@pytest.mark.slow
+def test_float16_that_overflows_only_on_real_frames_is_replaced(
+    compiler, card_for, tmp_path, monkeypatch, wait_for
+):
+    sessions = {}
+    real_load = compiler.load
+
+    def load(artifact, device, options):
+        sessions[options.precision] = real_load(artifact, device, options)
+        return sessions[options.precision]
+
+    monkeypatch.setattr(compiler, "load", load)
+    monkeypatch.setattr(compiler, "devices", lambda: [Device("chip", "gpu")])
+    compiler.may_finish.set()
+    results = []
+    config = with_camera(Config(node=NodeConfig(cache=str(tmp_path))))
+    with Node([tracking(card_for("compiler"))], config=config, on_result=results.append):
+        assert sessions.keys() == {"fast"}
+        real_infer = sessions["fast"].infer
+        sessions["fast"].infer = lambda inputs: {
+            name: array * float("nan") for name, array in real_infer(inputs).items()
+        }
+        wait_for(lambda: "not finite" in str(results), "a failed frame")
+        result_count = len(results)
+        wait_for(lambda: backends_of(results[result_count:]), "results in float32")
+        assert "exact" in sessions
 
 
 def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():

@@ -42,8 +42,10 @@ class LoadAttempt:
     instances: dict[str, LoadedModel] = field(default_factory=dict)
     failures: dict[str, str] = field(default_factory=dict)
     unlogged_failures: list[str] = field(default_factory=list)
+    has_changed: bool = False  # since a model was made from it
 
     def note(self, device: str, instance: LoadedModel | None, refusals: Refusals) -> None:
+        self.has_changed = True
         self.refusals += refusals
         if instance is None:
             self.failures[device], _ = refusals[0]

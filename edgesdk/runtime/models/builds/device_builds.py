@@ -75,11 +75,11 @@ class DeviceBuilds:
     The builds of one backend take turns, because a compiler needs much memory.
 
     Attributes:
-        on_done: Called on the thread of a build that has ended.
+        on_change: Called from any thread when a build has ended, or a model needs another.
     """
 
     def __init__(self, cache: Path | None) -> None:
-        self.on_done: Callable[[], object] = lambda: None
+        self.on_change: Callable[[], object] = lambda: None
         self._cache = cache
         self._lock = threading.Lock()
         self._builds: list[DeviceBuild] = []
@@ -119,7 +119,7 @@ class DeviceBuilds:
             build.done.set()
         if is_abandoned and build.instance is not None:
             build.instance.unload()
-        self.on_done()
+        self.on_change()
 
     def of(self, digest: str) -> list[DeviceBuild]:
         """Returns the builds of a card that were neither taken nor cancelled."""

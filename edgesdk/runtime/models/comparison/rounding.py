@@ -96,7 +96,12 @@ def _output_fault(card: ModelCard, expected: _Result, actual: _Result, is_strict
         # Minus infinity is what float16 makes of the large negative number in a mask.
         if is_strict and (reference < np.inf).all() and not (output < np.inf).all():
             return f"its output {role!r} is not finite"
+        if reference.dtype.kind != "f" and not is_strict:
+            continue  # a near tie changes an index by any amount
         if expected.boxes is not None:
+            may_be_blank = role == "classes" or _has_threshold(card, expected.boxes)
+            if not may_be_blank and _is_blank(reference, output):
+                return f"its output {role!r} is constant"
             continue  # rounding reorders a detector's rows, so its boxes are compared instead
 
         if isinstance(card.decode, Raw) and not is_strict:  # this may be a detector too
@@ -105,6 +110,19 @@ def _output_fault(card: ModelCard, expected: _Result, actual: _Result, is_strict
         if not _is_close(reference.astype(np.float64), output.astype(np.float64)):
             return f"its output {role!r} differs from the CPU's"
     return ""
+
+
+def _has_threshold(card: ModelCard, expected: list[ProbeBox]) -> bool:
+    """Returns whether the model may drop low scores itself, judged by the CPU's boxes."""
+    has_faint_box = bool(expected) and expected[-1].score < _FAINT_SCORE
+    return isinstance(card.decode, BUILT_IN_NMS) and not has_faint_box
+
+
+def _is_blank(reference: NDArray[Any], output: NDArray[Any]) -> bool:
+    """Returns whether a detector's *output* has only one value, although *reference* varies."""
+    if not output.size or not np.isfinite(reference).all():
+        return False
+    return bool(output.min() == output.max() and np.ptp(reference) > _VISIBLE_SCORE)
 
 
 def _is_close(reference: NDArray[Any], output: NDArray[Any]) -> bool:
@@ -120,7 +138,7 @@ def _detection_fault(
     card: ModelCard, expected: list[ProbeBox], actual: list[ProbeBox], is_strict: bool
 ) -> str:
     # Built-in NMS has a threshold, and rounding may take a low score across it.
-    has_nms = isinstance(card.decode, BUILT_IN_NMS)
+    has_nms = _has_threshold(card, expected)
     cpu_best = expected[0].score if expected else 0.0
     device_best = actual[0].score if actual else 0.0
     if not has_nms and cpu_best >= _FAINT_SCORE and device_best < _BLIND_FRACTION * cpu_best:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import platform
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,6 +30,7 @@ def verdict_key(
     """Returns a key that changes with the model, its test image, the device and its software."""
     parts: list[object] = [_RULES_VERSION, card.digest, card.sha256_of(variant), precision]
     parts += [backend.name, device, probe.version, probe.versions, driver_versions()]
+    parts.append(platform.release())
     if hasattr(backend, "driver_version"):
         parts.append(backend.driver_version(device.name))
 
