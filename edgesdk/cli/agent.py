@@ -242,13 +242,14 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
 
     def reload() -> None:
         try:
-            running.reload()
+            running.reload(may_postpone=True)
             manager.set_status(_status(running))
             publish_status(running.url)
         except Exception as error:
-            manager.set_status(
-                "the configuration file has errors; the previous configuration stays in force"
-            )
+            if not running.node.has_postponed_reload:
+                manager.set_status(
+                    "the configuration file has errors; the previous configuration stays in force"
+                )
             if not interrupts.requested.is_set():
                 log_failed_reload(error)
         if not interrupts.requested.is_set():

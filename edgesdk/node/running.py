@@ -188,16 +188,20 @@ class RunningNode:
                 self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
         return True
 
-    def reload(self, config: str | Path | Config | None = None) -> Changes:
+    def reload(
+        self, config: str | Path | Config | None = None, *, may_postpone: bool = False
+    ) -> Changes:
         """Reads the configuration file again, or switches to *config*, and returns the changes.
 
-        Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
+        Unchanged streams keep running. Raises EdgeError, and the node is then unchanged. With
+        *may_postpone*, it raises BackendError instead of waiting for an accelerator's build, and
+        the node reads its file again after that build.
         """
         self.node.owner.require()
         with self._services.source.reloading(config):
             if self._stopping.is_set():
                 raise UsageError("the node is closed; start a new one with start_node")
-            return self.agent.reload()
+            return self.agent.reload(may_postpone=may_postpone)
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`close`."""

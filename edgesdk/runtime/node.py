@@ -376,6 +376,7 @@ class Node(DeprecatedNodeMembers):
         states: States | None = None,
         awaiting: Mapping[str, int] | None = None,
         keep_quarantine: bool = False,
+        may_postpone: bool = False,
     ) -> Changes:
         """Switches a running standing node to *config* without disturbing unchanged streams.
 
@@ -387,6 +388,9 @@ class Node(DeprecatedNodeMembers):
         in *awaiting* wait for their states until the time given there, extended by the time spent
         on loading. Quarantined applications are restarted, unless *keep_quarantine* is set and they
         are unchanged.
+
+        It waits for an accelerator's build if a running stream would otherwise lose its results.
+        With *may_postpone*, it raises BackendError instead, and the build goes on for a later call.
 
         It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
         was stopped. After an error, the node is unchanged.
@@ -404,12 +408,17 @@ class Node(DeprecatedNodeMembers):
             try:
                 spec = self._resolve(config)
                 changes, self.fallbacks["applications"] = self._reloader.reload(
-                    spec, progress, cancel, states or {}, awaiting or {}
+                    spec, progress, cancel, states or {}, awaiting or {}, may_postpone=may_postpone
                 )
                 lifts_quarantine = not keep_quarantine
             finally:
                 self._workers.keep(self.spec.applications, lift=lifts_quarantine)
             return changes
+
+    @property
+    def has_postponed_reload(self) -> bool:
+        """Whether :meth:`apply` has left a build running, and must be called again after it."""
+        return bool(self._reloader.postponed_models)
 
     def _replan(self) -> None:
         with self._applying:

@@ -163,9 +163,18 @@ class PlanBuilder:
         return self._model_lists.add_to(plan, spec, progress, cancel), warnings
 
     def load_models(
-        self, spec: NodeSpec, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
+        self,
+        spec: NodeSpec,
+        plan: ExecutionPlan,
+        progress: Progress,
+        cancel: threading.Event,
+        *,
+        may_postpone: bool = False,
     ) -> dict[str, KnownModel]:
-        """Loads the models of *spec* compiled as *plan*. Returns the required ones by digest."""
+        """Loads the models of *spec* compiled as *plan*. Returns the required ones by digest.
+
+        If it *may_postpone*, it raises StillBuilding instead of waiting for a long build.
+        """
         inference = self._inference
         holds_frames = plan.shares_pixels or inference.observers or spec.config.web.has_ui
         self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
@@ -173,14 +182,16 @@ class PlanBuilder:
 
         standing = self._standing or inference.member is not None
         manager = inference.model_manager
-        limits = partial(self._wait_limits, spec, plan)
+        limits = partial(self._wait_limits, spec, plan, may_postpone)
         models = prepare_models(
             plan, manager, self._registry, progress, cancel, standing=standing, limits=limits
         )
         self._model_lists.load_at_hand(plan, spec, progress, cancel, limits("").interim_s)
         return models
 
-    def _wait_limits(self, spec: NodeSpec, plan: ExecutionPlan, digest: str) -> WaitLimits:
+    def _wait_limits(
+        self, spec: NodeSpec, plan: ExecutionPlan, may_postpone: bool, digest: str
+    ) -> WaitLimits:
         """Returns how long to wait for the builds of the model *digest*."""
         has_services = self._inference.history is not None or self._inference.member is not None
         has_other_work = has_services or spec.config.web.has_ui
@@ -203,6 +214,7 @@ class PlanBuilder:
             is_running=running is not None,
             has_other_work=has_other_work,
             interrupts_stream=not new_streams.isdisjoint(running_spec.pairs),
+            may_postpone=may_postpone,
             max_cost_ns=max_cost_ns,
         )
 

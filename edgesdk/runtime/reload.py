@@ -12,6 +12,7 @@ import msgspec
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.loaded_model import KnownModel
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import Changes, NodeSpec, Pairs, compare
@@ -84,6 +85,8 @@ class Reloader:
         self._finished = finished
         self._first_config = spec.config
         self.current: PreparedPlan | None = None
+        self.postponed_models: frozenset[str] = frozenset()
+        """The digests of a postponed reload's models, until the next one that may be postponed."""
         self._reloads = 0
         # By stream, the reload that started it.
         self._since: Pairs = dict.fromkeys(spec.pairs, 0)
@@ -95,8 +98,31 @@ class Reloader:
         cancel: threading.Event,
         states: States,
         awaiting: Mapping[str, int],
+        *,
+        may_postpone: bool = False,
     ) -> tuple[Changes, Sequence[str]]:
         """Implements ``Node.apply``. Also returns a warning for each fallback model."""
+        if not may_postpone:
+            return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
+
+        assert self.current is not None
+        earlier_postponed_models = self.postponed_models
+        self.postponed_models = frozenset()
+        try:
+            return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
+        finally:
+            wanted_models = self.postponed_models.union(self.current.diff.plan.models)
+            self._models.unload_all(earlier_postponed_models - wanted_models)
+
+    def _reload(
+        self,
+        spec: NodeSpec,
+        progress: Progress,
+        cancel: threading.Event,
+        states: States,
+        awaiting: Mapping[str, int],
+        may_postpone: bool,
+    ) -> tuple[Changes, Sequence[str]]:
         assert self.current is not None
         old_spec = self.current.diff.spec
         old_plan = self.current.diff.plan
@@ -114,8 +140,14 @@ class Reloader:
         old_sinks = sinks.opened()
         prepared: PreparedPlan | None = None
         try:
-            prepared = self._prepare(spec, plan, progress, cancel, states)
+            models = self._plans.load_models(
+                spec, plan, progress, cancel, may_postpone=may_postpone
+            )
+            prepared = self._prepare(spec, plan, models, states)
             self._switch(prepared, since, awaiting, start_ns)
+        except StillBuilding:  # its models and builds stay for the next attempt
+            self.postponed_models = frozenset(plan.models)
+            raise
         except BaseException:
             if prepared is not None:
                 self._pipelines.disconnect(prepared.diff.pipelines.values())
@@ -175,14 +207,8 @@ class Reloader:
         self._release_unused(prepared, plan)
 
     def _prepare(
-        self,
-        spec: NodeSpec,
-        plan: ExecutionPlan,
-        progress: Progress,
-        cancel: threading.Event,
-        states: States,
+        self, spec: NodeSpec, plan: ExecutionPlan, models: dict[str, KnownModel], states: States
     ) -> PreparedPlan:
-        models = self._plans.load_models(spec, plan, progress, cancel)
         declared_sinks = self._result_store.open_declared(plan)
         shared_sinks = self._shared_sinks(spec)
         offered_plans = self._plans.offered_plans(spec, plan)

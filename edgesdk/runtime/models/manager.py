@@ -35,7 +35,7 @@ from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.builds.wait_limits import START_WAIT_S, UNLIMITED, WaitLimits
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
-from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
+from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
 from edgesdk.support.background import EXIT_S, BackgroundLoop, start_runtime_thread
@@ -255,20 +255,23 @@ class ModelManager:
 
     def load_within(self, card: ModelCard, limits: WaitLimits, **options: Any) -> KnownModel:
         """Calls :meth:`load` with *options*. If no device has the model within *limits*, it returns
-        an interim RemoteModel, which also keeps the error of a later call."""
+        an interim RemoteModel, which also keeps the error of a later call, or raises StillBuilding
+        if they demand one."""
         model: LoadedModel | None = None
         try:
             for wait_s in (limits.interim_s, limits.unserved_s):
                 with suppress(StillBuilding):
                     model = self.load(card, wait_s=wait_s, **options)
                     if not model.is_interim or model.costs_ns[0] <= limits.max_cost_ns:
-                        break
+                        return model
         except (ModelError, BackendError) as error:
             awaited = self.remote.get(card.digest)
             if awaited is not None and awaited.is_interim and not isinstance(error, Cancelled):
                 self._await_device(card, f"model {card.name!r} was not loaded: {error}")
             raise
 
+        if limits.must_serve:
+            raise StillBuilding(f"model {card.name!r} {AWAITS_DEVICE}")
         try:
             return model or self._await_device(card)
         except CardError:  # only the loaded model can complete its card
@@ -327,7 +330,8 @@ class ModelManager:
         reservations and for placing models, so these must be complete from the start.
         """
         awaited = self.remote.get(card.digest)
-        if awaited is not None and awaited.is_interim and limits.unserved_s < math.inf:
+        may_go_unserved = limits.unserved_s < math.inf and not limits.must_serve
+        if awaited is not None and awaited.is_interim and may_go_unserved:
             return awaited  # a reload neither waits for it again, nor fails with its build
         if self.full and card.digest not in self.models:
             self.unload_all(filter(self.is_optional, self.models))

@@ -69,6 +69,12 @@ def card_for(cards, tmp_path):
     return write
 
 
+def as_another_model(card):
+    weights = Path(card).with_suffix(".onnx")
+    weights.write_bytes(weights.read_bytes() + ONNX_DOC_STRING)
+    return card
+
+
 def tracking(model, **options):
     @edge.app(deadline="20s", **options)
     def tracked(camera):
@@ -160,9 +166,7 @@ def test_a_refused_reload_cancels_its_build(compiler, card_for, tmp_path):
 
 @pytest.mark.slow
 def test_a_reload_and_a_stop_do_not_wait_for_a_better_model(compiler, card_for, cards, wait_for):
-    better_model = card_for("compiler", "onnxruntime")
-    weights = Path(better_model).with_suffix(".onnx")
-    weights.write_bytes(weights.read_bytes() + ONNX_DOC_STRING)
+    better_model = as_another_model(card_for("compiler", "onnxruntime"))
     results = []
     app = tracking([better_model, str(cards.cells)])
     with Node([app], {"cam": SCENE}, on_result=results.append, standing=True) as node:
@@ -219,9 +223,48 @@ def test_float16_that_overflows_only_on_real_frames_is_replaced(
         assert "exact" in sessions
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
+    compiler, card_for, cards, tmp_path, wait_for, is_withdrawn
+):
+    config_file = tmp_path / "node.toml"
+
+    def configure(model):
+        config_file.write_text(
+            f'schema = 1\n[cameras.cam]\nuri = "{SCENE}"\n[apps.watch]\n'
+            'app = "edgesdk.programs:watch"\n'
+            f'params = {{ model = "{model}", classes = ["bright"] }}\n'
+        )
+
+    def backends_in_use():
+        return {model.spec.backend for model in running.node.model_manager.models.values()}
+
+    configure(cards.cells)
+    with edge.start_node(config_file, buffer_results=False) as running:
+        configure(as_another_model(card_for("compiler")))
+        with pytest.raises(BackendError, match=AWAITS_DEVICE):
+            running.reload(may_postpone=True)
+        assert backends_in_use() == {"onnxruntime"}
+        assert not running.node.not_ready()
+
+        if is_withdrawn:
+            configure(cards.cells)
+            running.reload(may_postpone=True)
+            assert compiler.was_cancelled.wait(PATIENCE)
+        else:
+            compiler.may_finish.set()
+            wait_for(lambda: backends_in_use() == {"compiler"}, "the reload", skip_s=30)
+        assert not running.node.has_postponed_reload
+
+
 def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
     limits = wait_limits.wait_limits(
-        is_running=True, has_other_work=True, interrupts_stream=True, max_cost_ns=1
+        is_running=True,
+        has_other_work=True,
+        interrupts_stream=True,
+        may_postpone=False,
+        max_cost_ns=1,
     )
     assert limits.interim_s < limits.unserved_s == float("inf")
 

@@ -17,11 +17,13 @@ class WaitLimits(NamedTuple):
         interim_s: The limit if another device can run the model meanwhile.
         unserved_s: The limit if none can.
         max_cost_ns: A device that needs longer for an inference does not count.
+        must_serve: Whether the wait ends with StillBuilding if no device counts by then.
     """
 
     interim_s: float = math.inf
     unserved_s: float = math.inf
     max_cost_ns: float = math.inf
+    must_serve: bool = False
 
 
 UNLIMITED = WaitLimits()
@@ -29,13 +31,22 @@ NO_WAIT = WaitLimits(0.0, 0.0)
 
 
 def wait_limits(
-    *, is_running: bool, has_other_work: bool, interrupts_stream: bool, max_cost_ns: float
+    *,
+    is_running: bool,
+    has_other_work: bool,
+    interrupts_stream: bool,
+    may_postpone: bool,
+    max_cost_ns: float,
 ) -> WaitLimits:
     """Returns the limits for a node with live cameras.
 
     has_other_work: it has a use without the model, such as recording.
     interrupts_stream: a stream that runs without the model now would need it.
+    may_postpone: the caller repeats the reload when the builds have ended.
     """
     interim_s = RELOAD_WAIT_S if is_running else START_WAIT_S
+    if interrupts_stream and may_postpone:
+        return WaitLimits(interim_s, START_WAIT_S, max_cost_ns, must_serve=True)
+
     may_go_unserved = (is_running or has_other_work) and not interrupts_stream
     return WaitLimits(interim_s, START_WAIT_S if may_go_unserved else math.inf, max_cost_ns)
