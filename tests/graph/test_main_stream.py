@@ -35,15 +35,27 @@ def run(small_at, gop_frames, *, is_detectable=True):
 
 @pytest.mark.parametrize("gop_frames", [10, 100])
 @pytest.mark.parametrize("arrival", [7, 11])
-@pytest.mark.parametrize("steps", [2, 100], ids=["stops", "walks"])
-def test_a_distant_newcomer_is_found_within_two_seconds_and_stays(gop_frames, arrival, steps):
+@pytest.mark.parametrize(
+    ("steps", "step_px"), [(2, 12), (100, 12), (100, 40)], ids=["stops", "walks", "cycles"]
+)
+def test_a_distant_newcomer_is_found_within_two_seconds_and_stays(
+    gop_frames, arrival, steps, step_px
+):
     def newcomer(number):
-        left = 1700 - 12 * min(number - arrival, steps)
+        left = 1700 - step_px * min(number - arrival, steps)
         return [person(left, 100, 70)] if number >= arrival else []
 
     _, sightings = run(newcomer, gop_frames)
     assert sightings[0] <= arrival + 2 * FPS
     assert sightings == list(range(sightings[0], 25))
+
+
+def test_a_small_object_that_was_hidden_is_found_before_the_next_keyframe():
+    def passing_behind_a_van(number):
+        return [] if 7 <= number < 12 else [person(1700 - 12 * number, 100, 70)]
+
+    _, sightings = run(passing_behind_a_van, 10)
+    assert set(range(13, 25)) <= set(sightings)
 
 
 def test_a_twig_is_examined_in_the_main_stream_only_after_keyframes():

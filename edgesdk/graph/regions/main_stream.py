@@ -8,16 +8,29 @@ them, a search uses the sub-stream, and is repeated in the main stream after the
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import reduce
 
 from edgesdk.graph.reduced_frames import ReducedFrame
-from edgesdk.graph.regions.layout import Box, Layout, Target, intersects, object_size
-from edgesdk.support.time_units import MILLISECOND
+from edgesdk.graph.regions.layout import (
+    Box,
+    Layout,
+    Target,
+    intersects,
+    longer_side,
+    object_size,
+    union,
+)
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 # If keyframes are rare. The next frame then comes within 2 s of the first search at usual rates.
 _MAX_WAIT_NS = 1700 * MILLISECOND
 _MAX_WAITING_SEARCHES = 8
 # Motion of more than this many times the size of a search's box is another object's.
 _MAX_GROWTH = 2
+# A small object that was seen in this many frames in a row may come back from behind something. So
+# no search waits for this long after it.
+_STEADY_FRAMES = 4
+_HIDDEN_NS = 3 * SECOND
 
 
 class MainStreamSchedule:
@@ -29,6 +42,8 @@ class MainStreamSchedule:
         self._searches: list[Target] = []
         self._due_ns = 0
         self._trusts_small_boxes = True
+        self._frames_with_small_object = 0
+        self._expects_return_until_ns = 0
 
     def may_wait(
         self,
@@ -44,12 +59,24 @@ class MainStreamSchedule:
         # A small box that the sub-stream shows in one frame is usually a part of a larger object.
         has_small_object = any(are_small) and self._trusts_small_boxes
         has_small_object |= any(self._is_small(frame, _size_of(target)) for target in doubtful)
+        has_small_object |= self._expects_return(any(are_small), now_ns)
         is_due = bool(self._searches) and now_ns >= self._due_ns
         is_due |= frame.follows_keyframe or len(self._searches) >= _MAX_WAITING_SEARCHES
 
         may_request = has_no_large_object or has_small_object or is_due
         self._trusts_small_boxes = may_request or any(are_small)
         return not may_request
+
+    def _expects_return(self, sees_small_object: bool, now_ns: int) -> bool:
+        """Records a frame, and returns whether a small object was seen steadily a moment ago."""
+        if not sees_small_object:
+            self._frames_with_small_object = 0
+            return now_ns < self._expects_return_until_ns
+
+        self._frames_with_small_object += 1
+        if self._frames_with_small_object >= _STEADY_FRAMES:
+            self._expects_return_until_ns = now_ns + _HIDDEN_NS
+        return now_ns < self._expects_return_until_ns
 
     def postpone(self, frame: ReducedFrame, searches: Sequence[Target], now_ns: int) -> None:
         """Remembers those *searches* for which *frame* is too coarse."""
@@ -64,9 +91,12 @@ class MainStreamSchedule:
         """Moves each waiting search along with its motion. If that has ended, it stays."""
         for index, search in enumerate(self._searches):
             max_size = _MAX_GROWTH * object_size(search.box)
-            for box in motion_boxes:
-                if intersects(box, search.box) and object_size(box) <= max_size:
-                    self._searches[index] = search._replace(box=box)
+            # A fast object leaves one box of motion where it was, and another where it is.
+            reach = self._layout.with_margin(search.box, longer_side(search.box))
+            near_boxes = [box for box in motion_boxes if intersects(box, reach)]
+            own_boxes = [box for box in near_boxes if object_size(box) <= max_size]
+            if own_boxes:
+                self._searches[index] = search._replace(box=reduce(union, own_boxes))
 
     def take_searches(self) -> list[Target]:
         """Returns the waiting searches, and forgets them."""
