@@ -17,7 +17,7 @@ def as_mjpeg(uri: str) -> str:
 
 
 def fit_on_bus(uris: Sequence[str]) -> list[str]:
-    """Returns *uris*, switched to MJPEG from the last to the first until they work together.
+    """Returns *uris*, with as few as necessary switched to MJPEG, so that they work together.
 
     Raises CaptureError if that is not enough.
     """
@@ -36,4 +36,15 @@ def fit_on_bus(uris: Sequence[str]) -> list[str]:
             f"{uris[-1]} works alone, but not together with {', '.join(uris[:-1])}, even with "
             f"MJPEG wherever init can choose it ({failure})"
         )
+    return _without_needless_switches(uris, fitted_uris)
+
+
+def _without_needless_switches(uris: Sequence[str], fitted_uris: list[str]) -> list[str]:
+    """Restores those of the *uris* whose switch did not help, as on another bus."""
+    switched_positions = [index for index, uri in enumerate(uris) if uri != fitted_uris[index]]
+    for position in switched_positions[1:]:  # the first one has made them fit
+        restored_uris = list(fitted_uris)
+        restored_uris[position] = uris[position]
+        if not failure_of_devices(restored_uris):
+            fitted_uris = restored_uris
     return fitted_uris

@@ -28,8 +28,8 @@ def test_a_camera_that_drops_connections_is_unreachable(scheme, verify):
     assert unreachable() in str(error.value)
 
 
-def problem_of(moved_cameras, host, reason):
-    source = replace(parse_source(f"rtsp://{host}/live"), onvif_id="door")
+def problem_of(moved_cameras, host, reason, onvif_id="door"):
+    source = replace(parse_source(f"rtsp://{host}/live"), onvif_id=onvif_id)
     status = CameraStatus(state=CameraState.RECONNECTING, reason=f"{reason}{NEXT_TRY}1 s")
     return moved_cameras.explain(source, status).reason.partition(NEXT_TRY)[0]
 
@@ -48,10 +48,15 @@ def test_dhcp_is_named_only_where_it_can_be_the_cause(host, reason, names_dhcp):
     assert ("DHCP" in problem_of(MovedCameras(), host, reason)) == names_dhcp
 
 
+def test_a_stopped_server_is_not_blamed_on_dhcp():
+    assert problem_of(MovedCameras(), "192.168.1.20", REFUSED, onvif_id="") == REFUSED
+
+
 @pytest.mark.parametrize(
     ("ids", "advice"),
     [
         ({21: "door", 22: "yard"}, "moved it to 192.168.1.21"),
+        ({21: "urn:uuid:DOOR"}, "moved it to 192.168.1.21"),
         ({22: "yard"}, "may have changed"),
         ({21: "door", 22: "door"}, "may have changed"),
         ({20: "door"}, ""),

@@ -8,6 +8,7 @@ from edgesdk.errors import CaptureError
 DOOR = "v4l2:/dev/video0?fps=5"
 YARD = "v4l2:/dev/video2"
 RAW_ONLY = "v4l2:/dev/video4"
+ON_ANOTHER_BUS = "v4l2:/dev/video8"
 CHOSEN = "v4l2:/dev/video6?format=yuyv422"
 
 
@@ -15,7 +16,8 @@ def fit(monkeypatch, uris, max_raw_streams):
     def failure_of_devices(uris):
         if f"{RAW_ONLY}?format=mjpeg" in uris:
             return "no such format"
-        return "bus full" if sum("mjpeg" not in uri for uri in uris) > max_raw_streams else ""
+        raw_streams = [uri for uri in uris if "mjpeg" not in uri and uri != ON_ANOTHER_BUS]
+        return "bus full" if len(raw_streams) > max_raw_streams else ""
 
     monkeypatch.setattr(init_usb, "failure_of_devices", failure_of_devices)
     return init_usb.fit_on_bus(uris)
@@ -29,6 +31,7 @@ def fit(monkeypatch, uris, max_raw_streams):
         ([DOOR, YARD], 0, [f"{DOOR}&format=mjpeg", f"{YARD}?format=mjpeg"]),
         ([DOOR, RAW_ONLY], 1, [f"{DOOR}&format=mjpeg", RAW_ONLY]),
         ([DOOR, CHOSEN], 1, [f"{DOOR}&format=mjpeg", CHOSEN]),
+        ([DOOR, ON_ANOTHER_BUS, RAW_ONLY], 1, [f"{DOOR}&format=mjpeg", ON_ANOTHER_BUS, RAW_ONLY]),
     ],
 )
 def test_mjpeg_is_chosen_where_it_is_needed(monkeypatch, uris, max_raw_streams, expected):

@@ -33,7 +33,8 @@ class MovedCameras:
             if source.onvif_id and _is_lost(source, status):
                 lost_ids.add(source.onvif_id)
             elif status.state is CameraState.STREAMING:
-                self._addresses.pop(source.onvif_id, None)  # it would be stale at the next outage
+                # It would be stale at the next outage.
+                self._addresses.pop(_comparable(source.onvif_id), None)
 
         if self._schedule.begins_search(lost_ids, now_s):
             threading.Thread(target=self._search, name="camera search", daemon=True).start()
@@ -42,7 +43,7 @@ class MovedCameras:
         """Returns a worker's *status*, with advice on the address if the camera is lost."""
         if not _is_lost(source, status):
             return status
-        address = self._addresses.get(source.onvif_id)
+        address = self._addresses.get(_comparable(source.onvif_id))
         if address == lan_address(source):
             return status
 
@@ -59,14 +60,23 @@ class MovedCameras:
         from edgesdk.capture.onvif_discovery import addresses_by_id, discover_devices
 
         try:
-            self._addresses = addresses_by_id(discover_devices())
+            addresses = addresses_by_id(discover_devices())
         except (CaptureError, OSError) as error:
             log.info("cannot search for lost cameras: %s", error)
+            return
+        self._addresses = {_comparable(onvif_id): host for onvif_id, host in addresses.items()}
+
+
+def _comparable(onvif_id: str) -> str:
+    """Tools show a UUID in either case, and with or without its prefix."""
+    return onvif_id.strip().lower().removeprefix("urn:").removeprefix("uuid:")
 
 
 def _is_lost(source: Source, status: CameraStatus) -> bool:
     if status.state is not CameraState.RECONNECTING:
         return False
-    # A refusal may come from the device that has the camera's former address now.
+    # A refusal may come from the device that has a camera's former address now. Without an id, a
+    # stopped server such as go2rtc is likelier.
     reason = status.reason or ""
-    return (UNREACHABLE in reason or REFUSED in reason) and bool(lan_address(source))
+    is_refused = REFUSED in reason and bool(source.onvif_id)
+    return (UNREACHABLE in reason or is_refused) and bool(lan_address(source))
