@@ -9,12 +9,14 @@ import ctypes
 import io
 import json
 import os
+import platform
 import queue
 import re
 import sys
 import threading
 import time
 import weakref
+import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -371,7 +373,8 @@ class IsolatedOpenVino(OpenVino):
             return super().prepare(model, device, options, progress, cancel)
         self.require(device)
         keys = {batch: self._key(model, device, options, batch) for batch in sizes(options)}
-        trial_key = f"tried-{keys[1]}-{'-'.join(map(str, keys))}"
+        kernel = zlib.crc32(platform.release().encode())  # it contains half of the driver
+        trial_key = f"tried-{keys[1]}-{kernel}-{'-'.join(map(str, keys))}"
         with suppress(OSError, ValueError, KeyError):
             if trial := options.store.get(trial_key):  # it lists the batch sizes that compiled
                 artifact = super().prepare(model, device, replace(options, store=None))

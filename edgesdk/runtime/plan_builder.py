@@ -212,7 +212,7 @@ class PlanBuilder:
         new_streams = streams - _streams_of(running_plan, digest)
         return wait_limits(
             is_running=running is not None,
-            has_other_work=has_other_work,
+            has_other_work=has_other_work and self._standing,  # `run` ends with a model's error
             interrupts_stream=not new_streams.isdisjoint(running_spec.pairs),
             may_postpone=may_postpone,
             max_cost_ns=max_cost_ns,

@@ -54,6 +54,7 @@ class Board:
     def __init__(self, name: str, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.folder = folder
         self.fault_file = folder / "fault"
+        self.precisions: list[str] = []
         self.store = ArtifactCache(folder / "artefacts")
         patch.setenv("PYTHONPATH", str(folder))
         chips.use(patch, CHIP_FAULT=str(self.fault_file), EDGETPU_FAULT=str(self.fault_file))
@@ -108,6 +109,7 @@ class Board:
         file = candidate.card.model_file(candidate.variant)
 
         def load(precision):
+            self.precisions.append(precision)
             options = LoadOptions(precision=precision, store=self.store)
             return open_session(candidate.backend, file, candidate.device.name, options), {}
 
@@ -143,6 +145,15 @@ def test_float32_replaces_a_broken_float16_also_at_the_next_start(board: Board, 
     second = board.start("")
     assert "uses float32" in second.fallback
     assert not second.is_confirmed
+
+
+@pytest.mark.parametrize("name", ["tensorrt"])
+def test_a_model_that_never_builds_is_tried_once_at_later_starts(board: Board) -> None:
+    for _ in range(2):
+        with pytest.raises(BackendError):
+            board.start("unbuildable")
+    assert not board.start("").fallback
+    assert board.precisions == ["fast", "exact", "fast", "fast"]
 
 
 @pytest.mark.parametrize("name", ["openvino"])

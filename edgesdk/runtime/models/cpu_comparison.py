@@ -52,6 +52,7 @@ Load = Callable[[Precision], tuple[Session, Mapping[int, int]]]
 
 _TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
 _WRONG = "wrong results"
+_OVERFLOW = f"{NOT_FINITE} on a camera's frames"
 # Drivers report a lack of memory as any kind of error, and the kernel answers it with SIGKILL.
 _TRANSIENT = re.compile(r"memory|alloc|resources|busy|SIGKILL|SIGTERM|did not respond", re.I)
 
@@ -157,8 +158,11 @@ class CpuComparison:
         load: Load,
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
+        *,
+        has_overflowed: bool = False,
     ) -> Admission:
-        """Loads *candidate* at its runtime's default precision, or else in float32.
+        """Loads *candidate* at its runtime's default precision. If that fails or *has_overflowed*
+        on real frames, it uses float32.
 
         Raises DeviceUnavailable if its results are wrong, and the errors of *load*.
         """
@@ -168,16 +172,28 @@ class CpuComparison:
         fallbacks = self._fallbacks.setdefault(candidate.card.name, {})
         physical_device = candidate.device.chip(candidate.backend.name)
         fallbacks.pop(physical_device, None)
+        fault = _OVERFLOW
+        is_lasting = True
+        # Holds the error of a model that builds at no precision. One attempt per start is enough.
+        unbuildable_key = f"{candidate.key('exact')}-unbuildable"
         try:
-            return self._attempt(candidate, "fast", load, progress, cancel)
+            if not has_overflowed:
+                return self._attempt(candidate, "fast", load, progress, cancel)
         except (PrepareFailed, InferFailed, WorkerCrashed, DeviceLost, DeviceUnavailable) as error:
-            if not candidate.has_float32:
+            is_unbuildable = isinstance(error, PrepareFailed) and self._stored(unbuildable_key)
+            if is_unbuildable or not candidate.has_float32:
                 raise
             fault = str(error)
-            has_worked = not self._retests and self._verdicts.get(candidate.key("fast")) == CORRECT
-            is_lasting = _is_lasting(error) and not has_worked
+            is_lasting = _is_lasting(error) and self._stored(candidate.key("fast")) != CORRECT
 
-        admission = self._attempt(candidate, "exact", load, progress, cancel)
+        try:
+            admission = self._attempt(candidate, "exact", load, progress, cancel)
+        except PrepareFailed as error:
+            if is_lasting and not has_overflowed and _is_lasting(error):
+                self._verdicts.put(unbuildable_key, str(error))
+            raise
+
+        self._verdicts.forget(unbuildable_key)
         if is_lasting:  # the device works, so the precision was the cause
             self._verdicts.put(candidate.key("fast"), fault)
         fallback = f"uses float32, because float16 failed: {fault}"
@@ -185,9 +201,14 @@ class CpuComparison:
         fallbacks[physical_device] = fallback
         return admission._replace(fallback=fallback)
 
-    def note_overflow(self, candidate: Candidate) -> None:
-        """Makes later loads of *candidate* use float32, although it passed the comparison."""
-        self._verdicts.put(candidate.key("fast"), f"{NOT_FINITE} on a camera's frames")
+    def forget_overflow(self, candidate: Candidate) -> None:
+        """Lets the next start use float16 again, because float32 fails on real frames too."""
+        key = candidate.key("fast")
+        if self._verdicts.get(key) == _OVERFLOW:
+            self._verdicts.forget(key)
+
+    def _stored(self, key: str) -> str:
+        return "" if self._retests else self._verdicts.get(key)
 
     def test_device(
         self, card: ModelCard, variant: Variant, backend: Backend, device: Device
@@ -228,7 +249,7 @@ class CpuComparison:
     ) -> Admission:
         """Loads *candidate* at one precision, and compares it unless it has a verdict."""
         key = candidate.key(precision)
-        verdict = "" if self._retests else self._verdicts.get(key)
+        verdict = self._stored(key)
         if not verdict:
             require_correct(candidate.backend, candidate.device, self._store, precision, cancel)
         elif verdict != CORRECT:

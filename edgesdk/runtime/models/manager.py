@@ -286,11 +286,12 @@ class ModelManager:
             self.remote = {**self.remote, card.digest: model}
         return model
 
-    def rebuild_overflowing(self) -> None:
+    def rebuild_overflowing(self) -> bool:
         """Calls :meth:`ModelLoader.rebuild_overflowing`, after any load that is being published."""
         with self._one_at_a_time:
-            if self._device is None and not self._stop.is_set():
-                self._sessions.rebuild_overflowing()
+            if self._device is not None or self._stop.is_set():
+                return True
+            return self._sessions.rebuild_overflowing()
 
     def interim_cards(self) -> list[ModelCard]:
         models = (*self.models.values(), *self.remote.values())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
 import os
@@ -47,6 +46,7 @@ from edgesdk.runtime.models.builds.device_builds import (
     Refusals,
     StillBuilding,
 )
+from edgesdk.runtime.models.comparison.overflows import OverflowCounter
 from edgesdk.runtime.models.costs import (
     BenchmarkCache,
     cost_by_items,
@@ -71,7 +71,6 @@ from edgesdk.runtime.models.workload import LARGE_RUNTIMES, InferenceWorkload, w
 log = logging.getLogger(__name__)
 
 _TIMING_ROUNDS = 10
-_MAX_OVERFLOWS = 3
 _MAX_EARLIER_FAILURES = 15  # earlier models whose failures are remembered
 _OTHER_FORMAT = (
     "its variant has a different input format; export all variants with the same input size"
@@ -91,7 +90,7 @@ class _LoadRequest(NamedTuple):
 
     *deferred* are the sizes to load later. *single_ns* is set for that later load, which runs
     beside inferences: the cost of one image on the idle device. With *is_adjustable*, the thread
-    count of a session on the CPU can be changed.
+    count of a session on the CPU can be changed. A model that *has_overflowed* skips float16.
     """
 
     batches: Sequence[int]
@@ -100,6 +99,7 @@ class _LoadRequest(NamedTuple):
     deferred: Sequence[int] = ()
     single_ns: int = 0
     is_adjustable: bool = False
+    has_overflowed: bool = False
 
     def check(self) -> None:
         if self.cancel is not None and self.cancel.is_set():
@@ -141,7 +141,7 @@ class ModelLoader:
         self.builds = DeviceBuilds(None if speeds is None else speeds.parent)
         self._loaded: dict[str, LoadedModel] = {}
         self._attempts: dict[str, LoadAttempt] = {}  # those that have not ended
-        self._overflows: list[tuple[Candidate, RunOption, Sequence[int]]] = []
+        self._overflows: list[tuple[ModelCard, RunOption, Sequence[int]]] = []
         self._may_have_accelerator = cache(may_have_accelerator)
         self._comparison = CpuComparison(store)
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
@@ -195,6 +195,7 @@ class ModelLoader:
         if attempt.instances:
             return self._combine(card, attempt)
         if builds := self.builds.of(card.digest):
+            attempt.log_failures(card)
             raise StillBuilding(str(builds[0]))
 
         self._attempts.pop(card.digest, None)
@@ -223,50 +224,74 @@ class ModelLoader:
         self._attempts[card.digest] = LoadAttempt(by_device, refusals)
         for name, run_options in by_device.items():
             if name != PROCESSOR:
-                self._start_build(card, run_options, batches)
+                self._start_build(card, run_options, _LoadRequest(batches))
 
     def _start_build(
-        self, card: ModelCard, run_options: list[RunOption], batches: Sequence[int]
+        self, card: ModelCard, run_options: list[RunOption], request: _LoadRequest
     ) -> None:
         def work(build: DeviceBuild) -> LoadedModel | None:
-            request = _LoadRequest(batches, build.note_progress, build.cancel)
-            request.check()
-            return self._fastest(card, run_options, request, build.refusals)
+            own_request = request._replace(progress=build.note_progress, cancel=build.cancel)
+            own_request.check()
+            return self._fastest(card, run_options, own_request, build.refusals)
 
         option = run_options[0]
         hardware = option.device.full_name or option.runs_on
-        self.builds.start(DeviceBuild(card, option.backend.name, option.runs_on, hardware), work)
+        build = DeviceBuild(card, option.backend.name, option.runs_on, hardware)
+        build.is_announced = request.has_overflowed  # nobody waits for it
+        self.builds.start(build, work)
 
-    def rebuild_overflowing(self) -> None:
-        """Makes each model interim whose float16 has overflowed, and builds it in float32."""
-        while self._overflows:
-            candidate, option, batches = self._overflows.pop()
-            self._comparison.note_overflow(candidate)
-            model = self._loaded.get(candidate.card.digest)
-            if model is None:
+    def rebuild_overflowing(self) -> bool:
+        """Builds each model in float32 whose float16 overflows, and makes it interim once that has
+        succeeded. Until then, float16 serves the frames that it can.
+
+        Returns False if a model must wait for a later call.
+        """
+        for overflow in list(self._overflows):
+            card, option, batches = overflow
+            model = self._loaded.get(card.digest)
+            if model is not None and model.is_interim:
                 continue
+            self._overflows.remove(overflow)
+            if model is not None:
+                log.warning("float16 seems to overflow in %s on %s", card.name, option.runs_on)
+                self._start_build(card, [option], _LoadRequest(batches, has_overflowed=True))
 
-            log.warning("float16 overflows in %s on %s", model.name, option.runs_on)
-            attempt = self._attempts.setdefault(model.digest, LoadAttempt({}, []))
-            for instance in model.instances:
-                alone = replace(instance, others=[], smaller_inputs=[], is_interim=False)
-                attempt.note(instance.runs_on, alone, [])
-            if model.others:  # otherwise it stays, since it may be right on other frames
-                attempt.instances.pop(option.runs_on, None)
-            model.mark_interim()
-            self._start_build(model.card, [option], batches)
+        for model in self._loaded.values():
+            builds = self.builds.of(model.digest)
+            if builds and not model.is_interim and all(build.done.is_set() for build in builds):
+                self._adopt_rebuilds(model)
+        return not self._overflows
 
-    def _overflow_counter(
-        self, candidate: Candidate, option: RunOption, batches: Sequence[int]
-    ) -> Callable[[], None]:
-        counts = itertools.count(1)
+    def _adopt_rebuilds(self, model: LoadedModel) -> None:
+        rebuilt_instances = []
+        for build in self.builds.take_ended(model.digest):
+            if build.instance is None:
+                reason, _ = build.refusals[0]
+                log.warning("%s stays in float16 on %s: %s", model.name, build.device, reason)
+            else:
+                rebuilt_instances.append(build.instance)
+        if not rebuilt_instances:
+            return
 
-        def count_overflow() -> None:
-            if next(counts) == _MAX_OVERFLOWS:
-                self._overflows.append((candidate, option, batches))
-                self.builds.on_change()
+        attempt = self._attempts.setdefault(model.digest, LoadAttempt({}, []))
+        for instance in (*model.instances, *rebuilt_instances):  # a later one replaces an earlier
+            attempt.note(instance.runs_on, replace(instance, others=[], smaller_inputs=[]), [])
+        model.mark_interim()
 
-        return count_overflow
+    def _on_not_finite(
+        self, candidate: Candidate, option: RunOption, batches: Sequence[int], *, is_float32: bool
+    ) -> Callable[[], None] | None:
+        """Returns what to call for each output of a session of *candidate* that is not finite."""
+
+        def request_rebuild() -> None:
+            self._overflows.append((candidate.card, option, batches))
+            self.builds.on_change()
+
+        if not (candidate.is_compared and candidate.has_float32):
+            return None
+        if is_float32:
+            return OverflowCounter(partial(self._comparison.forget_overflow, candidate)).count
+        return OverflowCounter(request_rebuild).count
 
     def _load_on_cpu(
         self, card: ModelCard, attempt: LoadAttempt, request: _LoadRequest, defer_batches: bool
@@ -293,9 +318,7 @@ class ModelLoader:
         in_use = [] if predecessor is None else predecessor.instances
         fastest, *others = sorted(attempt.instances.values(), key=lambda model: model.pace_ns)
         loaded = replace(fastest, others=with_same_input_format(fastest, others, in_use))
-        for name in attempt.unlogged_failures:
-            log.warning("%s does not run on %s: %s", card.name, name, attempt.failures[name])
-        attempt.unlogged_failures.clear()
+        attempt.log_failures(card)
         attempt.has_changed = False
 
         for instance in others:
@@ -582,7 +605,9 @@ class ModelLoader:
             return self._open_and_warm_up(option, file, measured, request)
 
         candidate = Candidate(card, variant, backend, device, option.probe)
-        admission = self._comparison.admit(candidate, load, request.progress, request.cancel)
+        admission = self._comparison.admit(
+            candidate, load, request.progress, request.cancel, has_overflowed=request.has_overflowed
+        )
         session = admission.session
         costs = admission.costs
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
@@ -602,9 +627,9 @@ class ModelLoader:
                 request.deferred, single_ns=costs[1], is_adjustable=True
             )
 
-            on_not_finite = None
-            if candidate.is_compared and candidate.has_float32 and not admission.fallback:
-                on_not_finite = self._overflow_counter(candidate, option, request.batches)
+            on_not_finite = self._on_not_finite(
+                candidate, option, request.batches, is_float32=bool(admission.fallback)
+            )
 
             work_ns = 0
             if request.is_adjustable:

@@ -56,12 +56,13 @@ class DeviceTakeover:
 
     def _step(self) -> None:
         with self._applying, suppress(Cancelled):
-            self._manager.rebuild_overflowing()
+            are_rebuilds_started = self._manager.rebuild_overflowing()
             for card in self._manager.interim_cards():
                 self._advance(card)
             self._switch()
         are_released = self._manager.release_predecessors()
-        self._has_work_left = not are_released or bool(self._manager.interim_cards())
+        is_done = are_rebuilds_started and are_released and not self._manager.interim_cards()
+        self._has_work_left = not is_done
 
     def _advance(self, card: ModelCard) -> None:
         """Adopts the ended builds of *card*, or repeats them a while after all have failed."""

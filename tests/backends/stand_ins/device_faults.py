@@ -29,6 +29,8 @@ def build(is_float16: bool = False) -> bool:
     if _fault() == "slow":
         Path(os.environ["CHIP_FAULT"]).write_text("building")
         threading.Event().wait()
+    if _fault() == "unbuildable":
+        return False
     return not (is_float16 and _fault() == "no-float16")
 
 

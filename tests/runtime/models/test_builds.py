@@ -195,10 +195,9 @@ def test_a_job_waits_for_the_device(compiler, card_for, uri, standing):
         node.stop()
 
 
-@pytest.mark.slow
-def test_float16_that_overflows_only_on_real_frames_is_replaced(
-    compiler, card_for, tmp_path, monkeypatch, wait_for
-):
+@pytest.fixture
+def gpu_sessions(compiler, monkeypatch):
+    """Makes the compiler's device a GPU that builds at once. Holds its sessions by precision."""
     sessions = {}
     real_load = compiler.load
 
@@ -209,18 +208,56 @@ def test_float16_that_overflows_only_on_real_frames_is_replaced(
     monkeypatch.setattr(compiler, "load", load)
     monkeypatch.setattr(compiler, "devices", lambda: [Device("chip", "gpu")])
     compiler.may_finish.set()
+    return sessions
+
+
+def overflow(session, patch):
+    real_infer = session.infer
+
+    def infer(inputs):
+        return {name: array * float("nan") for name, array in real_infer(inputs).items()}
+
+    patch.setattr(session, "infer", infer)
+
+
+@pytest.mark.slow
+def test_float16_that_overflows_only_on_real_frames_is_replaced(
+    gpu_sessions, card_for, tmp_path, monkeypatch, wait_for
+):
     results = []
     config = with_camera(Config(node=NodeConfig(cache=str(tmp_path))))
     with Node([tracking(card_for("compiler"))], config=config, on_result=results.append):
-        assert sessions.keys() == {"fast"}
-        real_infer = sessions["fast"].infer
-        sessions["fast"].infer = lambda inputs: {
-            name: array * float("nan") for name, array in real_infer(inputs).items()
-        }
+        assert gpu_sessions.keys() == {"fast"}
+        overflow(gpu_sessions["fast"], monkeypatch)
         wait_for(lambda: "not finite" in str(results), "a failed frame")
         result_count = len(results)
         wait_for(lambda: backends_of(results[result_count:]), "results in float32")
-        assert "exact" in sessions
+        assert "exact" in gpu_sessions
+
+
+@pytest.mark.slow
+def test_float16_serves_during_its_rebuild_and_stays_if_that_fails(
+    compiler, gpu_sessions, card_for, tmp_path, wait_for, caplog
+):
+    results = []
+    app = tracking(card_for("compiler"), exact=True)
+    config = with_camera(Config(node=NodeConfig(cache=str(tmp_path))))
+    with Node([app], config=config, on_result=results.append) as node:
+        compiler.may_finish.clear()
+        with pytest.MonkeyPatch.context() as glare:
+            overflow(gpu_sessions["fast"], glare)
+            wait_for(node.model_manager.builds.in_progress, "the rebuild")
+        result_count = len(results)
+        wait_for(lambda: backends_of(results[result_count:]), "results in float16")
+
+        compiler.failure = "too little memory"
+        compiler.may_finish.set()
+        wait_for(lambda: "stays in float16" in caplog.text, "the failed rebuild")
+    assert AWAITS_DEVICE not in str(results)
+
+    compiler.failure = ""
+    with Node([app], config=config):
+        assert gpu_sessions.keys() == {"fast"}
 
 
 @pytest.mark.slow

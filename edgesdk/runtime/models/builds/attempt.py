@@ -53,6 +53,12 @@ class LoadAttempt:
         else:
             self.instances[device] = instance
 
+    def log_failures(self, card: ModelCard) -> None:
+        """Logs each failure once."""
+        for device in self.unlogged_failures:
+            log.warning("%s does not run on %s: %s", card.name, device, self.failures[device])
+        self.unlogged_failures.clear()
+
 
 def with_same_input_format(
     first: LoadedModel, others: Sequence[LoadedModel], in_use: Sequence[LoadedModel] = ()
