@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import edgesdk
+from edgesdk.errors import NetworkUnavailable
 from edgesdk.models import ModelRegistry
 from tests.samples import share_compiled_models, shorten
 
@@ -122,7 +123,10 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
     # Downloads come from the user's cache, but the reader's own cards and choices stay apart.
     registry = ModelRegistry()
     registry.pull([registry.resolve(name) for name in ("person-ssdlite", "objects-ssd")])
-    short_sample = shorten(registry.asset("vtest.avi"), tmp_path / "short.avi")
+    try:
+        short_sample = shorten(registry.asset("vtest.avi"), tmp_path / "short.avi")
+    except NetworkUnavailable:
+        pytest.skip("the sample video is not in the cache; run: edgesdk sample")
     cache = tmp_path / "CACHE" / "edgesdk"
     shutil.copytree(registry.asset("bikes.mp4").parent, cache / "assets")
     for name in ("person-ssdlite", "objects-ssd"):

@@ -41,7 +41,7 @@ def street_video(tmp_path_factory: pytest.TempPathFactory) -> Path:
         registry.pull([registry.resolve("person-ssdlite")])
         sample = registry.asset("vtest.avi")
     except NetworkUnavailable as error:
-        pytest.skip(f"the package registry is away: {error}")
+        pytest.skip(f"the package registry is away, or `edgesdk sample` has not run: {error}")
     return shorten(sample, tmp_path_factory.mktemp("sample") / "street.avi")
 
 
