@@ -98,6 +98,7 @@ def count_with_watch(
     substream: bool = False,
 ) -> tuple[Crossings, float]:
     out = scene.with_suffix(".jsonl")
+    out.unlink(missing_ok=True)  # a run appends
     lines = {f"line{number}": line for number, line in enumerate(sequence.lines)}
     parameters = [f"--param=lines.{name}={json.dumps(line)}" for name, line in lines.items()]
     edgesdk = [sys.executable, AS_OFFLOADED, quality] if quality else [EDGESDK]
