@@ -5,6 +5,8 @@ import pytest
 from edgesdk.graph.frames import FrameView
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.graph.regions import RegionPlanner
+from edgesdk.graph.regions.layout import Layout, Target
+from edgesdk.graph.regions.main_stream import MainStreamSchedule
 from tests.graph.test_regions import HD, MODEL, frame_with, info_of, mock_detect, person
 
 FPS = 5
@@ -56,6 +58,17 @@ def test_a_small_object_that_was_hidden_is_found_before_the_next_keyframe():
 
     _, sightings = run(passing_behind_a_van, 10)
     assert set(range(13, 25)) <= set(sightings)
+
+
+def test_a_waiting_search_does_not_grow_with_scattered_motion():
+    schedule = MainStreamSchedule(Layout((0, 0, *HD), MODEL))
+    reduced = ReducedFrame(FrameView(frame_with([], (640, 360)).image, "GRAY"), HD, lambda _: None)
+    schedule.postpone(reduced, [Target((900, 500, 940, 540), "motion")], 0)
+    for _ in range(9):
+        schedule.follow([(left, 500, left + 40, 540) for left in range(0, 1800, 60)])
+
+    (search,) = schedule.take_searches()
+    assert search.box[2] - search.box[0] <= 120
 
 
 def test_a_twig_is_examined_in_the_main_stream_only_after_keyframes():

@@ -8,7 +8,7 @@ them, a search uses the sub-stream, and is repeated in the main stream after the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import reduce
+from dataclasses import dataclass
 
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.graph.regions.layout import (
@@ -27,10 +27,17 @@ _MAX_WAIT_NS = 1700 * MILLISECOND
 _MAX_WAITING_SEARCHES = 8
 # Motion of more than this many times the size of a search's box is another object's.
 _MAX_GROWTH = 2
+_MAX_SPREAD = 3  # of its boxes together, so that a search does not grow into a crowd
 # A small object that was seen in this many frames in a row may come back from behind something. So
 # no search waits for this long after it.
 _STEADY_FRAMES = 4
 _HIDDEN_NS = 3 * SECOND
+
+
+@dataclass(slots=True)
+class _WaitingSearch:
+    target: Target
+    first_box: Box
 
 
 class MainStreamSchedule:
@@ -39,7 +46,7 @@ class MainStreamSchedule:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._searches: list[Target] = []
+        self._searches: list[_WaitingSearch] = []
         self._due_ns = 0
         self._trusts_small_boxes = True
         self._frames_with_small_object = 0
@@ -84,25 +91,34 @@ class MainStreamSchedule:
             self._due_ns = now_ns + _MAX_WAIT_NS
         for search in searches:
             if self._is_small(frame, search.size):
-                self._searches = [other for other in self._searches if other.box != search.box]
-                self._searches.append(search)
+                others = [other for other in self._searches if other.target.box != search.box]
+                self._searches = [*others, _WaitingSearch(search, search.box)]
 
     def follow(self, motion_boxes: Sequence[Box]) -> None:
         """Moves each waiting search along with its motion. If that has ended, it stays."""
-        for index, search in enumerate(self._searches):
-            max_size = _MAX_GROWTH * object_size(search.box)
-            # A fast object leaves one box of motion where it was, and another where it is.
-            reach = self._layout.with_margin(search.box, longer_side(search.box))
-            near_boxes = [box for box in motion_boxes if intersects(box, reach)]
-            own_boxes = [box for box in near_boxes if object_size(box) <= max_size]
-            if own_boxes:
-                self._searches[index] = search._replace(box=reduce(union, own_boxes))
+        for search in self._searches:
+            if box := self._next_box(search, motion_boxes):
+                search.target = search.target._replace(box=box)
+
+    def _next_box(self, search: _WaitingSearch, motion_boxes: Sequence[Box]) -> Box | None:
+        # A fast object leaves one box of motion where it was, and another where it is.
+        first_side = longer_side(search.first_box)
+        reach = self._layout.with_margin(search.target.box, first_side)
+        max_size = _MAX_GROWTH * object_size(search.first_box)
+
+        next_box = None
+        for box in motion_boxes:
+            if intersects(box, reach) and object_size(box) <= max_size:
+                joined_box = union(next_box or box, box)
+                if longer_side(joined_box) <= _MAX_SPREAD * first_side:
+                    next_box = joined_box
+        return next_box
 
     def take_searches(self) -> list[Target]:
         """Returns the waiting searches, and forgets them."""
-        searches = self._searches
+        targets = [search.target for search in self._searches]
         self._searches = []
-        return searches
+        return targets
 
     def _is_small(self, frame: ReducedFrame, size: float) -> bool:
         return frame.lacks_detail(self._layout.scale_for(size))

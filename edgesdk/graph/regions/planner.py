@@ -307,7 +307,7 @@ class RegionPlanner:
 
         min_scale = 0.0
         reduced = view.reduced
-        self._main_stream.follow(motion.boxes)
+        self._main_stream.follow(unexplained)
         if reduced and self._main_stream.may_wait(reduced, moving, lost + first_overdue, now_ns):
             self._main_stream.postpone(reduced, targets[len(required) :], now_ns)
             min_scale = reduced.min_scale
