@@ -347,6 +347,8 @@ def capture_error(
     *silent_since_s* is the monotonic time of the last packet, or of the attempt to connect. *log*
     holds FFmpeg's log of that attempt.
     """
+    import av
+
     error_number = getattr(error, "errno", 0)
     if source.kind is Kind.V4L2 and error_number == errno.ENOSPC:
         return CaptureError(f"{source.redacted}: {USB_BUS_FULL}; {_USB_BUS_ADVICE}")
@@ -354,12 +356,14 @@ def capture_error(
         return CaptureError(f"{source.redacted}: {unreachable(error_number)}")
 
     error_name = type(error).__name__
+    is_interrupted = isinstance(error, av.error.ExitError)  # by PyAV's timeout
+    has_timed_out = is_interrupted or isinstance(error, av.error.TimeoutError)
     connection = _last_match(_CONNECTION_LINE, log)
-    if error_name in ("ExitError", "TimeoutError") and connection and connection["attempt"]:
+    if has_timed_out and connection and connection["attempt"]:
         return CaptureError(f"{source.redacted}: {unreachable()}")
 
     silence_s = time.monotonic() - silent_since_s
-    if error_name == "ExitError":  # PyAV's timeout has interrupted FFmpeg
+    if is_interrupted:
         if any(line.startswith(_DAMAGED_BUFFER_LINE) for line in log):
             return only_damaged_frames(source, silence_s)
         # A camera that loses power leaves its connection open, so only a new one is evidence.
