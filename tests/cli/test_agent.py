@@ -18,6 +18,8 @@ from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
 
 LIVE = "synthetic:?width=128&height=96&fps=40&seed={}"
+# At this rate, the queue bridges a stall of two seconds on a busy machine.
+LIVE_WITHOUT_LOSS = LIVE.replace("fps=40", "fps=15")
 SECRET = "s3cret-word"
 Command = Callable[..., "subprocess.Popen[str]"]
 
@@ -125,9 +127,7 @@ def test_starts_empty_and_applies_a_later_configuration(
 def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
     agent: Agent, wait_for: Any
 ) -> None:
-    # At this rate, the queue bridges a stall of two seconds on a busy machine.
-    uri = LIVE.replace("fps=40", "fps=15")
-    cameras = {"a": uri.format(1), "b": uri.format(2)}
+    cameras = {"a": LIVE_WITHOUT_LOSS.format(1), "b": LIVE_WITHOUT_LOSS.format(2)}
     agent.write(cameras, {"bright": ["a"]})
     process = agent.start()
     wait_for(lambda: len(agent.sequences("a")) > 10, "results of a")
@@ -151,11 +151,12 @@ def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
 def test_an_error_at_a_hangup_is_reported_and_the_streams_continue(
     agent: Agent, wait_for: Any
 ) -> None:
-    agent.write({"a": LIVE.format(1)}, {"bright": ["a"]})
+    cameras = {"a": LIVE_WITHOUT_LOSS.format(1)}
+    agent.write(cameras, {"bright": ["a"]})
     process = agent.start()
     wait_for(lambda: len(agent.sequences("a")) > 10, "results")
     uri = f"rtsp://me:{SECRET}@127.0.0.1:9/x?edge.timeout=never"
-    agent.write({"a": LIVE.format(1), "b": uri}, {"bright": ["a", "gone"]}, more="nonsense = 1")
+    agent.write(cameras | {"b": uri}, {"bright": ["a", "gone"]}, more="nonsense = 1")
     process.send_signal(signal.SIGHUP)
     seen = len(agent.sequences("a"))
     wait_for(lambda: len(agent.sequences("a")) > seen + 40, "more results")
