@@ -147,7 +147,7 @@ def test_float32_replaces_a_broken_float16_also_at_the_next_start(board: Board, 
     assert not second.is_confirmed
 
 
-@pytest.mark.parametrize("name", ["tensorrt"])
+@pytest.mark.parametrize("name", ["openvino"])
 def test_a_model_that_never_builds_is_tried_once_at_later_starts(board: Board) -> None:
     for _ in range(2):
         with pytest.raises(BackendError):

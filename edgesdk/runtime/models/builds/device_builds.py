@@ -185,7 +185,7 @@ def _announce(build: DeviceBuild, *, is_left_running: bool) -> None:
         return
     if is_left_running:
         build.is_announced = True
-        log.warning("%s; the node goes on without it meanwhile", build)
+        log.warning("%s; the CPU or a peer analyses meanwhile, if it can", build)
     elif time.monotonic() - build.busy_since_s > _ANNOUNCE_AFTER_S:
         build.is_announced = True
         log.info("%s", build)
