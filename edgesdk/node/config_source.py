@@ -15,7 +15,6 @@ from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of
-from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.service import NodeService
@@ -147,12 +146,11 @@ class ConfigSource:
                 raise
 
     def is_outdated(self, node: Node) -> bool:
-        """Returns whether a ``where`` query selects different cameras, a ladder was measured, the
-        history folder is responding again, or the builds of a postponed reload have ended."""
+        """Returns whether a ``where`` query selects different cameras, a ladder was measured, or
+        the history folder is responding again."""
         history = node.inference.history
         return (
             (isinstance(history, ReloadableHistory) and history.wants_retry)
-            or (node.has_postponed_reload and not node.model_manager.builds.in_progress())
             or measured_ns(state_directory(node.config.node)) != self._ladders_ns
             or chosen_cameras(self._own, self._chosen, self.probe) != self._chosen
         )
@@ -192,7 +190,7 @@ class ConfigRefresher(NodeService):
         try:
             if self._source.is_outdated(self._agent.node):
                 with self._source.reloading(None):
-                    self._agent.reload(keep_quarantine=True, may_postpone=True)
+                    self._agent.reload(keep_quarantine=True)
         except EdgeError as error:
             if not self._loop.is_stopped:
                 log_failed_reload(error)
@@ -200,9 +198,6 @@ class ConfigRefresher(NodeService):
 
 def log_failed_reload(error: Exception) -> None:
     """Logs why a reload that nobody waits for has failed."""
-    if isinstance(error, StillBuilding):
-        log.warning("%s; the new configuration takes effect by itself after that build", error)
-        return
     if not isinstance(error, EdgeError):
         log.error(
             "reloading the configuration failed; the previous one stays in force", exc_info=error

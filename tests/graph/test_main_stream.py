@@ -60,6 +60,15 @@ def test_a_small_object_that_was_hidden_is_found_before_the_next_keyframe():
     assert set(range(13, 25)) <= set(sightings)
 
 
+def test_a_flat_object_that_was_lost_gets_the_main_stream():
+    schedule = MainStreamSchedule(Layout((0, 0, *HD), MODEL))
+    reduced = ReducedFrame(FrameView(frame_with([], (640, 360)).image, "GRAY"), HD, lambda _: None)
+    walker = Target((100, 400, 300, 900), "object", 316)
+
+    assert schedule.may_wait(reduced, [walker], [Target((900, 500, 950, 630), "object")], 0)
+    assert not schedule.may_wait(reduced, [walker], [Target((900, 500, 1030, 550), "object")], 0)
+
+
 def test_a_waiting_search_does_not_grow_with_scattered_motion():
     schedule = MainStreamSchedule(Layout((0, 0, *HD), MODEL))
     reduced = ReducedFrame(FrameView(frame_with([], (640, 360)).image, "GRAY"), HD, lambda _: None)

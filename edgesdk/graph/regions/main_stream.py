@@ -125,5 +125,7 @@ class MainStreamSchedule:
 
 
 def _size_of(target: Target) -> float:
-    """Returns an object's size without the margin that the target of a lost one has."""
-    return max(target.size, object_size(target.box))
+    """Returns an object's size without the margin that the target of a lost one has. A flat one,
+    such as a distant car, is as hard to see as its height implies."""
+    _, top, _, bottom = target.box
+    return max(target.size, min(object_size(target.box), bottom - top))
