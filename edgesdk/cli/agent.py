@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _MAX_WAIT_S = 3600.0
+_BUILD_POLL_S = 1.0
 # The dispatcher's heartbeat comes at least every 2 s, so this much silence means it is stuck.
 _STUCK_S = 5.0
 # By default, a CPU-bound Python thread would delay the transport thread by 5 ms per switch.
@@ -157,6 +158,7 @@ def run_agent(
                 buffer_results=False,
                 progress=manager.starting,
                 cancel=interrupts.requested,
+                before_start=lambda node: node.allow_unserved_start(),
             )
         )
 
@@ -179,7 +181,7 @@ def run_agent(
             manager.ready()
             started(running.agent)
 
-            if not _supervise(running, manager, lease_s):
+            if not _supervise(running, config, manager, lease_s):
                 if drain_s and interrupts.requested.is_set():
                     running.agent.lease.drain(drain_s, running.agent.has_assigned_work)
                 break
@@ -232,26 +234,22 @@ def _report_end(
     check_closed(close_errors)
 
 
-def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> bool:
+def _supervise(
+    running: RunningNode, config: Path, manager: ServiceManager, lease_s: float | None = None
+) -> bool:
     """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP.
 
     Returns whether the node must start again, because a reload has changed its cluster or its role
     there. Raises EdgeError if the node fails.
     """
-    from edgesdk.node.config_source import log_failed_reload
+    from edgesdk.cli.agent_reloads import AgentReloads
+
+    reloads = AgentReloads(running, lambda: _modified_ns(config), interrupts.requested.is_set)
 
     def reload() -> None:
-        try:
-            running.reload(may_postpone=True)
-            manager.set_status(_status(running))
-            publish_status(running.url)
-        except Exception as error:
-            if not running.node.has_postponed_reload:
-                manager.set_status(
-                    "the configuration file has errors; the previous configuration stays in force"
-                )
-            if not interrupts.requested.is_set():
-                log_failed_reload(error)
+        problem = reloads.reload()
+        manager.set_status(problem or _status(running))
+        publish_status(running.url)
         if not interrupts.requested.is_set():
             manager.ready()
         reloading.clear()
@@ -284,6 +282,10 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
 
+        if reloads.is_postponed and not reloading.is_set():
+            wait_s = min(wait_s, _BUILD_POLL_S)
+            if reloads.take_due():
+                interrupts.hung_up.set()
         if interrupts.hung_up.is_set() and not reloading.is_set():
             interrupts.hung_up.clear()
             manager.reloading()

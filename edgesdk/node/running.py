@@ -194,8 +194,8 @@ class RunningNode:
         """Reads the configuration file again, or switches to *config*, and returns the changes.
 
         Unchanged streams keep running. Raises EdgeError, and the node is then unchanged. With
-        *may_postpone*, it raises BackendError instead of waiting for an accelerator's build, and
-        the node reads its file again after that build.
+        *may_postpone*, it raises BackendError instead of waiting for an accelerator's build. Call
+        it again once ``node.reload_awaits_build`` is false.
         """
         self.node.owner.require()
         with self._services.source.reloading(config):

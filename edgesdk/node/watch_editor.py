@@ -197,7 +197,7 @@ class WatchEditor(NodeService):
         if source.file is None or source.applied_content is None or not self._agent.standing:
             return "this node does not run as an agent of a configuration file"
         if source.content() != source.applied_content:
-            if self._agent.node.has_postponed_reload:
+            if self._agent.node.reload_awaits_build:
                 return f"a change of {source.file} awaits an accelerator's build; save after that"
             return f"{source.file} has changed on disk; reload or restart the node first"
         try:

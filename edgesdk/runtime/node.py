@@ -305,13 +305,18 @@ class Node(DeprecatedNodeMembers):
         """Returns the operators' timers, by camera and operator id."""
         return self.pipeline_manager.clocks
 
+    def allow_unserved_start(self) -> None:
+        """Lets :meth:`start` return while only a long build can provide a model, if the node has a
+        web UI, a history or a cluster. That model's frames fail until then."""
+        self._plans.may_start_unserved = True
+
     def start(
         self, progress: Progress = no_progress, cancel: threading.Event | None = None
     ) -> None:
         """Compiles the applications, loads the models, opens the sinks, then starts the cameras.
 
         Every model is warmed up first. Live cameras start without an accelerator that needs long to
-        build a model, and move to it later.
+        build a model, if another device can run it, and move to the accelerator later.
 
         Args:
             progress: Receives progress reports (see
@@ -416,9 +421,10 @@ class Node(DeprecatedNodeMembers):
             return changes
 
     @property
-    def has_postponed_reload(self) -> bool:
-        """Whether :meth:`apply` has left a build running, and must be called again after it."""
-        return bool(self._reloader.postponed_models)
+    def reload_awaits_build(self) -> bool:
+        """Whether :meth:`apply` was postponed, and a build that it needs is still running."""
+        builds = self.model_manager.builds.in_progress()
+        return any(build.card.digest in self._reloader.postponed_models for build in builds)
 
     def _replan(self) -> None:
         with self._applying:

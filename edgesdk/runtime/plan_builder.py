@@ -128,6 +128,7 @@ class PlanBuilder:
 
     Attributes:
         idle_plan: The last plan of the applications that have no camera here.
+        may_start_unserved: See :meth:`Node.allow_unserved_start`.
     """
 
     def __init__(
@@ -149,6 +150,7 @@ class PlanBuilder:
         self._standing = standing
         self._is_finite = is_finite
         self.idle_plan: ExecutionPlan | None = None
+        self.may_start_unserved = False
 
     def compile(
         self, spec: NodeSpec, since: Pairs, progress: Progress, cancel: threading.Event
@@ -212,7 +214,7 @@ class PlanBuilder:
         new_streams = streams - _streams_of(running_plan, digest)
         return wait_limits(
             is_running=running is not None,
-            has_other_work=has_other_work and self._standing,  # `run` ends with a model's error
+            has_other_work=has_other_work and self.may_start_unserved,
             interrupts_stream=not new_streams.isdisjoint(running_spec.pairs),
             may_postpone=may_postpone,
             max_cost_ns=max_cost_ns,

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 import edgesdk as edge
+from edgesdk.cli.agent_reloads import AgentReloads
 from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.errors import BackendError, Cancelled, EdgeError
 from edgesdk.inference import Device, discovery, register_backend
@@ -261,9 +262,9 @@ def test_float16_serves_during_its_rebuild_and_stays_if_that_fails(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_withdrawn", [False, True])
+@pytest.mark.parametrize("meanwhile", ["nothing", "withdrawal", "unfinished edit"])
 def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
-    compiler, card_for, cards, tmp_path, wait_for, is_withdrawn
+    compiler, card_for, cards, tmp_path, wait_for, meanwhile
 ):
     config_file = tmp_path / "node.toml"
 
@@ -279,20 +280,50 @@ def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
 
     configure(cards.cells)
     with edge.start_node(config_file, buffer_results=False) as running:
+        reloads = AgentReloads(running, lambda: hash(config_file.read_text()), lambda: False)
         configure(as_another_model(card_for("compiler")))
-        with pytest.raises(BackendError, match=AWAITS_DEVICE):
-            running.reload(may_postpone=True)
+        assert "after an accelerator's build" in reloads.reload()
+        assert not reloads.take_due()
         assert backends_in_use() == {"onnxruntime"}
         assert not running.node.not_ready()
 
-        if is_withdrawn:
+        if meanwhile == "withdrawal":
             configure(cards.cells)
-            running.reload(may_postpone=True)
+            assert not reloads.reload()
             assert compiler.was_cancelled.wait(PATIENCE)
+        elif meanwhile == "unfinished edit":
+            config_file.write_text(config_file.read_text() + "[cameras.yard]")
+            compiler.may_finish.set()
+            wait_for(lambda: not running.node.reload_awaits_build, "the build")
+            assert not reloads.take_due()
         else:
             compiler.may_finish.set()
-            wait_for(lambda: backends_in_use() == {"compiler"}, "the reload", skip_s=30)
-        assert not running.node.has_postponed_reload
+            wait_for(reloads.take_due, "the build")
+            assert not reloads.reload()
+            assert backends_in_use() == {"compiler"}
+        assert not reloads.is_postponed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_agent", [False, True])
+def test_only_an_agent_starts_without_a_model(compiler, card_for, tmp_path, is_agent):
+    config_file = tmp_path / "node.toml"
+    config_file.write_text('schema = 1\n[web]\nlisten = "127.0.0.1:0"\n')
+    reports = []
+
+    def finish_after_many_reports(step, part):
+        reports.append(step)
+        if len(reports) > 10:
+            compiler.may_finish.set()
+
+    with edge.start_node(
+        config_file,
+        [tracking(card_for("compiler"))],
+        {"cam": SCENE},
+        progress=finish_after_many_reports,
+        before_start=Node.allow_unserved_start if is_agent else None,
+    ) as running:
+        assert bool(running.node.not_ready()) == is_agent
 
 
 def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
