@@ -284,6 +284,8 @@ def _supervise(
 
         if reloads.is_postponed and not reloading.is_set():
             wait_s = min(wait_s, _BUILD_POLL_S)
+            if not running.node.reload_awaits_build:
+                manager.set_status(_status(running))
             if reloads.take_due():
                 interrupts.hung_up.set()
         if interrupts.hung_up.is_set() and not reloading.is_set():
