@@ -181,7 +181,7 @@ def run_agent(
             manager.ready()
             started(running.agent)
 
-            if not _supervise(running, config, manager, lease_s):
+            if not _supervise(running, manager, lease_s):
                 if drain_s and interrupts.requested.is_set():
                     running.agent.lease.drain(drain_s, running.agent.has_assigned_work)
                 break
@@ -234,9 +234,7 @@ def _report_end(
     check_closed(close_errors)
 
 
-def _supervise(
-    running: RunningNode, config: Path, manager: ServiceManager, lease_s: float | None = None
-) -> bool:
+def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> bool:
     """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP.
 
     Returns whether the node must start again, because a reload has changed its cluster or its role
@@ -244,10 +242,16 @@ def _supervise(
     """
     from edgesdk.cli.agent_reloads import AgentReloads
 
-    reloads = AgentReloads(running, lambda: _modified_ns(config), interrupts.requested.is_set)
+    reloads = AgentReloads(running, interrupts.requested.is_set)
 
-    def reload() -> None:
-        problem = reloads.reload()
+    def start_reload(apply: Callable[[], str]) -> None:
+        manager.reloading()
+        # A reload may load models, which must not delay signals or the watchdog.
+        reloading.set()
+        threading.Thread(target=reload, args=(apply,), name="reload", daemon=True).start()
+
+    def reload(apply: Callable[[], str]) -> None:
+        problem = apply()
         manager.set_status(problem or _status(running))
         publish_status(running.url)
         if not interrupts.requested.is_set():
@@ -256,7 +260,7 @@ def _supervise(
         interrupts.wake()  # another SIGHUP may be waiting
 
     def wake_if_failed() -> None:
-        if running.node.dispatcher.failure is not None:
+        if running.node.has_failed:
             interrupts.wake()
 
     manager.set_status(_status(running))
@@ -282,18 +286,15 @@ def _supervise(
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
 
-        if reloads.is_postponed and not reloading.is_set():
-            wait_s = min(wait_s, _BUILD_POLL_S)
-            if not running.node.reload_awaits_build:
-                manager.set_status(_status(running))
-            if reloads.take_due():
-                interrupts.hung_up.set()
-        if interrupts.hung_up.is_set() and not reloading.is_set():
+        if reloading.is_set():
+            continue
+        if interrupts.hung_up.is_set():
             interrupts.hung_up.clear()
-            manager.reloading()
-            # A reload may load models, which must not delay signals or the watchdog.
-            reloading.set()
-            threading.Thread(target=reload, name="reload", daemon=True).start()
+            start_reload(reloads.reload)
+        elif reloads.is_due:
+            start_reload(reloads.resume)
+        elif reloads.is_postponed:
+            wait_s = min(wait_s, _BUILD_POLL_S)
     return False
 
 

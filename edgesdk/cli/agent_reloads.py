@@ -1,4 +1,4 @@
-"""Carries out an agent's reloads, and repeats one that had to wait for an accelerator's build."""
+"""Carries out an agent's reloads, and resumes one that had to wait for an accelerator's build."""
 
 from __future__ import annotations
 
@@ -21,45 +21,51 @@ _POSTPONED = "the new configuration takes effect after an accelerator's build"
 class AgentReloads:
     """Reloads the *running* node. One thread at a time may use it.
 
-    modified_ns: returns the modification time of its configuration file.
     is_stopping: returns whether the agent is being stopped, which cancels a reload.
     """
 
-    def __init__(
-        self, running: RunningNode, modified_ns: Callable[[], int], is_stopping: Callable[[], bool]
-    ) -> None:
-        self._running = running
-        self._modified_ns = modified_ns
+    def __init__(self, running: RunningNode, is_stopping: Callable[[], bool]) -> None:
+        self._agent = running.agent
+        self._source = running.config_source
         self._is_stopping = is_stopping
-        self._postponed_file_ns: int | None = None
+        self.is_postponed = False
 
     @property
-    def is_postponed(self) -> bool:
-        return self._postponed_file_ns is not None
+    def is_due(self) -> bool:
+        """Whether :meth:`resume` should be called now."""
+        is_waiting = self._source.has_postponed and self._agent.node.reload_awaits_build
+        return self.is_postponed and not is_waiting
 
     def reload(self) -> str:
-        """Returns why the file is not in force, for systemd's status; empty if it is."""
-        self._postponed_file_ns = None
-        modified_ns = self._modified_ns()
+        """Returns why the file is not in force, for systemd's status; empty if it is.
+
+        If the file is refused, an earlier postponed reload still takes effect.
+        """
+        return self._problem_of(self._apply_file)
+
+    def resume(self) -> str:
+        """Applies the postponed configuration, unless another has replaced it. See `reload`."""
+        return self._problem_of(self._apply_postponed)
+
+    def _apply_file(self) -> None:
+        with self._source.reloading(None):
+            self._agent.reload(may_postpone=True)
+
+    def _apply_postponed(self) -> None:
+        with self._source.resuming() as is_wanted:
+            if is_wanted:
+                self._agent.reload(may_postpone=True)
+
+    def _problem_of(self, apply: Callable[[], None]) -> str:
         try:
-            self._running.reload(may_postpone=True)
+            apply()
         except StillBuilding as error:
             log.warning("%s; %s", error, _POSTPONED)
-            self._postponed_file_ns = modified_ns
             return _POSTPONED
         except Exception as error:
             if not self._is_stopping():
                 log_failed_reload(error)
             return _REFUSED
+        finally:
+            self.is_postponed = self._source.has_postponed
         return ""
-
-    def take_due(self) -> bool:
-        """Returns, once, whether the postponed reload should be repeated now."""
-        if not self.is_postponed or self._running.node.reload_awaits_build:
-            return False
-
-        is_same_file = self._postponed_file_ns == self._modified_ns()
-        self._postponed_file_ns = None
-        if not is_same_file:  # it may hold half an edit
-            log.warning("the build has ended, but the configuration file has changed; reload again")
-        return is_same_file

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.config import Config, NotificationConfig, load_config, state_directory
 from edgesdk.config.time_zones import use_time_zone
@@ -15,6 +15,7 @@ from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of
+from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.service import NodeService
@@ -37,6 +38,13 @@ _MAX_FILE_BYTES = 2 << 20  # more than a valid configuration may have
 
 class StartAgain(EdgeError):
     """Reports a failed start that may succeed without the shared cameras, which are deferred."""
+
+
+class _Version(NamedTuple):
+    """Holds a configuration as it was read, and the bytes of its file."""
+
+    config: Config
+    content: bytes | None
 
 
 class ConfigSource:
@@ -62,7 +70,9 @@ class ConfigSource:
         self.entries: EntryStore | None = None
         self.own_rules: Mapping[str, NotificationConfig] = {}
         self.applied_content: bytes | None = None
-        self._read_content: bytes | None = None
+        self._last_read = _Version(Config(), None)
+        self._postponed: _Version | None = None
+        self._resumed: _Version | None = None
 
     @property
     def file(self) -> Path | None:
@@ -79,7 +89,13 @@ class ConfigSource:
 
     def mark_applied(self) -> None:
         """Notes that the node runs what :meth:`read` returned last."""
-        self.applied_content = self._read_content
+        self.applied_content = self._last_read.content
+        self._postponed = None
+
+    @property
+    def has_postponed(self) -> bool:
+        """Whether a reload ended with StillBuilding, and was neither resumed nor superseded."""
+        return self._postponed is not None
 
     @property
     def folder(self) -> Path | None:
@@ -92,10 +108,8 @@ class ConfigSource:
 
     def read(self) -> Config:
         """Returns the configuration as it is now. Raises EdgeError."""
-        self._read_content = self.content()
-        config = self._source
-        if not isinstance(config, Config):
-            config = load_config(config, again=self._node() is not None)
+        self._last_read = self._resumed or self._read_version()
+        config = self._last_read.config
         check_notifications(config)
         self.own_rules = config.notifications
         if self._node() is None:
@@ -111,6 +125,12 @@ class ConfigSource:
         self._chosen = chosen_cameras(config, self._chosen, self.probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
         return with_cameras(config, self._chosen)
+
+    def _read_version(self) -> _Version:
+        if isinstance(self._source, Config):
+            return _Version(self._source, None)
+        content = self.content()
+        return _Version(load_config(self._source, again=self._node() is not None), content)
 
     @contextmanager
     def starting(self) -> Iterator[None]:
@@ -139,11 +159,25 @@ class ConfigSource:
             self._source = previous_source if config is None else _source_of(config)
             try:
                 yield
-            except BaseException:
+            except BaseException as error:
                 self._source = previous_source
+                if isinstance(error, StillBuilding):
+                    self._postponed = self._last_read
                 if (node := self._node()) is not None:
                     use_time_zone(node.config.node.time_zone)
                 raise
+
+    @contextmanager
+    def resuming(self) -> Iterator[bool]:
+        """Acts as :meth:`reloading`, but :meth:`read` returns the postponed configuration, since
+        the file may hold half an edit by now. Yields False if there is none any more."""
+        with self.reloading(None):
+            self._resumed = self._postponed
+            self._postponed = None
+            try:
+                yield self._resumed is not None
+            finally:
+                self._resumed = None
 
     def is_outdated(self, node: Node) -> bool:
         """Returns whether a ``where`` query selects different cameras, a ladder was measured, or

@@ -131,6 +131,7 @@ class RunningNode:
             **options,
         )
         self.agent = self._services.agent
+        self.config_source = self._services.source
         self._buffer = self._services.buffer
 
     @property
@@ -188,20 +189,16 @@ class RunningNode:
                 self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
         return True
 
-    def reload(
-        self, config: str | Path | Config | None = None, *, may_postpone: bool = False
-    ) -> Changes:
+    def reload(self, config: str | Path | Config | None = None) -> Changes:
         """Reads the configuration file again, or switches to *config*, and returns the changes.
 
-        Unchanged streams keep running. Raises EdgeError, and the node is then unchanged. With
-        *may_postpone*, it raises BackendError instead of waiting for an accelerator's build. Call
-        it again once ``node.reload_awaits_build`` is false.
+        Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
         """
         self.node.owner.require()
-        with self._services.source.reloading(config):
+        with self.config_source.reloading(config):
             if self._stopping.is_set():
                 raise UsageError("the node is closed; start a new one with start_node")
-            return self.agent.reload(may_postpone=may_postpone)
+            return self.agent.reload()
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`close`."""
@@ -243,7 +240,7 @@ class RunningNode:
         return self._has_cameras() and self.node.wait(0)
 
     def _on_dispatcher_event(self) -> None:
-        if self.node.dispatcher.failure is not None or self._has_ended():
+        if self.node.has_failed or self._has_ended():
             self._wake_waiters()
 
     def _wake_waiters(self) -> None:

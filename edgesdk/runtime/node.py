@@ -307,7 +307,8 @@ class Node(DeprecatedNodeMembers):
 
     def allow_unserved_start(self) -> None:
         """Lets :meth:`start` return while only a long build can provide a model, if the node has a
-        web UI, a history or a cluster. That model's frames fail until then."""
+        web UI, a history or a cluster. That model's frames fail until then. If the build fails, so
+        does the node, unless it has peers that may run the model."""
         self._plans.may_start_unserved = True
 
     def start(
@@ -367,7 +368,7 @@ class Node(DeprecatedNodeMembers):
             self._switch(diff, {})
             self._workers.keep(spec.applications)
             self.dispatcher.start()
-            self._takeover.start()
+            self._takeover.start(has_peers=member is not None)
         except BaseException:
             self.stop()
             raise
@@ -423,8 +424,7 @@ class Node(DeprecatedNodeMembers):
     @property
     def reload_awaits_build(self) -> bool:
         """Whether :meth:`apply` was postponed, and a build that it needs is still running."""
-        builds = self.model_manager.builds.in_progress()
-        return any(build.card.digest in self._reloader.postponed_models for build in builds)
+        return self._reloader.awaits_build
 
     def _replan(self) -> None:
         with self._applying:
@@ -449,8 +449,15 @@ class Node(DeprecatedNodeMembers):
         self.check()
         return ended
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether :meth:`check` raises."""
+        return self.dispatcher.failure is not None or self._takeover.failure is not None
+
     def check(self) -> None:
         """Raises EdgeError if the node itself has failed."""
+        if self._takeover.failure is not None:
+            raise self._takeover.failure
         failure = self.dispatcher.failure
         if failure is not None:
             raise EdgeError(f"the dispatcher thread failed: {failure!r}") from failure

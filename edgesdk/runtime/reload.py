@@ -85,8 +85,7 @@ class Reloader:
         self._finished = finished
         self._first_config = spec.config
         self.current: PreparedPlan | None = None
-        self.postponed_models: frozenset[str] = frozenset()
-        """The digests of a postponed reload's models, until the next one that may be postponed."""
+        self._postponed_models: frozenset[str] = frozenset()  # by digest
         self._reloads = 0
         # By stream, the reload that started it.
         self._since: Pairs = dict.fromkeys(spec.pairs, 0)
@@ -106,13 +105,26 @@ class Reloader:
             return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
 
         assert self.current is not None
-        earlier_postponed_models = self.postponed_models
-        self.postponed_models = frozenset()
+        earlier_postponed_models = self._postponed_models
+        self._postponed_models = frozenset()
         try:
             return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
+        except StillBuilding:
+            raise
+        except BaseException:
+            if self._is_building(earlier_postponed_models):  # a typo does not cancel the build
+                self._postponed_models = earlier_postponed_models
+            raise
         finally:
-            wanted_models = self.postponed_models.union(self.current.diff.plan.models)
+            wanted_models = self._postponed_models.union(self.current.diff.plan.models)
             self._models.unload_all(earlier_postponed_models - wanted_models)
+
+    @property
+    def awaits_build(self) -> bool:
+        return self._is_building(self._postponed_models)
+
+    def _is_building(self, digests: Collection[str]) -> bool:
+        return any(build.card.digest in digests for build in self._models.builds.in_progress())
 
     def _reload(
         self,
@@ -146,7 +158,7 @@ class Reloader:
             prepared = self._prepare(spec, plan, models, states)
             self._switch(prepared, since, awaiting, start_ns)
         except StillBuilding:  # its models and builds stay for the next attempt
-            self.postponed_models = frozenset(plan.models)
+            self._postponed_models = frozenset(plan.models)
             raise
         except BaseException:
             if prepared is not None:

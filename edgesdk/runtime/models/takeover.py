@@ -26,6 +26,9 @@ class DeviceTakeover:
     applying: the lock that excludes reloads.
     switch: makes the pipelines use the manager's current models, as a reload would. Their
         operators, and so their tracks, continue.
+
+    Attributes:
+        failure: The error that the node's start would have raised, had it waited for its builds.
     """
 
     def __init__(
@@ -35,11 +38,15 @@ class DeviceTakeover:
         self._applying = applying
         self._switch = switch
         self._retry_at_s: dict[str, float] = {}  # by the digest of a model that nothing runs
+        self._essential: set[str] = set()  # the digests of the models that the start went without
+        self.failure: EdgeError | None = None
         self._has_work_left = False
         self._loop = BackgroundLoop("accelerator takeover", self._step, self._interval_s)
 
-    def start(self) -> None:
-        """Call it once the node runs."""
+    def start(self, *, has_peers: bool) -> None:
+        """Call it once the node runs. If it *has_peers*, it can do without any model of its own."""
+        if not has_peers:
+            self._essential = set(self._manager.remote)
         self._manager.builds.on_change = self._wake
         if self._manager.interim_cards():
             self._wake()
@@ -57,6 +64,7 @@ class DeviceTakeover:
     def _step(self) -> None:
         with self._applying, suppress(Cancelled):
             are_rebuilds_started = self._manager.rebuild_overflowing()
+            self._essential.intersection_update(self._manager.remote)
             for card in self._manager.interim_cards():
                 self._advance(card)
             self._switch()
@@ -76,6 +84,9 @@ class DeviceTakeover:
         except Cancelled:
             raise
         except EdgeError as error:
+            if card.digest in self._essential:
+                self.failure = error
+                return
             log.error("model %s was not loaded: %s", card.name, error)
             self._retry_at_s[card.digest] = loop_time() + _RETRY_S
             return

@@ -262,7 +262,7 @@ def test_float16_serves_during_its_rebuild_and_stays_if_that_fails(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("meanwhile", ["nothing", "withdrawal", "unfinished edit"])
+@pytest.mark.parametrize("meanwhile", ["nothing", "withdrawal", "unfinished edit", "typo"])
 def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
     compiler, card_for, cards, tmp_path, wait_for, meanwhile
 ):
@@ -280,10 +280,10 @@ def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
 
     configure(cards.cells)
     with edge.start_node(config_file, buffer_results=False) as running:
-        reloads = AgentReloads(running, lambda: hash(config_file.read_text()), lambda: False)
+        reloads = AgentReloads(running, lambda: False)
         configure(as_another_model(card_for("compiler")))
         assert "after an accelerator's build" in reloads.reload()
-        assert not reloads.take_due()
+        assert not reloads.is_due
         assert backends_in_use() == {"onnxruntime"}
         assert not running.node.not_ready()
 
@@ -291,16 +291,20 @@ def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
             configure(cards.cells)
             assert not reloads.reload()
             assert compiler.was_cancelled.wait(PATIENCE)
-        elif meanwhile == "unfinished edit":
+            assert not reloads.is_postponed
+            return
+
+        if meanwhile == "unfinished edit":
             config_file.write_text(config_file.read_text() + "[cameras.yard]")
-            compiler.may_finish.set()
-            wait_for(lambda: not running.node.reload_awaits_build, "the build")
-            assert not reloads.take_due()
-        else:
-            compiler.may_finish.set()
-            wait_for(reloads.take_due, "the build")
-            assert not reloads.reload()
-            assert backends_in_use() == {"compiler"}
+        elif meanwhile == "typo":
+            config_file.write_text(config_file.read_text().replace('"bright"', '"brihgt"'))
+            assert "has errors" in reloads.reload()
+
+        compiler.may_finish.set()
+        wait_for(lambda: reloads.is_due, "the build")
+        assert not reloads.resume()
+        assert backends_in_use() == {"compiler"}
+        assert not compiler.was_cancelled.is_set()
         assert not reloads.is_postponed
 
 
@@ -324,6 +328,22 @@ def test_only_an_agent_starts_without_a_model(compiler, card_for, tmp_path, is_a
         before_start=Node.allow_unserved_start if is_agent else None,
     ) as running:
         assert bool(running.node.not_ready()) == is_agent
+
+
+@pytest.mark.slow
+def test_an_agent_fails_if_nothing_can_run_the_model_that_it_started_without(
+    compiler, card_for, tmp_path
+):
+    config_file = tmp_path / "node.toml"
+    config_file.write_text('schema = 1\n[web]\nlisten = "127.0.0.1:0"\n')
+    apps = [tracking(card_for("compiler"))]
+    with edge.start_node(
+        config_file, apps, {"cam": SCENE}, before_start=Node.allow_unserved_start
+    ) as running:
+        compiler.failure = "a layer is not supported"
+        compiler.may_finish.set()
+        with pytest.raises(BackendError, match=compiler.failure):
+            running.wait(PATIENCE)
 
 
 def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
