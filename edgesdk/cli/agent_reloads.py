@@ -54,7 +54,7 @@ class AgentReloads:
     def _apply_postponed(self) -> None:
         with self._source.resuming() as is_wanted:
             if is_wanted:
-                self._agent.reload(may_postpone=True)
+                self._agent.reload(may_postpone=True, resumes=True)
 
     def _problem_of(self, apply: Callable[[], None]) -> str:
         try:

@@ -159,7 +159,9 @@ class Agent:
             except EdgeError as error:
                 log.error("the streams assigned to this node cannot run: %s", error)
 
-    def reload(self, *, keep_quarantine: bool = False, may_postpone: bool = False) -> Changes:
+    def reload(
+        self, *, keep_quarantine: bool = False, may_postpone: bool = False, resumes: bool = False
+    ) -> Changes:
         """Applies the current configuration file. Unchanged streams keep running.
 
         Raises the errors of :meth:`Node.apply`, including a ConfigError that lists every error. The
@@ -169,7 +171,7 @@ class Agent:
             own = self._load()
             config = effective_config(self._with_cameras(own), self._assigned, self._deployed)
             changes = self.node.apply(
-                config, keep_quarantine=keep_quarantine, may_postpone=may_postpone
+                config, keep_quarantine=keep_quarantine, may_postpone=may_postpone, resumes=resumes
             )
             self._own = own
             log.info("configuration reloaded: %s", changes)

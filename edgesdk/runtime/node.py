@@ -37,6 +37,7 @@ from edgesdk.runtime.execution.spare_control import SpareControl
 from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.list_status import ListStatus
 from edgesdk.runtime.models.loaded_model import RemoteModel
@@ -164,6 +165,7 @@ class Node(DeprecatedNodeMembers):
         self._applying = threading.Lock()
         self._stopping = threading.Event()
         self._finished = threading.Event()
+        self._postponed_spec: NodeSpec | None = None
         self.plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, by their origin
 
@@ -383,6 +385,7 @@ class Node(DeprecatedNodeMembers):
         awaiting: Mapping[str, int] | None = None,
         keep_quarantine: bool = False,
         may_postpone: bool = False,
+        resumes: bool = False,
     ) -> Changes:
         """Switches a running standing node to *config* without disturbing unchanged streams.
 
@@ -397,6 +400,7 @@ class Node(DeprecatedNodeMembers):
 
         It waits for an accelerator's build if a running stream would otherwise lose its results.
         With *may_postpone*, it raises BackendError instead, and the build goes on for a later call.
+        If that call *resumes* it, it runs the applications as they were loaded the first time.
 
         It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
         was stopped. After an error, the node is unchanged.
@@ -412,14 +416,25 @@ class Node(DeprecatedNodeMembers):
             cancel = cancel or self._stopping
             lifts_quarantine = False
             try:
-                spec = self._resolve(config)
+                spec = (resumes and self._take_postponed(config)) or self._resolve(config)
                 changes, self.fallbacks["applications"] = self._reloader.reload(
                     spec, progress, cancel, states or {}, awaiting or {}, may_postpone=may_postpone
                 )
                 lifts_quarantine = not keep_quarantine
+                if not self.reload_awaits_build:
+                    self._postponed_spec = None
+            except StillBuilding:
+                self._postponed_spec = spec
+                raise
             finally:
-                self._workers.keep(self.spec.applications, lift=lifts_quarantine)
+                waiting = self._postponed_spec.applications if self._postponed_spec else []
+                self._workers.keep([*self.spec.applications, *waiting], lift=lifts_quarantine)
             return changes
+
+    def _take_postponed(self, config: Config) -> NodeSpec | None:
+        spec = self._postponed_spec
+        self._postponed_spec = None
+        return spec if spec is not None and spec.config == config else None
 
     @property
     def reload_awaits_build(self) -> bool:

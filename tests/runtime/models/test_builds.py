@@ -309,6 +309,33 @@ def test_a_reload_that_would_blind_a_camera_takes_effect_after_the_build(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("isolation", ["thread", "process"])
+def test_a_draft_of_an_application_does_not_drop_a_postponed_reload(
+    compiler, card_for, cards, tmp_path, wait_for, isolation
+):
+    program = "import edgesdk as edge\n@edge.app\ndef app(camera): return camera.detect({!r})\n"
+    program_file = tmp_path / "program.py"
+    program_file.write_text(program.format(str(cards.cells)))
+    config_file = tmp_path / "node.toml"
+    config_file.write_text(
+        f'schema = 1\n[cameras.cam]\nuri = "{SCENE}"\n'
+        f'[apps.app]\napp = "program.py:app"\nisolation = "{isolation}"\n'
+    )
+
+    with edge.start_node(config_file, buffer_results=False) as running:
+        reloads = AgentReloads(running, lambda: False)
+        program_file.write_text(program.format(as_another_model(card_for("compiler"))) + "\n")
+        assert "after an accelerator's build" in reloads.reload()
+
+        program_file.write_text(program_file.read_text() + "def unfinished(")
+        compiler.may_finish.set()
+        wait_for(lambda: reloads.is_due, "the build")
+        assert not reloads.resume()
+        (model,) = running.node.model_manager.models.values()
+        assert model.spec.backend == "compiler"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_agent", [False, True])
 def test_only_an_agent_starts_without_a_model(compiler, card_for, tmp_path, is_agent):
     config_file = tmp_path / "node.toml"
