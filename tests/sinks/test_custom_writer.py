@@ -12,7 +12,8 @@ from edgesdk.sinks.base import Sink
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
 from tests.waiting import PATIENCE, wait_for
 
-CAMERAS = {"a": "synthetic:?fps=25", "b": "synthetic:?fps=25"}
+SOURCE = "synthetic:?fps=25&pace=fast"  # a live one would drop frames on a busy machine
+CAMERAS = {"a": SOURCE, "b": SOURCE}
 
 
 @edge.operator(version=1)
@@ -47,7 +48,7 @@ def test_undelivered_records_arrive_after_a_restart(tmp_path, broken):
         assert (stats.pending, stats.discarded) == (6, 0)
         assert "hunter2" not in repr(stats)
     received = []
-    with start(tmp_path, lambda: Mock(received.extend), {"c": "synthetic:?fps=25"}) as node:
+    with start(tmp_path, lambda: Mock(received.extend), {"c": SOURCE}) as node:
         wait_for(lambda: len(received) == 9)
         assert not node.reload()  # a new writer object is not a change
     assert len(set(received)) == 9
