@@ -7,6 +7,7 @@ from enum import Enum
 import msgspec
 
 from edgesdk.capture.demand import FrameDemand
+from edgesdk.capture.policies.raw_rate import RawRate
 from edgesdk.capture.source import Source
 from edgesdk.support import deprecated
 
@@ -80,6 +81,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """In the state `streaming`: whether the last frames have only repeated one image."""
     is_frozen: bool = False
     """Whether that has lasted so long that it is a problem."""
+    raw_rate: RawRate | None = None
+    """For a file without a container and without ``fps``: the rate in use, and a note on it."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 __all__ = ["CaptureSupervisor"]
 
 log = logging.getLogger("edgesdk.capture")
+_rate_log = logging.getLogger("edgesdk.frame_rate")  # an agent shows only the warnings of the other
 
 # The interval of the periodic tasks, and that interval while nothing is due sooner. Workers'
 # reports wake the supervisor anyway.
@@ -548,6 +549,9 @@ class CaptureSupervisor:
                 camera.name,
                 *report.widened_from,
             )
+        if report.raw_rate and report.raw_rate != previous.raw_rate:
+            level = logging.WARNING if report.raw_rate.is_assumed else logging.INFO
+            _rate_log.log(level, "camera %s: %s", camera.name, report.raw_rate.note)
         for stream in sorted(set(report.udp_fallbacks) - set(previous.udp_fallbacks)):
             log.warning(
                 "camera %s: the %s is read over UDP, which can lose frames, because the camera "

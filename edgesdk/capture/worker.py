@@ -284,7 +284,10 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
         publisher.end()
         control.finish(state=CameraState.ENDED, failed=True, reason=config.source.describe(error))
         return
-    control.finish(state=CameraState.ENDED, reason=_describe_end(reader.note, jumps))
+    reason = _describe_end(reader.note, jumps)
+    if config.source.kind is Kind.FILE and control.status.raw_rate:
+        reason += f"; {control.status.raw_rate.note}"
+    control.finish(state=CameraState.ENDED, reason=reason)
 
 
 def _play_rounds(

@@ -101,6 +101,10 @@ class WorkerControl(threading.Thread):
         if widened_from not in (None, self._status.widened_from):
             self.update_status(widened_from=widened_from)
 
+        raw_rate = getattr(reader, "raw_rate", None)  # only readers of files have one
+        if raw_rate not in (None, self._status.raw_rate):
+            self.update_status(raw_rate=raw_rate)
+
     def report_transport(self, reader: Reader, stream: str = "stream") -> None:
         """Reports whether the new *reader* of the camera's *stream* has fallen back to UDP."""
         with self._changed:
@@ -282,5 +286,6 @@ def _urgent_fields(status: CameraStatus) -> tuple[object, ...]:
         status.width,
         status.height,
         status.origin_ns,
+        status.raw_rate,
         status.codec,  # it decides whether the node records a V4L2 device's first frame
     )

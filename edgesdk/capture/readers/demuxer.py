@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
+from edgesdk.capture.policies.raw_rate import RawRate, raw_rate
 from edgesdk.capture.readers.ffmpeg_open import (
     ffmpeg_log,
     only_damaged_frames,
@@ -16,7 +17,7 @@ from edgesdk.capture.readers.ffmpeg_open import (
 )
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.readers.tcp_probe import TcpProbe, probed_locations
-from edgesdk.capture.source import Kind, Source
+from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
 
@@ -94,8 +95,18 @@ class Demuxer:
 
     def frame_rate(self, stream: VideoStream) -> float:
         """Returns the rate that the user has set or *stream* declares, or 0."""
+        if rate := self.raw_rate(stream):
+            return rate.fps
         fps = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
         return fps if 0.0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
+
+    def raw_rate(self, stream: VideoStream) -> RawRate | None:
+        """Returns the rate of a file without a container, unless the user has set one."""
+        is_raw = self.container.format.name in RAW_FORMATS.values()
+        if not is_raw or self.is_real_time or self._source.fps:
+            return None
+        # For such a file, average_rate is always 25, and guessed_rate may count fields.
+        return raw_rate(float(stream.codec_context.framerate or 0.0))
 
     def packets(
         self, stream: VideoStream, batch_ns: Callable[[], int] = lambda: 0

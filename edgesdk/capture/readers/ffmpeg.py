@@ -193,6 +193,7 @@ class FFmpegReader:
         self._time_base = self._stream.time_base
         source.refuse_bomb(context.width, context.height)
         self._fps = self._demuxer.frame_rate(self._stream)
+        self.raw_rate = self._demuxer.raw_rate(self._stream)
 
         is_raw = os.path.splitext(source.location)[1].lower() in RAW_FORMATS
         self._is_timed_by_index = source.kind is Kind.FILE and (is_raw or source.fps > 0.0)

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame
+from edgesdk.capture.policies.raw_rate import RawRate
 from edgesdk.capture.source import Kind, Source
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import CaptureError
@@ -42,6 +43,7 @@ class PipeReader:
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
         self.damaged = 0
         self.note: str | None = None
+        self.raw_rate: RawRate | None = None  # of the latest video without a container
         self._source = source
         self._sleep = sleep
         self._video_size: tuple[int, int] | None = None  # of the first video
@@ -86,6 +88,9 @@ class PipeReader:
         offset_ns = 0
         try:
             with closing(FFmpegReader(source, qp=False)) as reader:
+                if rate := reader.raw_rate:
+                    note = f"{path}: {rate.note} to its path, and analyse it alone"
+                    self.raw_rate = rate._replace(note=note)
                 for frame in reader:
                     if not frame_count:
                         offset_ns = self._video_end_ns - (frame.media_ns or 0)

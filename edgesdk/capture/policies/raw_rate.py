@@ -1,0 +1,33 @@
+"""Chooses the frame rate of H.264 or H.265 without a container, which has no timestamps. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from edgesdk.capture.frames import DEFAULT_FPS
+
+# Encoders often state their clock instead, such as 500 or 1,000 for milliseconds, or 90 kHz.
+_MIN_PLAUSIBLE_FPS = 0.1
+_MAX_PLAUSIBLE_FPS = 300.0
+
+
+class RawRate(NamedTuple):
+    """Holds the rate to use, a *note* on it for the user, and whether it *is_assumed*."""
+
+    fps: float
+    note: str
+    is_assumed: bool
+
+
+def raw_rate(stated_fps: float) -> RawRate:
+    """Returns the rate of a stream whose parameter sets state *stated_fps*, or 0 for none."""
+    if _MIN_PLAUSIBLE_FPS <= stated_fps <= _MAX_PLAUSIBLE_FPS:
+        note = f"it runs at the {stated_fps:.4g} FPS that it states; if that is wrong, add ?fps=N"
+        return RawRate(stated_fps, note, is_assumed=False)
+
+    fault = f"an implausible {stated_fps:,.7g} FPS" if stated_fps else "no frame rate"
+    note = (
+        f"it states {fault}, so {DEFAULT_FPS:g} FPS is assumed, and times and speeds may be wrong; "
+        "add ?fps=N with the true rate"
+    )
+    return RawRate(DEFAULT_FPS, note, is_assumed=True)
