@@ -1,5 +1,7 @@
 """Recognises the exports of DeepStream-Yolo: each cell's box, best score and class, before NMS.
 
+RT-DETR and D-FINE have a row for each query instead, and need no NMS.
+
 The layouts are those of ``utils/export_*.py`` in github.com/marcoslucianops/DeepStream-Yolo, and
 the preprocessing is that of its ``config_infer_primary_*.txt``. The files have no metadata.
 """
@@ -7,6 +9,7 @@ the preprocessing is that of its ``config_infer_primary_*.txt``. The files have 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +21,7 @@ from edgesdk.models.drafting.output_format import (
     CENTRE_COLUMNS,
     CORNER_COLUMNS,
     MAX_GRID_CODE,
+    RT_DETR_PIXELS,
     YOLO_PIXELS,
     YOLOX_PIXELS,
     OutputFormat,
@@ -38,6 +42,13 @@ _PIXELS_BY_FILE_NAME: dict[str, dict[str, Any]] = {
     "ppyoloe": {"resize": "stretch", **IMAGENET._asdict()},
     "rtmdet": {"colour": "BGR", "mean": IMAGENET.mean[::-1], "scale": IMAGENET.scale[::-1]},
 }
+_DETR_FILE_NAME = re.compile(r"rt[-_]?detr|d[-_]?fine", re.IGNORECASE)
+_DETR_INPUTS = ("input", "image")  # the second is PaddleDetection's
+_MIN_QUERIES = 100
+_DETR_ASSUMPTION = (
+    "inputs.resize and scale (an export for DeepStream does not state them; those of RT-DETR and "
+    "D-FINE are assumed)"
+)
 _PIXELS_ASSUMPTION = (
     "inputs.scale and colour (an export for DeepStream does not state them; by its configuration, "
     'scale is 1 / net-scale-factor, and colour is "BGR" if model-color-format is 1, as for YOLOX)'
@@ -57,8 +68,11 @@ def revise_format(
     A YOLOX or YOLOv5 with one class, and a transposed YOLOv8 with two, have the same shape. Their
     boxes are never corners, and their last column is a probability.
     """
-    rows = _rows_before_nms(arrays, size)
+    rows = _scored_rows(arrays)
     if rows is None:
+        return guess
+    has_cells = _are_cells(rows, size)
+    if not has_cells and not _are_queries(rows, input_name, file_name):
         return guess
 
     boxes = rows[rows[:, :4].any(axis=1), :4]
@@ -66,6 +80,9 @@ def revise_format(
     has_corners = is_ordered.sum() >= _MIN_ORDERED_SHARE * len(boxes)
     if not has_corners and boxes.max() <= MAX_GRID_CODE:
         return guess
+
+    if not has_cells:
+        return _format_of(arrays, rows, has_corners, {}, _DETR_ASSUMPTION, RT_DETR_PIXELS)
 
     # Probabilities can be rounded to 0 or 1, so such classes need the exporter's names as evidence.
     classes = rows[:, 5]
@@ -75,6 +92,18 @@ def revise_format(
         assumptions = filter(None, (guess.assumption, _KIND_ASSUMPTION))
         return replace(guess, assumption="; ".join(assumptions))
 
+    pixels = _pixels_of(file_name)
+    return _format_of(arrays, rows, has_corners, {"iou": _IOU}, _PIXELS_ASSUMPTION, pixels)
+
+
+def _format_of(
+    arrays: Tensors,
+    rows: NDArray[Any],
+    has_corners: bool,
+    options: Mapping[str, object],
+    assumption: str,
+    pixels: Mapping[str, object],
+) -> OutputFormat:
     if len(arrays) == 1:
         kind = "yolo-nmsfree"
         outputs = {"predictions": next(iter(arrays))}
@@ -87,16 +116,16 @@ def revise_format(
         "detect",
         kind,
         outputs,
-        {**layout, "iou": _IOU},
-        _PIXELS_ASSUMPTION,
-        classes=int(classes.max()) + 1,
-        pixels=_pixels_of(file_name),
+        {**layout, **options},
+        assumption,
+        classes=int(rows[:, 5].max()) + 1,
+        pixels=pixels,
         has_label_file=True,
     )
 
 
-def _rows_before_nms(arrays: Tensors, size: tuple[int, int]) -> NDArray[Any] | None:
-    """Returns ``[boxes, 6]`` if *arrays* have a box, a score and a whole number for each cell."""
+def _scored_rows(arrays: Tensors) -> NDArray[Any] | None:
+    """Returns ``[boxes, 6]`` if *arrays* have rows of a box, a score and a whole number."""
     names = _SEPARATE_OUTPUTS if set(arrays) == set(_SEPARATE_OUTPUTS) else tuple(arrays)
     parts = [np.atleast_3d(arrays[name]) for name in names]
     widths = [(4,), (1,), (1,)] if names == _SEPARATE_OUTPUTS else [(6,)]
@@ -109,12 +138,29 @@ def _rows_before_nms(arrays: Tensors, size: tuple[int, int]) -> NDArray[Any] | N
     scores = rows[:, 4]
     if rows[:, 4:].min() < -_TOLERANCE or scores.max() > 1 + _TOLERANCE or (rows[:, 5] % 1).any():
         return None
+    return rows
 
+
+def _are_cells(rows: NDArray[Any], size: tuple[int, int]) -> bool:
     # Other strides, as in a P6 model, give other counts. NMS leaves few rows, and sorts them.
     cells = boxes_of_strides(size)
-    is_long_and_unsorted = len(rows) > _MAX_ROWS_AFTER_NMS and (np.diff(scores) > 0).any()
+    is_long_and_unsorted = len(rows) > _MAX_ROWS_AFTER_NMS and not _is_sorted(rows)
     has_other_strides = is_long_and_unsorted and 2 * len(rows) > cells
-    return rows if len(rows) in (cells, 3 * cells) or has_other_strides else None
+    return len(rows) in (cells, 3 * cells) or has_other_strides
+
+
+def _are_queries(rows: NDArray[Any], input_name: str, file_name: str) -> bool:
+    """Returns whether *rows* are a DETR's. A YOLO with as few rows has sorted them by score, and
+    NMS leaves rows of zeros. The exports of Ultralytics itself have boxes in [0, 1]."""
+    has_usual_count = _MIN_QUERIES <= len(rows) <= _MAX_ROWS_AFTER_NMS
+    has_pixel_boxes = rows[:, :4].any(axis=1).all() and rows[:, :4].max() > MAX_GRID_CODE
+    if input_name not in _DETR_INPUTS or not has_usual_count or not has_pixel_boxes:
+        return False
+    return not _is_sorted(rows) or _DETR_FILE_NAME.search(file_name) is not None
+
+
+def _is_sorted(rows: NDArray[Any]) -> bool:
+    return bool((np.diff(rows[:, 4]) <= 0).all())
 
 
 def _pixels_of(file_name: str) -> dict[str, Any]:

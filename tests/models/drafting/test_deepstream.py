@@ -9,7 +9,7 @@ from edgesdk.models.drafting.card_draft import draft_card
 from edgesdk.models.drafting.deepstream import revise_format
 from edgesdk.models.drafting.output_format import CENTRE_COLUMNS, CORNER_COLUMNS, OutputFormat
 from tests.models.conftest import build_onnx
-from tests.models.drafting.test_exports import CELLS, CENTRE, CORNERS, LETTERBOXED, run
+from tests.models.drafting.test_exports import CELLS, CENTRE, CORNERS, LETTERBOXED, STRETCHED, run
 
 GUESS = OutputFormat("detect", "yolox")
 
@@ -45,7 +45,20 @@ def test_other_models_of_that_shape_keep_their_format():
     assert revised(rows).kind == "yolox"
     assert "decode.kind" in revised(rows).assumption
 
-    assert revised(idle_rows(300, 80, corners=True)) is GUESS
+
+def test_other_models_with_few_rows_keep_their_format():
+    queries = idle_rows(300, 80, corners=True)
+    assert revised(queries, "images") is GUESS
+
+    best_first = queries[:, np.argsort(-queries[0, :, 4])]
+    assert revised(best_first) is GUESS
+    assert revised(best_first, file_name="dfine_s_coco.pth.onnx") is not GUESS
+
+    normalised = queries / [640, 640, 640, 640, 1, 1]
+    assert revised(normalised, file_name="rtdetr-l.onnx") is GUESS
+
+    queries[:, 20:] = 0
+    assert revised(queries) is GUESS
 
 
 def test_a_yolox_gets_unscaled_pixels():
@@ -74,3 +87,16 @@ def test_an_object_gets_one_box_and_its_name(tmp_path, is_separate):
     detections, _ = run(model, "onnxruntime")
     assert detections.labels == ("hard hat",)
     np.testing.assert_allclose(detections.boxes, [LETTERBOXED], atol=0.2)
+
+
+@pytest.mark.parametrize("is_separate", [False, True])
+def test_a_detr_is_stretched_and_gets_its_names_without_nms(tmp_path, is_separate):
+    rows = idle_rows(300, 2, corners=not is_separate, side=64)
+    rows[0, 30:32] = [*(CENTRE if is_separate else CORNERS), 0.9, 1]
+    separate = {"boxes": rows[..., :4], "scores": rows[..., 4:5], "classes": rows[..., 5:]}
+    model = build_onnx(tmp_path / "best.onnx", separate if is_separate else {"output": rows})
+    (tmp_path / "labels.txt").write_text("person\nhard hat\nforklift\n")
+
+    detections, _ = run(model, "onnxruntime")
+    assert detections.labels == ("hard hat", "hard hat")
+    np.testing.assert_allclose(detections.boxes, [STRETCHED] * 2, atol=0.2)
