@@ -26,7 +26,7 @@ def graph(
     """Show the operator graph of one or more applications.
 
     Compiles the applications and resolves their models, so errors are reported, but opens no camera
-    and loads no model. Operators that several applications share are marked.
+    and loads no model. Operators that several applications share are labelled.
 
     \b
     Example:

@@ -95,10 +95,10 @@ def _retention_warnings(config: Config) -> Iterator[str]:
 def misplaced_key_hint(path: KeyPath) -> str:
     """Returns where the unknown key at *path* belongs; empty if it is no setting elsewhere."""
     key = str(path[-1])
-    if key == "min_jpeg_quality":
+    if key in ("min_jpeg_quality", "edits_from") or path == ("node", "optional"):
         return "it belongs in the table [cluster]"
-    if key in ("limit", "above", "max", "capacity") and path[0] == "places":
-        return "a limit is the key above in a [notifications.NAME] with this place"
+    if key in ("limit", "above", "max", "capacity") and path[0] in ("places", "notifications"):
+        return "a limit is the key above in a [notifications.NAME] with the place's name"
     if key in ("model", "models") and path[0] not in ("serve", "emulated"):
         return "a detector, or a list of them, is the key model in [apps.NAME.params]"
     if key.partition(".")[0] in ("edge", "frozen"):

@@ -223,7 +223,7 @@ class _Builder:
 
     def _struct(self, value: object, kind: type[msgspec.Struct], path: KeyPath) -> Any:
         if not isinstance(value, dict):
-            self._errors.add_value(path, value, f"a table, [{dotted(path)}]")
+            self._errors.add_value(path, value, f"a table, {_form_of_table(kind, path)}")
             return None
         fields = _fields(kind)
         tag = kind.__struct_config__.tag_field
@@ -308,7 +308,30 @@ class _Builder:
                 value = value[int(index)] if isinstance(value, list) else value
                 expected = _description(_element_kind(kind)) or expected
         message = message.removeprefix("Expected ").removeprefix("expected ").replace("`", "")
-        self._errors.add_value(path, value, expected or message)
+        expected = expected or message
+        if inner is None and "quotes" not in expected and _is_valid_unquoted(value, kind):
+            expected += ", without quotes"
+        self._errors.add_value(path, value, expected)
+
+
+def _form_of_table(kind: type[msgspec.Struct], path: KeyPath) -> str:
+    """Returns how to write the table at *path*. An array's entry has no header of its own."""
+    if not path or not isinstance(path[-1], int):
+        return f"[{dotted(path)}]"
+    pairs = [f"{key} = ..." for key, field in _fields(kind).items() if field.required]
+    return f"{{ {', '.join(pairs) or '...'} }}"
+
+
+def _is_valid_unquoted(value: object, kind: Any) -> bool:
+    """Returns whether *value* is the text of a number or a boolean that *kind* accepts."""
+    if not isinstance(value, str):
+        return False
+    try:
+        unquoted = msgspec.json.decode(value, type=bool | int | float)
+        msgspec.convert(unquoted, kind)
+    except (msgspec.MsgspecError, TypeError, ValueError):
+        return False
+    return True
 
 
 @cache

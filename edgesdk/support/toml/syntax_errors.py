@@ -9,6 +9,7 @@ from edgesdk.support.redaction import HIDDEN, redact
 
 _PLACE = re.compile(r"\s*\(at line (\d+), column (\d+)\)$")
 _SHOWN_CHARACTERS = 80
+_MAX_EXAMINED_CHARACTERS = 500
 # A notification's URL may have its secret in any part.
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
 # The remedies for common mistakes in a value, by their pattern.
@@ -16,6 +17,26 @@ _VALUE_REMEDIES = {
     r"[\d.]+\s*%(?!\w)": "write the number without %, or put a text in quotes",
     r'\[\s*[A-Za-z]|"[^"]*"\s*,\s*"': 'write a list with brackets and quotes, as in ["a", "b"]',
 }
+# The remedies by the start of the parser's message, and by the line with _CURSOR at the error.
+_CURSOR = "\0"
+_REMEDIES_AT_CURSOR = (
+    ("invalid value", r"=\s*\0(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
+    ("invalid value", r"=\s*\0[A-Za-z]", "put a text in quotes; a switch is true or false"),
+    ("", r"=\s*\d\d?\0\d?:\d\d", "put a time in quotes"),
+    (
+        "expected newline",
+        r"=\s*[\d.]+\s*\0(,\d|[A-Za-z])",
+        'write the number alone, or put it in quotes with its unit, as in "2m"',
+    ),
+    ("expected '='", r"\0:", "write = instead of :"),
+    ("expected ']'", r"\s\0\w", 'put a name with spaces in quotes, as in [table."a name"]'),
+    ("unclosed array", r'\0[{"\[]', "a comma may be missing before this entry"),
+    (
+        "invalid initial character",
+        r"{.*,\s*\0(}|$)",
+        "write { ... } on one line, without a comma before }",
+    ),
+)
 
 
 def describe_syntax_error(file: str, message: str, text: str) -> str:
@@ -40,10 +61,22 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
     if place is None:
         detail = detail.replace("(at end of document)", "at the end of the document")
         return f"{file}:{number}: not TOML: {detail}"
-    for pattern, remedy in _VALUE_REMEDIES.items():
-        if re.search(rf"=\s*(?:{pattern})", source):
-            detail += f"; {remedy}"
+    detail = "; ".join([detail, *_remedies(detail, line, column)])
     return f"{file}:{number}: not TOML: {detail}, in: {source}"
+
+
+def _remedies(message: str, line: str, column: int) -> list[str]:
+    line = line[:_MAX_EXAMINED_CHARACTERS]
+    with_cursor = line[:column] + _CURSOR + line[column:]
+    for message_start, pattern, remedy in _REMEDIES_AT_CURSOR:
+        if message.startswith(message_start) and re.search(pattern, with_cursor):
+            return [remedy]
+
+    remedies = []
+    for pattern, remedy in _VALUE_REMEDIES.items():
+        if re.search(rf"=\s*(?:{pattern})", line[:_SHOWN_CHARACTERS]):
+            remedies.append(remedy)
+    return remedies
 
 
 def _pasted_character(line: str, error_column: int) -> str:
