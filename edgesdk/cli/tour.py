@@ -1,4 +1,4 @@
-"""``edgesdk tour``: counts people in a sample video on two nodes, of which one is stopped."""
+"""``edgesdk tour``: counts people in a sample video on two nodes, which fail over and offload."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 _POLL_S = 0.2
 _REPORT_INTERVAL_S = 5.0
 _READY_S = 240.0  # the first run compiles the detector
+_TRY_DOCTOR = "run edgesdk doctor to check this machine"
 _CLIP_NAME = "tour.mp4"
 _MAX_CLIP_S = 90.0
 _NEXT_STEPS = """
@@ -54,11 +55,12 @@ def tour(
     ] = Path(),
     web: WebAddress = None,
 ) -> None:
-    """Count people in a sample video on two nodes, with the web UI and a failover.
+    """Count people in a sample video on two nodes, with failover and offloading.
 
     Two real nodes on this machine share the video as a camera, record it, and count at a line. The
-    first is stopped halfway, and the second takes over. The tour ends with the counts and an
-    annotated video, and deletes its nodes and their recordings.
+    first is stopped halfway, and the second takes over. The first returns without an inference
+    runtime, so it offloads its frames. The tour ends with the counts and an annotated video, and
+    deletes its nodes and their recordings.
 
     \b
     Example:
@@ -80,7 +82,8 @@ def tour(
         site.set_up(camera_url, model)
         _start_nodes(site)
         with suppress(Cancelled):
-            _show_failover(site, duration)
+            _show_failover(site, duration / 2)
+            _show_offloading(site, video, model, duration / 2)
             if keep_running:
                 _print_now(f"Both nodes keep running at {site.url}. Press Ctrl-C to end the tour.")
                 while True:
@@ -116,20 +119,38 @@ def _start_nodes(site: TourSite) -> None:
 
 
 def _show_failover(site: TourSite, duration_s: float) -> None:
-    _report_counts(site, duration_s / 2)
+    _report_counts(site, duration_s)
     _print_now("Stopping the first node.")
     site.stop(FIRST)
     _await_state(site, SECOND, "streaming")
     _print_now("The second node has taken over the camera.")
 
+
+def _show_offloading(site: TourSite, video: Path, model: str, duration_s: float) -> None:
+    site.make_first_offload(video, model)
     site.start(FIRST)
     _await_state(site, FIRST, "standby")
-    _print_now("The first node has been started again, and now stands by.")
-    _report_counts(site, duration_s / 2)
+    _print_now(
+        "\nThe first node is back, as a small board with a camera of its own. Its inference\n"
+        "runtime is turned off, so it must offload that camera's frames. The page Cluster shows\n"
+        "their flow."
+    )
+
+    deadline_s = time.monotonic() + _READY_S
+    while not site.offloaded_frames():
+        if time.monotonic() > deadline_s:
+            raise EdgeError(f"after {_READY_S:.0f} s, no frame was offloaded; {_TRY_DOCTOR}")
+        _pause(site)
+    _report_counts(site, duration_s)
 
 
 def _conclude(site: TourSite, out: Path) -> None:
     _print_now(f"\nCounts of both nodes: {_counts_text(site)}")
+    if frame_count := site.offloaded_frames():
+        _print_now(
+            f"Offloaded frames: {frame_count}, from the first node to the second, because the\n"
+            "first had no runtime. Both share this machine's CPU, so nothing got faster."
+        )
     with progress_display(quiet=False) as show_progress:
         show_progress("exporting the annotated video", None)
         clip = site.clip(_MAX_CLIP_S)
@@ -147,7 +168,10 @@ def _report_counts(site: TourSite, duration_s: float) -> None:
     for _ in range(report_count):
         _pause(site, duration_s / report_count)
         owner = SECOND if site.camera_state(SECOND) == "streaming" else FIRST
-        _print_now(f"  on the {owner} node: {_counts_text(site)}")
+        text = f"  on the {owner} node: {_counts_text(site)}"
+        if frame_count := site.offloaded_frames():
+            text += f"; {frame_count} frames analysed for the first"
+        _print_now(text)
 
 
 def _counts_text(site: TourSite) -> str:
@@ -164,7 +188,7 @@ def _await_state(site: TourSite, node: str, expected: str) -> None:
         if time.monotonic() > deadline_s:
             raise EdgeError(
                 f"after {_READY_S:.0f} s, the camera is {state or 'absent'} on the {node} node, "
-                f"and not {expected}; run edgesdk doctor to check this machine"
+                f"and not {expected}; {_TRY_DOCTOR}"
             )
         _pause(site)
 

@@ -15,10 +15,14 @@ from edgesdk.node.tour.video_camera import video_camera
 def test_both_nodes_share_the_camera_and_stay_on_loopback(tmp_path):
     with closing(TourSite(tmp_path, "127.0.0.1:0")) as site:
         site.set_up("http://127.0.0.1:1/live.ts", "mock")
+        site.make_first_offload(tmp_path / "a clip.avi", "mock")
 
     first, second = (load_config(tmp_path / node / "node.toml") for node in ("first", "second"))
     assert first.cameras["campus"].nodes == ("first", "second")
     assert first.apps["campus"].params["lines"]
+    assert not first.cameras["board"].nodes
+    assert first.node.backends
+    assert not second.node.backends
     assert second.cluster.seeds == (first.cluster.listen,)
     assert all(config.cluster.listen.startswith("127.0.0.1:") for config in (first, second))
 

@@ -19,7 +19,7 @@ from tests.waiting import PATIENCE, wait_for
 
 
 @pytest.mark.timeout(900)
-def test_the_tour_counts_across_a_failover_and_leaves_only_its_video(tmp_path):
+def test_the_tour_fails_over_offloads_and_leaves_only_its_video(tmp_path):
     (tmp_path / "tmp").mkdir()
     (tmp_path / "tour.mp4").write_text("an earlier tour")
     folders = {"XDG_STATE_HOME": str(tmp_path / "state"), "TMPDIR": str(tmp_path / "tmp")}
@@ -42,6 +42,12 @@ def test_the_tour_counts_across_a_failover_and_leaves_only_its_video(tmp_path):
         wait_for(lambda: get("/past/counts")["counters"][0]["total"]["classes"], every=1)
         assert get("/past/events")["events"]
 
+        def flows():
+            nodes = get("/cluster/activity")["nodes"]
+            return [(node["node"], *node["offloaded"]) for node in nodes if node["offloaded"]]
+
+        assert wait_for(flows, "the flow on the page Cluster", every=1) == [("first", "second")]
+
         children = psutil.Process(tour.pid).children()
         agents = [child for child in children if "agent" in child.cmdline()]
         sockets = [sock for agent in agents for sock in agent.net_connections("tcp")]
@@ -53,6 +59,7 @@ def test_the_tour_counts_across_a_failover_and_leaves_only_its_video(tmp_path):
     assert exit_code == 0
     counts = re.search(r"Counts of both nodes: in (\d+), out (\d+)", log.read_text())
     assert int(counts[1]) + int(counts[2]) > 0
+    assert int(re.search(r"Offloaded frames: (\d+)", log.read_text())[1]) > 0
     with av.open(str(tmp_path / "tour-2.mp4")) as clip:
         assert clip.streams.video[0].frames > 20
     assert {path.name for path in tmp_path.iterdir()} == {"log", "tmp", "tour.mp4", "tour-2.mp4"}

@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import date
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 import msgspec
@@ -25,10 +26,23 @@ from edgesdk.support.listen import free_port
 FIRST = "first"
 SECOND = "second"
 _CAMERA = "campus"
+_OFFLOADED_CAMERA = "board"
+_RESULTS_FILE = "results.jsonl"
+# This backend has devices only if the configuration declares some.
+_NO_RUNTIME = ["zmq"]
 _LINE = "path"
 _HOST = "127.0.0.1"
 _STOP_S = 20.0  # a handover waits up to 8 s for the standby
 _TIMEOUT_S = 120.0
+
+
+class _Step(msgspec.Struct):
+    executed_on: str | None = None
+
+
+class _Result(msgspec.Struct):
+    state: str
+    provenance: list[_Step] = []
 
 
 class TourSite:
@@ -43,6 +57,8 @@ class TourSite:
         self._running: set[str] = set()
         self._web = web
         self._first_day = date.today()
+        self._results_read = 0  # bytes
+        self._offloaded_frames = 0
         self._client = httpx.Client(trust_env=False, timeout=_TIMEOUT_S)
 
     @property
@@ -65,6 +81,35 @@ class TourSite:
         token = open_invitation(first, [_CAMERA], _HOST, first.with_name("invite.log"))
         join_site(second, JoinToken.parse(token), new_text="")
         set_values(second, {("cluster", "listen"): f"{_HOST}:{free_port()}"})
+
+    def make_first_offload(self, video: Path, model: str) -> None:
+        """Makes the first node a board without an inference runtime, from its next start on.
+
+        It gets *video* as a camera of its own, which is not shared.
+        """
+        camera = {"uri": f"file:{quote(str(video))}?loop=1", "title": "Board"}
+        app = {"app": "edgesdk.programs:watch", "cameras": [_OFFLOADED_CAMERA]}
+        set_values(
+            self._processes[FIRST].config,
+            {
+                ("node", "backends"): _NO_RUNTIME,
+                ("results", "out"): _RESULTS_FILE,
+                ("cameras", _OFFLOADED_CAMERA): camera,
+                ("apps", _OFFLOADED_CAMERA): app | {"params": {"model": model}},
+            },
+        )
+
+    def offloaded_frames(self) -> int:
+        """Returns how many frames of the first node have a result that the second has computed."""
+        file = self._processes[FIRST].folder / _RESULTS_FILE
+        with suppress(FileNotFoundError), file.open("rb") as results:
+            results.seek(self._results_read)
+            for line in results:
+                if not line.endswith(b"\n"):  # it is being written
+                    break
+                self._results_read += len(line)
+                self._offloaded_frames += _is_from_second(line)
+        return self._offloaded_frames
 
     def _init(self, node: str, cameras: list[NewCamera], web: str) -> Path:
         file = self._processes[node].config
@@ -132,3 +177,9 @@ class TourSite:
         if response.is_error:
             raise EdgeError(f"the {node} node refused {route}: {response.text.strip()}")
         return response
+
+
+def _is_from_second(line: bytes) -> bool:
+    result = msgspec.json.decode(line, type=_Result)
+    nodes = [(step.executed_on or "").partition("/")[0] for step in result.provenance]
+    return result.state in ("ok", "late") and SECOND in nodes
