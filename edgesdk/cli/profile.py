@@ -121,11 +121,11 @@ def profile(
             cameras=named_cameras(camera),
             fps=rates,
             seconds=seconds,
-            most=most,
+            max_cameras=most,
             config=None if config is None else str(config),
             fresh=fresh,
             params=params,
-            told=lambda text: print(text, file=sys.stderr),
+            on_progress=lambda text: print(text, file=sys.stderr),
         )
         usage = profiler.measure()
 

@@ -60,6 +60,8 @@ DEPRECATED = {
     "Node.running": "Node.apply",
     "Node.wiring": "Node.executor_pool",
     "Problem.relief": "Problem without it",
+    "Profiler(most=)": "Profiler(max_cameras=)",
+    "Profiler(told=)": "Profiler(on_progress=)",
     "Quantisation.axis": "Quantisation(scale, zero_point)",
     "Quantisation.scales": "Quantisation.scale",
     "Quantisation.zero_points": "Quantisation.zero_point",

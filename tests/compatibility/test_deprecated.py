@@ -21,7 +21,7 @@ from edgesdk.capture import CameraStatus
 from edgesdk.cli import sim_deprecated
 from edgesdk.config import Config, NodeConfig
 from edgesdk.core.sched import Scheduler
-from edgesdk.fleet.profiling import ResolutionProfile
+from edgesdk.fleet.profiling import Profiler, ResolutionProfile
 from edgesdk.fleet.profiling.estimation import ResourceUse
 from edgesdk.graph.regions import FramePlan, Layout, RegionPlanner, merge
 from edgesdk.inference import Caps, Quantisation
@@ -386,6 +386,12 @@ def test_regions_are_merged_with_the_former_arguments() -> None:
         assert len(RegionPlanner("tiles", (416, 416)).finish(plan, found=[person, person])) == 1
     with deprecated("Layout.fits"):
         assert (layout.fits(boxes[0]), layout.fits(area)) == (True, False)
+
+
+def test_a_profiler_takes_its_former_keywords() -> None:
+    with deprecated("Profiler(most=)"), deprecated("Profiler(told=)"):
+        profiler = Profiler([], {}, [1], most=2, told=print)
+    assert (profiler.max_cameras, profiler.on_progress) == (2, print)
 
 
 def test_resolutions_are_fitted_together_with_the_former_keyword() -> None:

@@ -22,10 +22,11 @@ from edgesdk.config import Config, load_config
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.fleet.profiling.estimation import SATURATED_ETA, ResourceUse, further_runs, has_settled
 from edgesdk.fleet.profiling.profile import Profile, ResolutionProfile
-from edgesdk.fleet.profiling.profiler_node import Muted, Ready, Second, Task
+from edgesdk.fleet.profiling.profiler_node import ApplicationWithoutSinks, Ready, Task, UsageSample
 from edgesdk.graph import compile_applications
 from edgesdk.inference.host import cores, processor
 from edgesdk.models import ModelRegistry
+from edgesdk.support import deprecated
 from edgesdk.support.child import Child, ChildFailure
 from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import redact
@@ -34,6 +35,11 @@ _WARM_SECONDS = 2
 _MIN_FRAMES = 50  # a run is extended to analyse this many,
 _MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
 _METHOD = 4  # increment when the measurement method changes, to invalidate the cache
+_DEFAULT_MAX_CAMERAS = 4
+
+
+def _ignore_progress(text: str) -> None:
+    pass
 
 
 @dataclass(frozen=True)
@@ -42,24 +48,35 @@ class Profiler:
 
     fps: the target frame rates. Cameras are added at the last one.
     seconds: the length of each run, after a warm-up.
-    most: the maximum number of concurrent cameras.
+    max_cameras: the maximum number of concurrent cameras.
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
     fresh: measure again even if a profile is cached.
-    told: receives progress messages.
+    on_progress: receives progress messages.
     params: values for the applications' parameters.
+    most, told: the deprecated names of *max_cameras* and *on_progress*.
     """
 
     apps: Sequence[str]
     cameras: Mapping[str, str]
     fps: Sequence[float]
     seconds: int = 6
-    most: int = 4
+    most: int = _DEFAULT_MAX_CAMERAS
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    told: Callable[[str], None] = field(default=lambda text: None)
+    told: Callable[[str], None] = _ignore_progress
     params: Mapping[str, Any] = field(default_factory=dict)
+    max_cameras: int = field(default=_DEFAULT_MAX_CAMERAS, kw_only=True)
+    on_progress: Callable[[str], None] = field(default=_ignore_progress, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if self.most != _DEFAULT_MAX_CAMERAS:
+            deprecated.warn("Profiler(most=)")
+            object.__setattr__(self, "max_cameras", self.most)
+        if self.told is not _ignore_progress:
+            deprecated.warn("Profiler(told=)")
+            object.__setattr__(self, "on_progress", self.told)
 
     def measure(self) -> Profile:
         """Runs the test, which takes minutes.
@@ -92,7 +109,7 @@ class Profiler:
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Returns the ids of all operators, and the names of those that serve several
         applications."""
-        apps = Muted.load_all(self.apps, self.params, None)
+        apps = ApplicationWithoutSinks.load_all(self.apps, self.params, None)
         config = Config() if self.config is None else load_config(self.config)
         cache = None if config.node.cache is None else Path(config.node.cache)
         registry = ModelRegistry() if cache is None else ModelRegistry(cache)
@@ -111,7 +128,7 @@ class Profiler:
     def _cameras_by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
         """Reads some frames of each camera. Returns, for each frame size, the names of its cameras
         and the frame rate of the first."""
-        self.told("probing the cameras")
+        self.on_progress("probing the cameras")
         by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as reports:
             ready = next(reports)
@@ -138,7 +155,7 @@ class Profiler:
             size,
             sorted(self.fps),
             self.seconds,
-            self.most,
+            self.max_cameras,
             __version__,
         ]
         key = hashlib.sha256(json.dumps(key_parts).encode()).hexdigest()[:32]
@@ -150,12 +167,12 @@ class Profiler:
 
         runs: list[ResourceUse] = []
         desired_fps = self.fps[-1]
-        while len(runs) < self.most and not has_settled(runs):
+        while len(runs) < self.max_cameras and not has_settled(runs):
             runs.append(self._run(size, names, len(runs) + 1, desired_fps))
         sustained = max((r.streams for r in runs if r.eta >= SATURATED_ETA), default=1)
         runs += [
             self._run(size, names, streams, rate)
-            for streams, rate in further_runs(self.fps[:-1], sustained, self.most)
+            for streams, rate in further_runs(self.fps[:-1], sustained, self.max_cameras)
         ]
 
         profile = ResolutionProfile.of(size, source_fps, tuple(runs))
@@ -167,25 +184,25 @@ class Profiler:
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
     ) -> ResourceUse:
         """Measures *streams* streams at *fps*, which use the cameras *names* in turn."""
-        self.told(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
+        self.on_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
         cameras = {}
         for index in range(streams):
             name = names[index % len(names)]
             cameras[f"{name}-{index + 1}"] = self.cameras[name]
 
-        seconds: list[Second] = []
+        samples: list[UsageSample] = []  # one per second
         with self._node(cameras, fps) as reports:
             for report in reports:
-                if not isinstance(report, Second):
+                if not isinstance(report, UsageSample):
                     continue
                 if report.is_preparing:  # the node will be cheaper afterwards
-                    seconds.clear()
-                seconds.append(report)
-                if len(seconds) > _WARM_SECONDS + self._run_length_s(streams * fps):
+                    samples.clear()
+                samples.append(report)
+                if len(samples) > _WARM_SECONDS + self._run_length_s(streams * fps):
                     break
 
-        run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps)
-        self.told(
+        run = _total_resource_use(samples[_WARM_SECONDS:], streams, fps)
+        self.on_progress(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
         )
@@ -198,7 +215,7 @@ class Profiler:
         return max(self.seconds, min(needed_s, _MAX_LENGTH_FACTOR * self.seconds))
 
     @contextmanager
-    def _node(self, cameras: dict[str, str], fps: float) -> Iterator[Iterator[Ready | Second]]:
+    def _node(self, cameras: dict[str, str], fps: float) -> Iterator[Iterator[Ready | UsageSample]]:
         task = Task(
             apps=tuple(self.apps),
             cameras={name: _looping_uri(uri) for name, uri in cameras.items()},
@@ -211,7 +228,7 @@ class Profiler:
             yield _reports(child)
 
 
-def _reports(child: Child) -> Iterator[Ready | Second]:
+def _reports(child: Child) -> Iterator[Ready | UsageSample]:
     """Yields the reports of a test run, until it fails. Raises EdgeError."""
     while True:
         try:
@@ -221,27 +238,27 @@ def _reports(child: Child) -> Iterator[Ready | Second]:
             raise EdgeError(redact(f"the test run's process exited with {exit_text}")) from None
         if reply.startswith(b'{"schema"'):
             raise EdgeError(json.loads(reply)["error"]["message"])
-        yield msgspec.json.decode(reply, type=Ready | Second)
+        yield msgspec.json.decode(reply, type=Ready | UsageSample)
 
 
-def _total_resource_use(seconds: Sequence[Second], streams: int, fps: float) -> ResourceUse:
-    first = seconds[0]
-    last = seconds[-1]
-    span_s = last.at - first.at
-    analysed = {key: last.looked_at[key] - first.looked_at[key] for key in last.looked_at}
+def _total_resource_use(samples: Sequence[UsageSample], streams: int, fps: float) -> ResourceUse:
+    first = samples[0]
+    last = samples[-1]
+    span_s = last.time_s - first.time_s
+    analysed = {key: last.analysed[key] - first.analysed[key] for key in last.analysed}
     missed = {key: last.missed[key] - first.missed[key] for key in last.missed}
     shares = [analysed[key] / max(analysed[key] + missed[key], 1) for key in analysed]
     return ResourceUse(
         streams=streams,
         fps=fps,
         cpu=(last.cpu - first.cpu) / span_s,
-        memory=int(statistics.median(second.memory for second in seconds)),
+        memory=int(statistics.median(sample.memory for sample in samples)),
         accelerator=(last.accelerator - first.accelerator) / span_s,
         eta=statistics.fmean(shares) if shares else 0.0,
         others=max(0.0, (last.machine - first.machine - (last.cpu - first.cpu)) / span_s),
         cpu_seconds=tuple(
-            round((after.cpu - before.cpu) / (after.at - before.at), 4)
-            for before, after in pairwise(seconds)
+            round((after.cpu - before.cpu) / (after.time_s - before.time_s), 4)
+            for before, after in pairwise(samples)
         ),
     )
 

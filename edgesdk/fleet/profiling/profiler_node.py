@@ -45,44 +45,44 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True, tag="ready"):
     rates: dict[str, float]
 
 
-class Second(msgspec.Struct, frozen=True, kw_only=True, tag="second"):
+class UsageSample(msgspec.Struct, frozen=True, kw_only=True, tag="usage"):
     """Cumulative totals for the agent and its capture workers.
 
-    at: CLOCK_MONOTONIC in seconds.
+    time_s: CLOCK_MONOTONIC in seconds.
     cpu: CPU seconds.
     memory: bytes, counting shared libraries once.
     accelerator: seconds spent on inference.
-    looked_at: frames that were analysed or held by a gate, by ``application camera``.
+    analysed: frames that were analysed or held by a gate, by ``application camera``.
     missed: frames that should have been analysed but were not.
     machine: CPU seconds of the whole machine, including other processes.
     is_preparing: whether a model is still being loaded at smaller input sizes.
     """
 
-    at: float
+    time_s: float
     cpu: float
     memory: int
     accelerator: float
-    looked_at: dict[str, int]
+    analysed: dict[str, int]
     missed: dict[str, int]
     machine: float = 0.0
     is_preparing: bool = False
 
 
-class Muted(Application[Any]):
+class ApplicationWithoutSinks(Application[Any]):
     """Wraps an application so that its sinks get nothing."""
 
     @classmethod
     def load_all(
         cls, addresses: Sequence[str], params: Mapping[str, Any], fps: float | None
-    ) -> list[Muted]:
+    ) -> list[ApplicationWithoutSinks]:
         """Loads applications that run on every camera, at *fps* and without degrading."""
         applications = []
         for application in load_with_params(addresses, params):
-            muted = cls.__new__(cls)
-            vars(muted).update(
+            copy = cls.__new__(cls)
+            vars(copy).update(
                 vars(application.without_sinks()), cameras=None, rate=fps, accuracy=1.0
             )
-            applications.append(muted)
+            applications.append(copy)
         return applications
 
 
@@ -104,7 +104,7 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
 
     config = Config() if task.config is None else load_config(task.config)
     config = msgspec.structs.replace(config, cameras={}, apps={}, cluster=None)
-    apps = Muted.load_all(task.apps, task.params, task.fps)
+    apps = ApplicationWithoutSinks.load_all(task.apps, task.params, task.fps)
     ended = threading.Event()
 
     def wait_for_parent() -> None:
@@ -125,7 +125,7 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
                 sizes = {name: (camera.width, camera.height) for name, camera in cameras.items()}
                 rates = {name: camera.fps for name, camera in cameras.items()}
                 report(Ready(sizes=sizes, rates=rates))
-            report(_sample_second(node))
+            report(_sample_usage(node))
 
 
 def _wait_for_frames(node: Any, ended: threading.Event) -> None:
@@ -140,7 +140,7 @@ def _wait_for_frames(node: Any, ended: threading.Event) -> None:
             raise EdgeError(f"camera {name} delivered no frame: {cameras[name].reason}")
 
 
-def _sample_second(node: Any) -> Second:
+def _sample_usage(node: Any) -> UsageSample:
     snapshot = node.snapshot()
     assert node.supervisor is not None
     worker_pids = [node.supervisor.status(name).pid for name in snapshot.cameras]
@@ -154,12 +154,12 @@ def _sample_second(node: Any) -> Second:
             counts = frames.frames
             analysed[f"{app} {camera}"] = counts.ok + counts.late + counts.held
             missed[f"{app} {camera}"] = counts.dropped + counts.failed
-    return Second(
-        at=time.monotonic(),
+    return UsageSample(
+        time_s=time.monotonic(),
         cpu=sum(cpu_seconds(pid) for pid in pids),
         memory=_bytes_of(pids),
         accelerator=sum(o.seconds.sum for o in snapshot.operators if o.id in inference_ids),
-        looked_at=analysed,
+        analysed=analysed,
         missed=missed,
         machine=_machine_seconds(),
         is_preparing=node.model_manager.is_preparing_smaller_inputs,

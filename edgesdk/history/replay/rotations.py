@@ -44,7 +44,7 @@ class Rotations:
     Attributes:
         degrees: The clockwise rotation that gives the present view, by incarnation.
         until_ns: The capture time of the last frame that needs one, or 0.
-        unknown_until_ns: The same for frames of a rotated camera whose option is not known.
+        unknown_until_ns: The same for frames of a rotated camera whose ``rotate`` is not known.
     """
 
     def __init__(self, folder: Path, source: Source | None) -> None:
@@ -66,37 +66,43 @@ class Rotations:
             last_ns = int(own_rows["utc_ns"].max())
             if self.degrees[incarnation]:
                 self.until_ns = max(self.until_ns, last_ns)
-            elif incarnation in self._unknown and self._present_option:
+            elif incarnation in self._unknown and self._present_angle:
                 self.unknown_until_ns = max(self.unknown_until_ns, last_ns)
 
     def _examine(self, incarnation: int, files: Sequence[Path]) -> None:
-        option = self._first_option(files)
-        if option is None:
+        angle = self._first_angle(files)
+        if angle is None:
             self._unknown.add(incarnation)
-            option = self._present_option
+            angle = self._present_angle
 
-        degrees = (self._present_option - option) % _FULL_TURN
-        self.degrees[incarnation] = 0 if not degrees or self._has_view(files, degrees) else degrees
+        degrees = (self._present_angle - angle) % _FULL_TURN
+        if degrees and self._has_view(files, degrees):
+            degrees = 0
+        self.degrees[incarnation] = degrees
 
-    def _first_option(self, files: Iterable[Path]) -> int | None:
-        return next((option for option in map(self._option_of, files) if option is not None), None)
+    def _first_angle(self, files: Iterable[Path]) -> int | None:
+        for file in files:
+            angle = self._angle_of(file)
+            if angle is not None:
+                return angle
+        return None
 
-    def _option_of(self, file: Path) -> int | None:
+    def _angle_of(self, file: Path) -> int | None:
         """Returns the camera's ``rotate`` at the time of *file*; None if that is not known."""
         with suppress(CaptureError), open_video(file) as (container, stream):
-            option = recorded_rotation(container)
+            angle = recorded_rotation(container)
             # Up to release 0.7, a device's raw frames were rotated and encoded without a tag.
             is_device = self._source is None or self._source.kind is Kind.V4L2
-            if option is None and is_device and stream.codec_context.name != "mjpeg":
+            if angle is None and is_device and stream.codec_context.name != "mjpeg":
                 return None
-            return option or 0
+            return angle or 0
         return None
 
     @cached_property
-    def _present_option(self) -> int:
+    def _present_angle(self) -> int:
         if self._source is not None:
             return self._source.geometry.rotate
-        return self._first_option(reversed(self._files[-_SAMPLED_FILES:])) or 0
+        return self._first_angle(reversed(self._files[-_SAMPLED_FILES:])) or 0
 
     @cached_property
     def _files(self) -> list[Path]:
@@ -105,14 +111,20 @@ class Rotations:
 
     @cached_property
     def _present_thumbnails(self) -> list[list[_Thumbnail]]:
-        """Samples each half of the video with the present option, the later one first. The camera
-        itself may have been turned a little after the option was set."""
-        first = bisect_left(
-            self._files, True, key=lambda file: self._option_of(file) == self._present_option
-        )
+        """Samples each half of the video with the present angle, the later one first. The camera
+        itself may have been turned a little after the angle was set."""
+        first = bisect_left(self._files, True, key=self._has_present_angle)
         middle = (first + len(self._files)) // 2
-        halves = self._files[middle:], self._files[first:middle]
-        return [_thumbnails(files[index] for index in _spread(len(files))) for files in halves]
+
+        thumbnails_by_half = []
+        for files in (self._files[middle:], self._files[first:middle]):
+            samples = [files[index] for index in _spread(len(files))]
+            # If the angle was changed and changed back, the bisection may find the earlier period.
+            thumbnails_by_half.append(_thumbnails(filter(self._has_present_angle, samples)))
+        return thumbnails_by_half
+
+    def _has_present_angle(self, file: Path) -> bool:
+        return self._angle_of(file) == self._present_angle
 
     def _has_view(self, files: Sequence[Path], degrees: int) -> bool:
         """Returns whether *files* show the present view as they are, and not after *degrees*."""

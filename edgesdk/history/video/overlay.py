@@ -19,6 +19,7 @@ HOLD_MS = 2000
 """How long a frame's boxes stay visible if no later frame was analysed."""
 
 _MAX_BOXES = 100
+_DECIMALS = 4
 _BISECTION_BYTES = 1 << 16
 # Late results are stored out of order.
 _DISORDER_NS = 30 * SECOND
@@ -102,14 +103,35 @@ def _moved_towards(box: OverlayBox, target: OverlayBox, share: float) -> Overlay
 def _boxes(result: ResultLine) -> list[OverlayBox] | None:
     """Returns each box of *result* once; None if it has no output with detections."""
     outputs = [output.items for _, output in result.decoded_outputs() if output.items is not None]
-    unique: dict[object, OverlayBox] = {}
-    size = [max(1, result.width), max(1, result.height)] * 2
-    for item in (item for items in outputs for item in items):
-        if item.box is not None and (item.track_id is not None or item.box not in unique):
-            corners = (round(value / side, 4) for value, side in zip(item.box, size, strict=True))
-            unique[item.box] = OverlayBox._make((*corners, item.label, item.score, item.track_id))
-    best = sorted(unique.values(), key=lambda box: -box.score)
-    return best[:_MAX_BOXES] if outputs else None
+    if not outputs:
+        return None
+
+    boxes_by_corners: dict[object, OverlayBox] = {}
+    for items in outputs:
+        for item in items:
+            if item.box is None:
+                continue
+            # A detector and its tracker output the same box. The tracker's has an id.
+            if item.track_id is not None or item.box not in boxes_by_corners:
+                corners = _as_fractions(item.box, result)
+                boxes_by_corners[item.box] = OverlayBox(
+                    *corners, item.label, item.score, item.track_id
+                )
+
+    best_first = sorted(boxes_by_corners.values(), key=lambda box: -box.score)
+    return best_first[:_MAX_BOXES]
+
+
+def _as_fractions(box: Sequence[float], result: ResultLine) -> tuple[float, float, float, float]:
+    x1, y1, x2, y2 = box
+    width = max(1, result.width)
+    height = max(1, result.height)
+    return (
+        round(x1 / width, _DECIMALS),
+        round(y1 / height, _DECIMALS),
+        round(x2 / width, _DECIMALS),
+        round(y2 / height, _DECIMALS),
+    )
 
 
 def _lines_between(stream: BinaryIO, start_ns: int, end_ns: int) -> Iterator[ResultLine]:

@@ -34,18 +34,30 @@ def may_spare_an_import(card: ModelCard, has_accelerator: Callable[[str], bool])
     backends: set[str] = set()
     for variant in filter(card.is_present, card.variants):
         backends.update(variant.backends)
-    if not backends <= CPU_RUNTIMES.keys() or all_declared_devices():
-        return False
-    # Every display driver creates a file in /dev/dri, and only a runtime can tell if it is of use.
-    if any(file.parent.name != "dri" for file in accelerator_files()):
+
+    has_accelerator_variant = not backends <= CPU_RUNTIMES.keys()
+    if has_accelerator_variant or _has_evident_accelerator():
         return False
 
     backends &= {entry.name for entry in discover() if entry.backend is not None}
+    # The second question is last, because it may start a process for each backend.
+    return _has_unimported_rival(backends) and not any(map(has_accelerator, backends))
+
+
+def _has_evident_accelerator() -> bool:
+    """Returns whether the configuration or a device file shows an accelerator."""
+    if all_declared_devices():
+        return True
+    # Every display driver creates a file in /dev/dri, and only a runtime can tell if it is of use.
+    return any(file.parent.name != "dri" for file in accelerator_files())
+
+
+def _has_unimported_rival(backends: set[str]) -> bool:
+    """Returns whether several of *backends* have their runtime, and not all are imported."""
     modules = {CPU_RUNTIMES[backend] for backend in backends}
     imported = modules & sys.modules.keys()
-    others = [module for module in modules - imported if importlib.util.find_spec(module)]
-    has_rivals = bool(others) and len(imported) + len(others) > 1
-    return has_rivals and not any(map(has_accelerator, backends))
+    unimported = [module for module in modules - imported if importlib.util.find_spec(module)]
+    return bool(unimported) and len(imported) + len(unimported) > 1
 
 
 def load_in_child(new_loader: Callable[[], Any], card: ModelCard, cancel: threading.Event) -> None:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
+import av
 import httpx
 import pytest
 
+from edgesdk.capture import parse_source
+from edgesdk.capture.readers.ffmpeg_open import capture_error
 from edgesdk.errors import CaptureError, PortalError
 from edgesdk.fleet.portal.cameras.errors import Reasons, camera_error
 from edgesdk.fleet.portal.cameras.snapshots import Snapshots
@@ -258,6 +263,21 @@ def test_no_answer_shows_a_viewer_more_of_an_address_than_its_host(
     ):
         assert CODE not in viewer.get(f"/api/{path}").raise_for_status().text, path
     assert viewer.get(f"/api/cameras?q={CODE}").json() == {"cameras": []}
+
+
+@pytest.mark.parametrize(
+    ("error", "phrase"),
+    [
+        (av.error.ConnectionRefusedError(errno.ECONNREFUSED, "-"), "was refused"),
+        (av.error.OSError(errno.EHOSTUNREACH, "-"), "camera is unreachable"),
+        (av.error.ExitError(0, "-"), "timed out"),
+        (av.error.EOFError(0, "-"), "closed the connection"),
+        (av.error.InvalidDataError(0, "-"), "no video that can be decoded"),
+    ],
+)
+def test_the_present_wording_of_each_error_is_recognised(error, phrase) -> None:
+    message = str(capture_error(parse_source("rtsp://host/a"), error, time.monotonic()))
+    assert phrase in camera_error(message, admin=False)
 
 
 def test_errors_stay_useful() -> None:

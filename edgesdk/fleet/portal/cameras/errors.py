@@ -9,8 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import NamedTuple
 
 from edgesdk.capture import parse_source
+from edgesdk.capture.network.reachability import UNREACHABLE
 from edgesdk.errors import EdgeError
 
 __all__ = ["LOCAL", "Reasons", "camera_error", "without_addresses"]
@@ -35,24 +37,49 @@ _STATUSES = {
     "453": "the camera has reached its limit of viewers (453)",
     "503": "the camera is busy (503)",
 }
-# What non-admins see, by the first regular expression that is found in the error.
-_PHRASES = {
-    "private network": "only an admin's cameras may be in a private network",
-    "connection was refused": "the connection was refused: nothing listens there",
-    "host name is not known": "its host name is not known",
-    "certificate is not trusted": "its certificate is not trusted",
-    "camera is unreachable": "the camera is unreachable",
-    "unreachable|No route to host": "its network is unreachable",
-    "silent for|timed out|no RTSP answer|no picture within|no frame (for|within)": (
-        "the camera timed out"
+
+
+class _ErrorKind(NamedTuple):
+    """Holds the *phrase* that non-admins see for an error that contains one of the *fragments*."""
+
+    phrase: str
+    fragments: tuple[str, ...]
+
+
+# An error arrives as text, from a job's node or from the database, and an earlier release may have
+# worded it. So it has no type or code, and former wordings stay here. The first match counts.
+# Without one, the error is hidden, so a new wording can cost detail, but never reveals an address.
+_ERROR_KINDS = (
+    _ErrorKind("only an admin's cameras may be in a private network", ("private network",)),
+    _ErrorKind("the connection was refused: nothing listens there", ("connection was refused",)),
+    _ErrorKind("its host name is not known", ("host name is not known",)),
+    _ErrorKind("its certificate is not trusted", ("certificate is not trusted",)),
+    _ErrorKind(UNREACHABLE, (UNREACHABLE,)),
+    _ErrorKind("its network is unreachable", ("unreachable", "No route to host")),
+    _ErrorKind(
+        "the camera timed out",
+        (
+            "silent for",
+            "timed out",
+            "no RTSP answer",
+            "no picture within",
+            "no frame for",
+            "no frame within",
+        ),
     ),
-    "gets no pictures|receives no frames": "its node receives no frames from it",
-    "redirects": "the camera redirects to an address that cannot be opened",
-    "ended the|hangs up|connection broke|reset by peer": "the camera closed the connection",
-    "over the limit": "its frames are too large",
-    "No such file": "its file or device does not exist",
-    "JPEG|decoded|damaged|has no video|no frame": "the camera sends no video that can be decoded",
-}
+    _ErrorKind("its node receives no frames from it", ("gets no pictures", "receives no frames")),
+    _ErrorKind("the camera redirects to an address that cannot be opened", ("redirects",)),
+    _ErrorKind(
+        "the camera closed the connection",
+        ("ended the", "hangs up", "connection broke", "reset by peer"),
+    ),
+    _ErrorKind("its frames are too large", ("over the limit",)),
+    _ErrorKind("its file or device does not exist", ("No such file",)),
+    _ErrorKind(
+        "the camera sends no video that can be decoded",
+        ("JPEG", "decoded", "damaged", "has no video", "no frame"),
+    ),
+)
 _UNKNOWN = "an error occurred; only admins see its details"
 
 
@@ -68,9 +95,9 @@ def camera_error(text: str, *, admin: bool) -> str:
     if match := _STATUS.search(text):
         status = match[1] or match[2]
         return _STATUSES.get(status, f"the camera answers with status {status}")
-    for pattern, phrase in _PHRASES.items():
-        if re.search(pattern, text):
-            return phrase
+    for kind in _ERROR_KINDS:
+        if any(fragment in text for fragment in kind.fragments):
+            return kind.phrase
     return _UNKNOWN
 
 
