@@ -13,6 +13,7 @@ import pytest
 
 import edgesdk
 from edgesdk.errors import NetworkUnavailable
+from edgesdk.integrations.pool.config import pool_folder
 from edgesdk.models import ModelRegistry
 from tests.samples import share_compiled_models, shorten
 
@@ -177,6 +178,27 @@ def test_the_c_example_links_as_printed(tmp_path, monkeypatch):
     monkeypatch.setenv("CCACHE_BASEDIR", str(tmp_path))  # or its paths differ in every run
     assert follow(["docs/reference/c-library.md"], tmp_path) == 2
     assert os.access(tmp_path / "camera", os.X_OK)
+
+
+@pytest.mark.slow
+def test_the_c_clients_page_issues_a_bundle_as_printed(tmp_path, in_process, monkeypatch):
+    page = (DOCS / "reference/c-client.md").read_text(encoding="utf-8")
+    section = page.partition("## Issue a bundle")[2].partition("## Build")[0]
+    commands = re.findall(r"(?m)(?:^|`)edgesdk ([^`\n]*door[^`\n]*)", section)
+    on_a_node, in_a_pool, with_an_authority, remove, rotate = map(shlex.split, commands)
+
+    def run_in(name, *commands):
+        (tmp_path / name).mkdir()
+        monkeypatch.chdir(tmp_path / name)
+        for command in commands:
+            exit_code, _, errors = in_process(*command)
+            assert exit_code == 0, f"{command}: {errors}"
+        assert list((tmp_path / name).glob("door.bundle"))
+
+    init = ["init", "--camera", "Gate=rtsp://127.0.0.1:9/", "--no-test"]
+    run_in("node", init, on_a_node, [*rotate, "--offline"], [*remove, "--offline"])
+    run_in("pool", ["cluster", "init", str(pool_folder() / "authority")], in_a_pool)
+    run_in("authority", ["cluster", "init", "."], with_an_authority)
 
 
 def test_the_c_example_of_the_readme_compiles():

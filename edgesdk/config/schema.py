@@ -383,7 +383,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         listen: IPv4 address and TCP port for all traffic between nodes.
         data: Deprecated and ignored.
         seeds: ``HOST:PORT`` of peers to connect to first, where multicast does not reach.
-        site: The site's name, for cameras with ``frames = "site"``.
+        site: The node's location label. A camera with ``frames = "site"`` sends frames only to
+            nodes with the same label.
         discovery: Find peers by multicast DNS.
         client_rate: The requests per second that this node accepts from each client of the C
             library.

@@ -1,4 +1,4 @@
-"""The end of the boards' guides, as printed, on two nodes of an emulated LAN.
+"""The boards' guides from the first camera on, as printed, on two nodes of an emulated LAN.
 
 The step ``guides`` names this file. A detector of bright things is the mock of a person detector.
 """
@@ -34,7 +34,8 @@ sys.stdout.buffer.write(opener.open("http://127.0.0.1:8080" + sys.argv[1]).read(
 
 def commands_of(board):
     page = (ROOT / "examples/boards" / board / "README.md").read_text()
-    return re.findall(r"(?m)^(edgesdk .*?) *(?:#.*)?$", page.partition("## Watch a camera")[2])
+    steps = page.partition("## Watch a camera")[2].partition("## Optional")[0]
+    return re.findall(r"(?m)^(edgesdk .*?) *(?:#.*)?$", steps)
 
 
 class Board(Machine):
@@ -63,7 +64,7 @@ class Board(Machine):
         return False
 
 
-def test_the_guides_end_with_the_same_commands():
+def test_the_guides_have_the_same_commands():
     assert commands_of("raspberry-pi") == commands_of("jetson") == commands_of("rk3588")
 
 

@@ -34,7 +34,7 @@ def count_routes(history: HistoryView) -> list[Route]:
         period, and for the same periods a week earlier. ``from=`` and ``to=`` are the first and
         last day in the node's time zone, such as ``2026-12-17``, and today by default. ``step=`` is
         ``hour`` or ``day``. ``camera=`` and ``name=`` select counters. Until ``complete`` is true,
-        some periods are marked ``pending``: ask again. ``place=`` selects one of the ``places``.
+        some periods are ``pending``: ask again. ``place=`` selects one of the ``places``.
         """
         return json_response(await run_in_threadpool(history.call, "counts", _query(request)))
 
