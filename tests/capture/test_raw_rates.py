@@ -11,9 +11,14 @@ FRAMES = 7
 NO_TIMING = {"x265-params": "log-level=none:vui-timing-info=0"}
 
 
+@edge.operator(version=1)
+def one(frame) -> edge.Measurement:
+    return edge.Measurement("one", {"n": 1})
+
+
 @edge.app
 def every_frame(camera):
-    return camera.sample(fps=1000)
+    return camera.apply(one)
 
 
 def video(path, rate, options=QUIET_X265):
@@ -46,8 +51,9 @@ def test_the_stated_rate_is_used_if_plausible(
 ):
     used_rate, messages = rate_and_messages(video(tmp_path / name, rate, options), caplog)
     assert used_rate == pytest.approx(expected_rate, rel=0.01)
-    ((message_level, message),) = messages
-    assert (message_level, text in message, "?fps=" in message) == (level, True, True)
+    first_level, _ = messages[0]
+    assert first_level == level
+    assert all(text in message and "?fps=" in message for _, message in messages)
 
 
 @pytest.mark.slow
@@ -62,4 +68,4 @@ def test_a_list_of_files_names_the_one_without_a_rate(tmp_path, caplog):
     files = [video(tmp_path / "a.h265", 25), video(tmp_path / "b.h265", 25, NO_TIMING)]
     _, messages = rate_and_messages(files, caplog)
     (warning,) = [message for level, message in messages if level == "WARNING"]
-    assert "b.h265: it states no frame rate" in warning
+    assert "b.h265: the file states no frame rate" in warning

@@ -234,7 +234,7 @@ def test_a_node_has_its_former_members(cards, tmp_path: Path) -> None:
         return camera.detect(cards.cells)
 
     config = Config(node=NodeConfig(state=str(tmp_path), cache=str(tmp_path)))
-    with Node([cells], {"door": "synthetic:"}, config=config, frames=3) as node:
+    with Node([cells], {"door": "synthetic:?pace=fast"}, config=config, frames=3) as node:
         assert node.wait(PATIENCE)
         with deprecated("Node.running"), node.running():
             assert node.ready

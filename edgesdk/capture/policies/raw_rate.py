@@ -22,12 +22,15 @@ class RawRate(NamedTuple):
 def raw_rate(stated_fps: float) -> RawRate:
     """Returns the rate of a stream whose parameter sets state *stated_fps*, or 0 for none."""
     if _MIN_PLAUSIBLE_FPS <= stated_fps <= _MAX_PLAUSIBLE_FPS:
-        note = f"it runs at the {stated_fps:.4g} FPS that it states; if that is wrong, add ?fps=N"
+        note = (
+            f"the file runs at the {stated_fps:.4g} FPS that it states; if that is wrong, "
+            "add ?fps=N"
+        )
         return RawRate(stated_fps, note, is_assumed=False)
 
     fault = f"an implausible {stated_fps:,.7g} FPS" if stated_fps else "no frame rate"
     note = (
-        f"it states {fault}, so {DEFAULT_FPS:g} FPS is assumed, and times and speeds may be wrong; "
-        "add ?fps=N with the true rate"
+        f"the file states {fault}, so {DEFAULT_FPS:g} FPS is assumed, and times and speeds may be "
+        "wrong; add ?fps=N with the true rate"
     )
     return RawRate(DEFAULT_FPS, note, is_assumed=True)

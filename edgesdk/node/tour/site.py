@@ -13,6 +13,7 @@ import httpx
 import msgspec
 
 from edgesdk.cluster.enrolment.join import JoinToken
+from edgesdk.config import load_config
 from edgesdk.config.editing import set_values
 from edgesdk.errors import EdgeError
 from edgesdk.history.counts.report import CounterReport, CountReport
@@ -88,14 +89,16 @@ class TourSite:
         It gets *video* as a camera of its own, which is not shared.
         """
         camera = {"uri": f"file:{quote(str(video))}?loop=1", "title": "Board"}
-        app = {"app": "edgesdk.programs:watch", "cameras": [_OFFLOADED_CAMERA]}
+        file = self._processes[FIRST].config
+        watch = load_config(file).apps[_CAMERA].app
+        app = {"app": watch, "cameras": [_OFFLOADED_CAMERA], "params": {"model": model}}
         set_values(
-            self._processes[FIRST].config,
+            file,
             {
                 ("node", "backends"): _NO_RUNTIME,
                 ("results", "out"): _RESULTS_FILE,
                 ("cameras", _OFFLOADED_CAMERA): camera,
-                ("apps", _OFFLOADED_CAMERA): app | {"params": {"model": model}},
+                ("apps", _OFFLOADED_CAMERA): app,
             },
         )
 
