@@ -550,7 +550,7 @@ RENAMED = {
     },
     "fleet.portal.jobs.rows": {"KEPT_S": "RETENTION_S"},
     "fleet.profiling": {"TestRun": "Profiler"},
-    "fleet.profiling.profiler_node": {"Second": "UsageSample"},
+    "fleet.profiling.profiler_node": {"Muted": "ApplicationWithoutSinks", "Second": "UsageSample"},
     "graph": {"Plan": "ExecutionPlan"},
     "graph.plan": {"Plan": "ExecutionPlan"},
     "models.file_facts": {"TensorFacts": "TensorSpec", "read_facts": "read_file_facts"},

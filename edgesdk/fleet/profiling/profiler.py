@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -35,13 +36,24 @@ _WARM_SECONDS = 2
 _MIN_FRAMES = 50  # a run is extended to analyse this many,
 _MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
 _METHOD = 4  # increment when the measurement method changes, to invalidate the cache
-_DEFAULT_MAX_CAMERAS = 4
 
 
-def _ignore_progress(text: str) -> None:
-    pass
+def _with_former_keywords(profiler_type: type[Profiler]) -> type[Profiler]:
+    initialise = profiler_type.__init__
+
+    @functools.wraps(initialise)
+    def call(self: Profiler, *args: Any, **kwargs: Any) -> None:
+        for old, new in (("most", "max_cameras"), ("told", "on_progress")):
+            if old in kwargs:
+                kwargs.pop(new, None)  # dataclasses.replace passes every field
+                deprecated.rename(kwargs, f"Profiler.{old}", old, new)
+        initialise(self, *args, **kwargs)
+
+    profiler_type.__init__ = call  # type: ignore[method-assign]
+    return profiler_type
 
 
+@_with_former_keywords
 @dataclass(frozen=True)
 class Profiler:
     """Runs *apps* (addresses) on *cameras* (URI by name) and measures their resource use.
@@ -54,29 +66,21 @@ class Profiler:
     fresh: measure again even if a profile is cached.
     on_progress: receives progress messages.
     params: values for the applications' parameters.
-    most, told: the deprecated names of *max_cameras* and *on_progress*.
     """
 
     apps: Sequence[str]
     cameras: Mapping[str, str]
     fps: Sequence[float]
     seconds: int = 6
-    most: int = _DEFAULT_MAX_CAMERAS
+    max_cameras: int = 4
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    told: Callable[[str], None] = _ignore_progress
+    on_progress: Callable[[str], None] = field(default=lambda text: None)
     params: Mapping[str, Any] = field(default_factory=dict)
-    max_cameras: int = field(default=_DEFAULT_MAX_CAMERAS, kw_only=True)
-    on_progress: Callable[[str], None] = field(default=_ignore_progress, kw_only=True)
 
-    def __post_init__(self) -> None:
-        if self.most != _DEFAULT_MAX_CAMERAS:
-            deprecated.warn("Profiler(most=)")
-            object.__setattr__(self, "max_cameras", self.most)
-        if self.told is not _ignore_progress:
-            deprecated.warn("Profiler(told=)")
-            object.__setattr__(self, "on_progress", self.told)
+    most = deprecated.attribute("Profiler.most")
+    told = deprecated.attribute("Profiler.told")
 
     def measure(self) -> Profile:
         """Runs the test, which takes minutes.

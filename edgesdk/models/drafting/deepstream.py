@@ -42,9 +42,9 @@ _PIXELS_BY_FILE_NAME: dict[str, dict[str, Any]] = {
     "ppyoloe": {"resize": "stretch", **IMAGENET._asdict()},
     "rtmdet": {"colour": "BGR", "mean": IMAGENET.mean[::-1], "scale": IMAGENET.scale[::-1]},
 }
-_DETR_FILE_NAME = re.compile(r"rt[-_]?detr|d[-_]?fine", re.IGNORECASE)
+_DETR_FILE_NAME = re.compile(r"(?<![a-z])(rt[-_]?detr|d[-_]?fine)", re.IGNORECASE)
 _DETR_INPUTS = ("input", "image")  # the second is PaddleDetection's
-_MIN_QUERIES = 100
+_QUERY_COUNTS = (100, 200, 300)
 _DETR_ASSUMPTION = (
     "inputs.resize and scale (an export for DeepStream does not state them; those of RT-DETR and "
     "D-FINE are assumed)"
@@ -152,11 +152,12 @@ def _are_cells(rows: NDArray[Any], size: tuple[int, int]) -> bool:
 def _are_queries(rows: NDArray[Any], input_name: str, file_name: str) -> bool:
     """Returns whether *rows* are a DETR's. A YOLO with as few rows has sorted them by score, and
     NMS leaves rows of zeros. The exports of Ultralytics itself have boxes in [0, 1]."""
-    has_usual_count = _MIN_QUERIES <= len(rows) <= _MAX_ROWS_AFTER_NMS
     has_pixel_boxes = rows[:, :4].any(axis=1).all() and rows[:, :4].max() > MAX_GRID_CODE
-    if input_name not in _DETR_INPUTS or not has_usual_count or not has_pixel_boxes:
+    if input_name not in _DETR_INPUTS or not has_pixel_boxes or "yolo" in file_name.lower():
         return False
-    return not _is_sorted(rows) or _DETR_FILE_NAME.search(file_name) is not None
+    if _DETR_FILE_NAME.search(file_name):
+        return len(rows) <= _MAX_ROWS_AFTER_NMS
+    return len(rows) in _QUERY_COUNTS and not _is_sorted(rows)
 
 
 def _is_sorted(rows: NDArray[Any]) -> bool:

@@ -23,14 +23,11 @@ _REMEDIES_AT_CURSOR = (
     ("invalid value", r"=\s*\0(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
     ("invalid value", r"=\s*\0[A-Za-z]", "put a text in quotes; a switch is true or false"),
     ("", r"=\s*\d\d?\0\d?:\d\d", "put a time in quotes"),
-    (
-        "expected newline",
-        r"=\s*[\d.]+\s*\0(,\d|[A-Za-z])",
-        'write the number alone, or put it in quotes with its unit, as in "2m"',
-    ),
-    ("expected '='", r"\0:", "write = instead of :"),
+    ("expected newline", r"=\s*\d+\0,\d", "a number has no comma, as in 1000 or 0.9"),
+    ("expected newline", r"=\s*[\d.]+\s*\0[A-Za-z]", "write the number alone, or use quotes"),
+    ("expected '='", r"\0:(?!//)", "write = instead of :"),
     ("expected ']'", r"\s\0\w", 'put a name with spaces in quotes, as in [table."a name"]'),
-    ("unclosed array", r'\0[{"\[]', "a comma may be missing before this entry"),
+    ("unclosed array", r'\0[{"]', "a comma may be missing before this entry"),
     (
         "invalid initial character",
         r"{.*,\s*\0(}|$)",

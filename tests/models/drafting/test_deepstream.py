@@ -53,6 +53,9 @@ def test_other_models_with_few_rows_keep_their_format():
     best_first = queries[:, np.argsort(-queries[0, :, 4])]
     assert revised(best_first) is GUESS
     assert revised(best_first, file_name="dfine_s_coco.pth.onnx") is not GUESS
+    assert revised(best_first, file_name="hard_finetuned.onnx") is GUESS
+    assert revised(queries, file_name="yolov8n_nms.onnx") is GUESS
+    assert revised(idle_rows(735, 80, corners=True)) is GUESS  # two heads at a small input
 
     normalised = queries / [640, 640, 640, 640, 1, 1]
     assert revised(normalised, file_name="rtdetr-l.onnx") is GUESS
