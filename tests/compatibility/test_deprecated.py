@@ -389,11 +389,11 @@ def test_regions_are_merged_with_the_former_arguments() -> None:
 
 
 def test_a_profiler_takes_its_former_keywords() -> None:
-    with deprecated("Profiler.most"), deprecated("Profiler.told"):
+    with deprecated("Profiler(most=)"), deprecated("Profiler(told=)"):
         profiler = Profiler([], {}, [1], most=2, told=print)
-    assert (profiler.max_cameras, profiler.on_progress) == (2, print)
-    with deprecated("Profiler.most"):
-        assert dataclasses.replace(profiler, most=4).most == 4
+    assert (profiler.camera_limit, profiler.on_progress) == (2, print)
+    with deprecated("Profiler(told=)"):
+        assert dataclasses.replace(profiler, most=4).camera_limit == 4
 
 
 def test_resolutions_are_fitted_together_with_the_former_keyword() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import math
@@ -36,51 +35,52 @@ _WARM_SECONDS = 2
 _MIN_FRAMES = 50  # a run is extended to analyse this many,
 _MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
 _METHOD = 4  # increment when the measurement method changes, to invalidate the cache
+_DEFAULT_MAX_CAMERAS = 4
 
 
-def _with_former_keywords(profiler_type: type[Profiler]) -> type[Profiler]:
-    initialise = profiler_type.__init__
-
-    @functools.wraps(initialise)
-    def call(self: Profiler, *args: Any, **kwargs: Any) -> None:
-        for old, new in (("most", "max_cameras"), ("told", "on_progress")):
-            if old in kwargs:
-                kwargs.pop(new, None)  # dataclasses.replace passes every field
-                deprecated.rename(kwargs, f"Profiler.{old}", old, new)
-        initialise(self, *args, **kwargs)
-
-    profiler_type.__init__ = call  # type: ignore[method-assign]
-    return profiler_type
+def _ignore_progress(text: str) -> None:
+    pass
 
 
-@_with_former_keywords
 @dataclass(frozen=True)
 class Profiler:
     """Runs *apps* (addresses) on *cameras* (URI by name) and measures their resource use.
 
     fps: the target frame rates. Cameras are added at the last one.
     seconds: the length of each run, after a warm-up.
-    max_cameras: the maximum number of concurrent cameras.
+    max_cameras: the maximum number of concurrent cameras. Default: 4.
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
     fresh: measure again even if a profile is cached.
     on_progress: receives progress messages.
     params: values for the applications' parameters.
+    most, told: the deprecated names of *max_cameras* and *on_progress*.
     """
 
     apps: Sequence[str]
     cameras: Mapping[str, str]
     fps: Sequence[float]
     seconds: int = 6
-    max_cameras: int = 4
+    most: int = _DEFAULT_MAX_CAMERAS
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    on_progress: Callable[[str], None] = field(default=lambda text: None)
+    told: Callable[[str], None] = _ignore_progress
     params: Mapping[str, Any] = field(default_factory=dict)
+    max_cameras: int | None = field(default=None, kw_only=True)
+    on_progress: Callable[[str], None] = field(default=_ignore_progress, kw_only=True)
 
-    most = deprecated.attribute("Profiler.most")
-    told = deprecated.attribute("Profiler.told")
+    def __post_init__(self) -> None:
+        if self.most != _DEFAULT_MAX_CAMERAS:
+            deprecated.warn("Profiler(most=)")
+        if self.told is not _ignore_progress:
+            deprecated.warn("Profiler(told=)")
+            object.__setattr__(self, "on_progress", self.told)
+
+    @property
+    def camera_limit(self) -> int:
+        """The value of *max_cameras*, under either of its names."""
+        return self.most if self.max_cameras is None else self.max_cameras
 
     def measure(self) -> Profile:
         """Runs the test, which takes minutes.
@@ -159,7 +159,7 @@ class Profiler:
             size,
             sorted(self.fps),
             self.seconds,
-            self.max_cameras,
+            self.camera_limit,
             __version__,
         ]
         key = hashlib.sha256(json.dumps(key_parts).encode()).hexdigest()[:32]
@@ -171,12 +171,12 @@ class Profiler:
 
         runs: list[ResourceUse] = []
         desired_fps = self.fps[-1]
-        while len(runs) < self.max_cameras and not has_settled(runs):
+        while len(runs) < self.camera_limit and not has_settled(runs):
             runs.append(self._run(size, names, len(runs) + 1, desired_fps))
         sustained = max((r.streams for r in runs if r.eta >= SATURATED_ETA), default=1)
         runs += [
             self._run(size, names, streams, rate)
-            for streams, rate in further_runs(self.fps[:-1], sustained, self.max_cameras)
+            for streams, rate in further_runs(self.fps[:-1], sustained, self.camera_limit)
         ]
 
         profile = ResolutionProfile.of(size, source_fps, tuple(runs))
