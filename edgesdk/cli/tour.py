@@ -127,6 +127,7 @@ def _show_failover(site: TourSite, duration_s: float) -> None:
 
 
 def _show_offloading(site: TourSite, video: Path, model: str, duration_s: float) -> None:
+    end_s = time.monotonic() + duration_s  # the second node counts while the first one starts
     site.make_first_offload(video, model)
     site.start(FIRST)
     _await_state(site, FIRST, "standby")
@@ -141,7 +142,7 @@ def _show_offloading(site: TourSite, video: Path, model: str, duration_s: float)
         if time.monotonic() > deadline_s:
             raise EdgeError(f"after {_READY_S:.0f} s, no frame was offloaded; {_TRY_DOCTOR}")
         _pause(site)
-    _report_counts(site, duration_s)
+    _report_counts(site, max(end_s - time.monotonic(), duration_s / 2))
 
 
 def _conclude(site: TourSite, out: Path) -> None:
