@@ -79,7 +79,7 @@ class Profiler:
 
     @property
     def camera_limit(self) -> int:
-        """The value of *max_cameras*, under either of its names."""
+        """The value of ``max_cameras``, under either of its names."""
         return self.most if self.max_cameras is None else self.max_cameras
 
     def measure(self) -> Profile:
