@@ -24,7 +24,6 @@ from edgesdk.capture.clock import MediaTime
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, Reader, Silent
 from edgesdk.capture.on_demand.idle import IdleDecoding
 from edgesdk.capture.on_demand.stream_pair import StreamPair
-from edgesdk.capture.policies.raw_rate import RawRate
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
@@ -285,9 +284,7 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
         publisher.end()
         control.finish(state=CameraState.ENDED, failed=True, reason=config.source.describe(error))
         return
-    raw_rate = control.status.raw_rate if config.source.kind is Kind.FILE else None
-    reason = _describe_end(reader.note, jumps, raw_rate)
-    control.finish(state=CameraState.ENDED, reason=reason)
+    control.finish(state=CameraState.ENDED, reason=_describe_end(reader.note, jumps))
 
 
 def _play_rounds(
@@ -332,12 +329,10 @@ def _play_rounds(
         earlier_rounds_ns += last_media_ns - first_media_ns + _frame_interval_ns(frame)
 
 
-def _describe_end(reader_note: str | None, jumps: int, raw_rate: RawRate | None) -> str:
+def _describe_end(reader_note: str | None, jumps: int) -> str:
     notes = [reader_note] if reader_note else []
     if jumps:
         notes.append(f"the timestamps jumped {jumps} times; the jumps were ignored")
-    if raw_rate and not raw_rate.is_assumed:  # an assumed one has had its warning
-        notes.append(raw_rate.note)
     return "; ".join(notes) or "end of file"
 
 

@@ -30,6 +30,7 @@ def log_to_stderr(*, verbose: bool) -> None:
         root.removeHandler(previous_handler)
     root.addHandler(handler)
     logging.getLogger("edgesdk").setLevel(logging.INFO if verbose else logging.WARNING)
+    logging.getLogger("edgesdk.frame_rate").setLevel(logging.INFO)  # a file may state a wrong one
 
 
 def log_for_owners() -> None:

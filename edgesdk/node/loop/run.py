@@ -421,3 +421,5 @@ class _Loop:
             )
         if status.state is CameraState.ENDED and status.reason != "end of file":
             log.warning("%s", status.reason)
+        if status.raw_rate and not status.raw_rate.is_assumed:  # an assumed one had its warning
+            log.warning("%s", status.raw_rate.note)
