@@ -208,6 +208,25 @@ def test_an_error_never_shows_a_password():
 
 
 @pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("password = hunter2", "password = ***"),
+        ("Password: correct horse", "Password: ***"),
+        ('api_key = "hunter2', "api_key = ***"),
+        ('mqtt_password = "hun"ter2"', "mqtt_password = ***"),
+        ("token = \u201chunter2\u201d", "token = ***"),
+        ("login = { port = 1, secret = hunter2 }", "login = { port = 1, secret = ***"),
+        ("require_token = True", "require_token = True"),
+        ("underpass = [[0, 1] [1, 1]]", "underpass = [[0, 1] [1, 1]]"),
+        ("token_file = /run/token", "token_file = /run/token"),
+    ],
+)
+def test_a_syntax_error_hides_only_the_value_of_a_secret(line, shown):
+    (error,) = mistakes(f"[apps.door.params]\n{line}\n")
+    assert error.endswith(f", in: {shown}")
+
+
+@pytest.mark.parametrize(
     ("content", "said"),
     [
         (b"name = '\xff'", "2: byte 0xff is not UTF-8"),

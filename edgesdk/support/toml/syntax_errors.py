@@ -12,6 +12,12 @@ _SHOWN_CHARACTERS = 80
 _MAX_EXAMINED_CHARACTERS = 500
 # A notification's URL may have its secret in any part.
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
+# Without proper quotes, the end of a secret is unknown, so this takes the rest of the line.
+_SECRET_VALUE = re.compile(
+    r"""((?:^|[{,])\s*["']?[\w.-]*(?:password|passwd|secret|(?<!require_)token|api_?key)"""
+    r"""["']?\s*[:=]\s*).+""",
+    re.IGNORECASE,
+)
 # The remedies for common mistakes in a value, by their pattern.
 _VALUE_REMEDIES = {
     r"[\d.]+\s*%(?!\w)": "write the number without %, or put a text in quotes",
@@ -45,7 +51,7 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
     if "\r" in line.rstrip("\r"):
         return f"{file}:{number}: not TOML: a line ends in CR alone; save the file with LF or CRLF"
 
-    source = redact(_URL_VALUE.sub(rf"\1{HIDDEN}", line.strip()))[:_SHOWN_CHARACTERS]
+    source = _without_secrets(line.strip())[:_SHOWN_CHARACTERS]
     if message.startswith("Cannot declare"):
         return f"{file}:{number}: {source} is defined twice: expected each table once"
 
@@ -60,6 +66,11 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
         return f"{file}:{number}: not TOML: {detail}"
     detail = "; ".join([detail, *_remedies(detail, line, column)])
     return f"{file}:{number}: not TOML: {detail}, in: {source}"
+
+
+def _without_secrets(line: str) -> str:
+    line = redact(_URL_VALUE.sub(rf"\1{HIDDEN}", line))
+    return _SECRET_VALUE.sub(rf"\1{HIDDEN}", line)
 
 
 def _remedies(message: str, line: str, column: int) -> list[str]:
