@@ -29,10 +29,23 @@ _REMEDIES_AT_CURSOR = (
     ("invalid value", r"=\s*\0(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
     ("invalid value", r"=\s*\0[A-Za-z]", "put a text in quotes; a switch is true or false"),
     ("", r"=\s*\d\d?\0\d?:\d\d", "put a time in quotes"),
-    ("expected newline", r"=\s*\d+\0,\d", "a number has no comma, as in 1000 or 0.9"),
-    ("expected newline", r"=\s*[\d.]+\s*\0[A-Za-z]", "write the number alone, or use quotes"),
+    (
+        "expected newline",
+        r"=\s*[\d.]+\0,\s*\d",
+        "a number has no comma, as in 1000 or 0.9, and a list has brackets, as in [1, 2]",
+    ),
+    (
+        "expected newline",
+        r"=\s*[\d.]+\s*\0[A-Za-z]",
+        'put a duration or a size in quotes, as in "7d"; for a count, write the number alone',
+    ),
     ("expected '='", r"\0:(?!//)", "write = instead of :"),
-    ("expected ']'", r"\s\0\w", 'put a name with spaces in quotes, as in [table."a name"]'),
+    (
+        "expected ']'",
+        r"\[places\..*\s\0\w",
+        'put a name with spaces in quotes, as in [places."shop floor"]',
+    ),
+    ("expected ']'", r"\s\0\w", "join the parts with dots, without spaces, as in [table.my_name]"),
     ("unclosed array", r'\0[{"]', "a comma may be missing before this entry"),
     (
         "invalid initial character",
