@@ -42,8 +42,9 @@ _PIXELS_BY_FILE_NAME: dict[str, dict[str, Any]] = {
     "ppyoloe": {"resize": "stretch", **IMAGENET._asdict()},
     "rtmdet": {"colour": "BGR", "mean": IMAGENET.mean[::-1], "scale": IMAGENET.scale[::-1]},
 }
-_DETR_FILE_NAME = re.compile(r"(?<![a-z])(rt[-_]?detr|d[-_]?fine)", re.IGNORECASE)
-_DETR_INPUTS = ("input", "image")  # the second is PaddleDetection's
+_DETR_FILE_NAME = re.compile(r"(?<![a-z])(rt[-_]?detr|d[-_]?fine(?![-_]?tun))", re.IGNORECASE)
+_PADDLE_INPUT = "image"  # such an export has generated names for its outputs
+_DETR_INPUTS = ("input", _PADDLE_INPUT)
 _QUERY_COUNTS = (100, 200, 300)
 _DETR_ASSUMPTION = (
     "inputs.resize and scale (an export for DeepStream does not state them; those of RT-DETR and "
@@ -72,7 +73,7 @@ def revise_format(
     if rows is None:
         return guess
     has_cells = _are_cells(rows, size)
-    if not has_cells and not _are_queries(rows, input_name, file_name):
+    if not has_cells and not _are_queries(rows, input_name, set(arrays), file_name):
         return guess
 
     boxes = rows[rows[:, :4].any(axis=1), :4]
@@ -149,7 +150,7 @@ def _are_cells(rows: NDArray[Any], size: tuple[int, int]) -> bool:
     return len(rows) in (cells, 3 * cells) or has_other_strides
 
 
-def _are_queries(rows: NDArray[Any], input_name: str, file_name: str) -> bool:
+def _are_queries(rows: NDArray[Any], input_name: str, outputs: set[str], file_name: str) -> bool:
     """Returns whether *rows* are a DETR's. A YOLO with as few rows has sorted them by score, and
     NMS leaves rows of zeros. The exports of Ultralytics itself have boxes in [0, 1]."""
     has_pixel_boxes = rows[:, :4].any(axis=1).all() and rows[:, :4].max() > MAX_GRID_CODE
@@ -157,7 +158,15 @@ def _are_queries(rows: NDArray[Any], input_name: str, file_name: str) -> bool:
         return False
     if _DETR_FILE_NAME.search(file_name):
         return len(rows) <= _MAX_ROWS_AFTER_NMS
-    return len(rows) in _QUERY_COUNTS and not _is_sorted(rows)
+
+    has_usual_names = input_name == _PADDLE_INPUT or outputs in ({"output"}, set(_SEPARATE_OUTPUTS))
+    return has_usual_names and len(rows) in _QUERY_COUNTS and not _is_each_class_sorted(rows)
+
+
+def _is_each_class_sorted(rows: NDArray[Any]) -> bool:
+    """Returns whether *rows* may come from NMS, which in ONNX sorts only within each class."""
+    classes = rows[:, 5]
+    return all(_is_sorted(rows[classes == class_id]) for class_id in np.unique(classes))
 
 
 def _is_sorted(rows: NDArray[Any]) -> bool:

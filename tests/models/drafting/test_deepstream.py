@@ -57,6 +57,12 @@ def test_other_models_with_few_rows_keep_their_format():
     assert revised(queries, file_name="yolov8n_nms.onnx") is GUESS
     assert revised(idle_rows(735, 80, corners=True)) is GUESS  # two heads at a small input
 
+    by_class = best_first[:, np.argsort(best_first[0, :, 5], kind="stable")]
+    assert revised(by_class) is GUESS
+    assert revised(best_first, file_name="helmet_3d_finetuned.onnx") is GUESS
+    assert revise_format(GUESS, {"dets": queries}, (640, 640), "input", "best.onnx") is GUESS
+    assert revise_format(GUESS, {"tmp_0": queries}, (640, 640), "image", "best.onnx") is not GUESS
+
     normalised = queries / [640, 640, 640, 640, 1, 1]
     assert revised(normalised, file_name="rtdetr-l.onnx") is GUESS
 
