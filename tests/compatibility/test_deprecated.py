@@ -389,9 +389,13 @@ def test_regions_are_merged_with_the_former_arguments() -> None:
 
 
 def test_a_profiler_takes_its_former_keywords() -> None:
+    messages = []
     with deprecated("Profiler(most=)"), deprecated("Profiler(told=)"):
-        profiler = Profiler([], {}, [1], most=2, told=print)
-    assert (profiler.camera_limit, profiler.on_progress) == (2, print)
+        profiler = Profiler([], {}, [1], most=2, told=messages.append)
+    profiler._report_progress("first")
+    with deprecated("Profiler(most=)"):
+        dataclasses.replace(profiler, told=Profiler.told)._report_progress("second")
+    assert (profiler.camera_limit, messages) == (2, ["first"])
     with deprecated("Profiler(told=)"):
         assert dataclasses.replace(profiler, most=4).camera_limit == 4
 

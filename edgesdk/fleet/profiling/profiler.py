@@ -67,15 +67,14 @@ class Profiler:
     fresh: bool = False
     told: Callable[[str], None] = _ignore_progress
     params: Mapping[str, Any] = field(default_factory=dict)
-    max_cameras: int | None = field(default=None, kw_only=True)
-    on_progress: Callable[[str], None] = field(default=_ignore_progress, kw_only=True)
+    max_cameras: int | None = None
+    on_progress: Callable[[str], None] | None = None
 
     def __post_init__(self) -> None:
         if self.most != _DEFAULT_MAX_CAMERAS:
             deprecated.warn("Profiler(most=)")
         if self.told is not _ignore_progress:
             deprecated.warn("Profiler(told=)")
-            object.__setattr__(self, "on_progress", self.told)
 
     @property
     def camera_limit(self) -> int:
@@ -110,6 +109,10 @@ class Profiler:
             seconds=round(time.monotonic() - start_s, 1),
         )
 
+    def _report_progress(self, text: str) -> None:
+        report = self.told if self.on_progress is None else self.on_progress
+        report(text)
+
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Returns the ids of all operators, and the names of those that serve several
         applications."""
@@ -132,7 +135,7 @@ class Profiler:
     def _cameras_by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
         """Reads some frames of each camera. Returns, for each frame size, the names of its cameras
         and the frame rate of the first."""
-        self.on_progress("probing the cameras")
+        self._report_progress("probing the cameras")
         by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as reports:
             ready = next(reports)
@@ -188,7 +191,7 @@ class Profiler:
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
     ) -> ResourceUse:
         """Measures *streams* streams at *fps*, which use the cameras *names* in turn."""
-        self.on_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
+        self._report_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
         cameras = {}
         for index in range(streams):
             name = names[index % len(names)]
@@ -206,7 +209,7 @@ class Profiler:
                     break
 
         run = _total_resource_use(samples[_WARM_SECONDS:], streams, fps)
-        self.on_progress(
+        self._report_progress(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
         )
