@@ -220,6 +220,11 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         return f"<Source {self.redacted}>"
 
 
+def has_raw_suffix(path: str) -> bool:
+    """Returns whether *path* is named as H.264 or H.265 without a container."""
+    return path.lower().endswith((*RAW_FORMATS, ".hevc"))
+
+
 def parse_source(uri: str) -> Source:
     """Parses a source URI. docs/applications/sources.md lists the source types and their options.
 
@@ -365,7 +370,8 @@ def _network_source(scheme: str, text: str) -> Source:
         )
 
     if scheme.startswith("http"):
-        return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, _OPTION_PREFIX)
+        parsers = _RAW_HTTP_OPTIONS if has_raw_suffix(parts.path) else _HTTP_OPTIONS
+        return _build(Kind.HTTP, location, redacted_uri, options, parsers, _OPTION_PREFIX)
     source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, _OPTION_PREFIX)
     return msgspec.structs.replace(
         source,
@@ -522,6 +528,7 @@ _NETWORK_OPTIONS = {
 }
 _RTSP_OPTIONS = {**_NETWORK_OPTIONS, "transport": _one_of("tcp", "udp")}
 _HTTP_OPTIONS = {**_NETWORK_OPTIONS, "interval": _seconds(0.01, 86400)}
+_RAW_HTTP_OPTIONS = {**_HTTP_OPTIONS, "fps": _rate}
 _V4L2_OPTIONS = {
     **_DECODER_OPTIONS,
     "width": _number(16, 16384),

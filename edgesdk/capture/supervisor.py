@@ -550,7 +550,9 @@ class CaptureSupervisor:
                 *report.widened_from,
             )
         if report.raw_rate and report.raw_rate != previous.raw_rate:
-            level = logging.WARNING if report.raw_rate.is_assumed else logging.INFO
+            # A stated rate can be wrong too, and a script shows only warnings by default.
+            is_warning = report.raw_rate.is_assumed or not _rate_log.isEnabledFor(logging.INFO)
+            level = logging.WARNING if is_warning else logging.INFO
             _rate_log.log(level, "camera %s: %s", camera.name, report.raw_rate.note)
         for stream in sorted(set(report.udp_fallbacks) - set(previous.udp_fallbacks)):
             log.warning(

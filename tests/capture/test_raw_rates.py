@@ -1,10 +1,16 @@
 """A file without a container runs at the rate that it states, and the user learns which."""
 
 import logging
+import threading
+from contextlib import closing
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 import edgesdk as edge
+from edgesdk.capture import parse_source
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from tests.capture.conftest import QUIET_X265, write_video
 
 FRAMES = 7
@@ -28,9 +34,10 @@ def video(path, rate, options=QUIET_X265):
     return write_video(path, "libx264", form="mp4" if path.suffix == ".mp4" else "h264", **size)
 
 
-def rate_and_messages(source, caplog):
+def rate_and_messages(source, caplog, fps=None):
     with caplog.at_level(logging.INFO, "edgesdk.frame_rate"):
-        seconds = [result.seconds for result in edge.run(every_frame, source, progress=False)]
+        run = edge.run(every_frame, source, fps=fps, progress=False)
+        seconds = [result.seconds for result in run]
     messages = [(record.levelname, record.getMessage()) for record in caplog.records]
     return (len(seconds) - 1) / seconds[-1], [entry for entry in messages if "FPS" in entry[1]]
 
@@ -51,9 +58,10 @@ def test_the_stated_rate_is_used_if_plausible(
 ):
     used_rate, messages = rate_and_messages(video(tmp_path / name, rate, options), caplog)
     assert used_rate == pytest.approx(expected_rate, rel=0.01)
-    first_level, _ = messages[0]
-    assert first_level == level
-    assert all(text in message and "?fps=" in message for _, message in messages)
+    ((used_level, message),) = messages
+    assert used_level == level
+    assert text in message
+    assert "?fps=" in message
 
 
 @pytest.mark.slow
@@ -69,3 +77,43 @@ def test_a_list_of_files_names_the_one_without_a_rate(tmp_path, caplog):
     _, messages = rate_and_messages(files, caplog)
     (warning,) = [message for level, message in messages if level == "WARNING"]
     assert "b.h265: the file states no frame rate" in warning
+
+
+@pytest.mark.slow
+def test_a_script_without_logging_settings_learns_each_change_of_rate(tmp_path, caplog):
+    for name, rate in ("a", 30), ("b", 30), ("c", 12):
+        video(tmp_path / f"{name}.h264", rate)
+    with caplog.at_level(logging.WARNING, "edgesdk.frame_rate"):
+        list(edge.run(every_frame, tmp_path, progress=False))
+
+    first, second = [message for message in caplog.messages if "FPS" in message]
+    assert "a.h264: the file runs at the 30 FPS" in first
+    assert "c.h264: the file runs at the 12 FPS" in second
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["a.h264", "*"])
+def test_the_argument_fps_replaces_the_rate_of_raw_files(tmp_path, caplog, pattern):
+    video(tmp_path / "a.h264", 12)
+    video(tmp_path / "b.hevc", 30)
+    assert rate_and_messages(tmp_path / pattern, caplog, fps=6) == (pytest.approx(6, rel=0.01), [])
+
+
+def test_the_rate_of_a_file_on_a_web_server_can_be_set(tmp_path, request):
+    video(tmp_path / "a.h264", 12)
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    request.addfinalizer(server.server_close)
+    request.addfinalizer(server.shutdown)
+    url = f"http://127.0.0.1:{server.server_port}/a.h264"
+
+    with closing(FFmpegReader(parse_source(url), qp=False)) as reader:
+        assert reader.raw_rate.fps == 12
+        assert "?edge.fps=N" in reader.raw_rate.note
+    with closing(FFmpegReader(parse_source(f"{url}?edge.fps=6"), qp=False)) as reader:
+        assert reader.raw_rate is None
+        assert max(frame.media_ns for frame in reader) == pytest.approx((FRAMES - 1) / 6 * 1e9)
+
+    with pytest.raises(edge.EdgeError, match="unknown option"):
+        parse_source("http://127.0.0.1/video.mjpg?edge.fps=6")

@@ -19,18 +19,18 @@ class RawRate(NamedTuple):
     is_assumed: bool
 
 
-def raw_rate(stated_fps: float) -> RawRate:
-    """Returns the rate of a stream whose parameter sets state *stated_fps*, or 0 for none."""
+def raw_rate(stated_fps: float, remedy: str) -> RawRate:
+    """Returns the rate of a stream whose parameter sets state *stated_fps*, or 0 for none.
+
+    *remedy* tells the user how to set another rate.
+    """
     if _MIN_PLAUSIBLE_FPS <= stated_fps <= _MAX_PLAUSIBLE_FPS:
-        note = (
-            f"the file runs at the {stated_fps:.4g} FPS that it states; if that is wrong, "
-            "add ?fps=N"
-        )
+        note = f"the file runs at the {stated_fps:.4g} FPS that it states; to change that, {remedy}"
         return RawRate(stated_fps, note, is_assumed=False)
 
     fault = f"an implausible {stated_fps:,.7g} FPS" if stated_fps else "no frame rate"
     note = (
         f"the file states {fault}, so {DEFAULT_FPS:g} FPS is assumed, and times and speeds may be "
-        "wrong; add ?fps=N with the true rate"
+        f"wrong; to set the true rate, {remedy}"
     )
     return RawRate(DEFAULT_FPS, note, is_assumed=True)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
@@ -17,7 +18,7 @@ from edgesdk.capture.readers.ffmpeg_open import (
 )
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.readers.tcp_probe import TcpProbe, probed_locations
-from edgesdk.capture.source import RAW_FORMATS, Kind, Source
+from edgesdk.capture.source import RAW_FORMATS, Kind, Source, has_raw_suffix
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
 
@@ -106,7 +107,14 @@ class Demuxer:
         if not is_raw or self.is_real_time or self._source.fps:
             return None
         # For such a file, average_rate is always 25, and guessed_rate may count fields.
-        return raw_rate(float(stream.codec_context.framerate or 0.0))
+        return raw_rate(float(stream.codec_context.framerate or 0.0), self._rate_remedy())
+
+    def _rate_remedy(self) -> str:
+        if self._source.kind is Kind.FILE:
+            return "add ?fps=N to its path (&fps=N after other options)"
+        if has_raw_suffix(urlsplit(self._source.location).path):
+            return "add ?edge.fps=N to its URL (&edge.fps=N after other options)"
+        return "download it, and add ?fps=N to its path"
 
     def packets(
         self, stream: VideoStream, batch_ns: Callable[[], int] = lambda: 0

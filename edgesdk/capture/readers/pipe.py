@@ -25,7 +25,8 @@ __all__ = ["HEADER", "JOURNAL_SUFFIX", "PipeReader"]
 
 HEADER = struct.Struct("<QII")
 """Precedes each frame's pixels: its index, width and height. A width of 0 ends the stream. With a
-height of 0, the path of a video follows instead, and the width is its length in bytes."""
+height of 0, JSON of as many bytes as the width follows instead: a video's path, and its frame rate
+or 0 for its own."""
 JOURNAL_SUFFIX = ".played"
 """Makes the FIFO's name that of a file with a line of JSON for each video that has ended: its
 number of frames, and its problem or null."""
@@ -43,7 +44,8 @@ class PipeReader:
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
         self.damaged = 0
         self.note: str | None = None
-        self.raw_rate: RawRate | None = None  # of the latest video without a container
+        self.raw_rate: RawRate | None = None  # its note names the video at which it last changed
+        self._latest_raw_rate: RawRate | None = None  # as that video's reader has reported it
         self._source = source
         self._sleep = sleep
         self._video_size: tuple[int, int] | None = None  # of the first video
@@ -64,7 +66,8 @@ class PipeReader:
 
             expected_index += 1
             if not height:
-                yield from self._play(os.fsdecode(self._read(width).tobytes()))
+                path, fps = json.loads(self._read(width).tobytes())
+                yield from self._play(path, fps)
                 continue
 
             source.refuse_bomb(width, height)
@@ -79,18 +82,16 @@ class PipeReader:
                 frame_rate=source.fps,
             )
 
-    def _play(self, path: str) -> Iterator[DecodedFrame]:
+    def _play(self, path: str, fps: float) -> Iterator[DecodedFrame]:
         """Yields a video's frames as the continuation of the last, and notes how it has ended."""
         from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
-        source = Source(kind=Kind.FILE, location=path, redacted=path)
+        source = Source(kind=Kind.FILE, location=path, redacted=path, fps=fps)
         frame_count = 0
         offset_ns = 0
         try:
             with closing(FFmpegReader(source, qp=False)) as reader:
-                if rate := reader.raw_rate:
-                    note = f"{path}: {rate.note} to its path, and analyse it alone"
-                    self.raw_rate = rate._replace(note=note)
+                self._note_raw_rate(path, reader.raw_rate)
                 for frame in reader:
                     if not frame_count:
                         offset_ns = self._video_end_ns - (frame.media_ns or 0)
@@ -103,6 +104,13 @@ class PipeReader:
 
         with open(self._source.location + JOURNAL_SUFFIX, "a", encoding="utf-8") as journal:
             print(json.dumps([frame_count, problem]), file=journal)
+
+    def _note_raw_rate(self, path: str, rate: RawRate | None) -> None:
+        if rate is None or rate == self._latest_raw_rate:
+            return
+        self._latest_raw_rate = rate
+        note = f"{path}: {rate.note} and run it alone, or pass fps=N for a list of raw files"
+        self.raw_rate = rate._replace(note=note)
 
     def _continued(self, frame: DecodedFrame, offset_ns: int) -> DecodedFrame:
         """Returns *frame* later by *offset_ns*, and at the first size, since tracks use pixels."""

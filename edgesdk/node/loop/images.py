@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import logging
 import os
 import select
@@ -48,7 +49,7 @@ class ImageFeeder:
     file is skipped with a warning. Any other error ends the stream.
 
     With *check_video*, which returns a video's path, they may be videos instead. They are played
-    if no image is among the leading items.
+    if no image is among the leading items. A *video_fps* other than 0 replaces their frame rates.
 
     Attributes:
         uri: The source that reads the frames.
@@ -64,6 +65,7 @@ class ImageFeeder:
         pipe: Path,
         fps: float,
         check_video: Callable[[Any], Path] | None = None,
+        video_fps: float = 0.0,
     ) -> None:
         self.uri = f"pipe:{quote(str(pipe))}?fps={fps:f}"
         self.error: BaseException | None = None
@@ -71,6 +73,7 @@ class ImageFeeder:
         self.unreadable: list[Path] = []
         self.videos = PlayedVideos(Path(f"{pipe}{JOURNAL_SUFFIX}"), self.unreadable)
         self._check_video = check_video
+        self._video_fps = video_fps
         self._images = images
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="images", daemon=True)
@@ -133,8 +136,8 @@ class ImageFeeder:
         videos = self.videos.paths
         if self._check_video is not None and is_video(item):
             videos.append(self._check_video(item))
-            name = os.fsencode(videos[-1].absolute())
-            self._write(HEADER.pack(index, len(name), 0) + name)
+            entry = json.dumps([str(videos[-1].absolute()), self._video_fps]).encode()
+            self._write(HEADER.pack(index, len(entry), 0) + entry)
             return True
 
         if loaded.problem:

@@ -31,7 +31,7 @@ from edgesdk.node.loop.result import RunResult
 from edgesdk.node.loop.sources import LoopSource, download_if_finite, resolve_source
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.node.loop.video import AnnotatedVideo, check_video_path
-from edgesdk.node.loop.video_files import FPS_OF_VIDEO, PlayedVideos, checked_video, videos_among
+from edgesdk.node.loop.video_files import PlayedVideos, at_rate, checked_video, videos_among
 from edgesdk.node.running import RunningNode, start_node
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.support.child import OwnerProcess
@@ -74,7 +74,7 @@ def run(
         every_frame: Also yield the frames that sampling or a gate skips.
         fps: The frame rate of images and arrays. By default it is that of the application's slowest
             ``sample()``, which then skips none of them, or else 25. With *live*, the rate is
-            measured instead.
+            measured instead. It also replaces the rate that raw H.264 or H.265 files state.
         progress: Print the progress of long files and downloads to standard error.
         live: Whether an iterable of arrays is a camera. If so, each frame gets the time of its
             arrival, the deadline applies, and a generator is closed when the loop ends. By default
@@ -90,12 +90,11 @@ def run(
     """
     application = sole_application(app, "run")
     frames = resolve_source(source)
-    if fps is not None and isinstance(frames, str):
-        raise UsageError(FPS_OF_VIDEO)
+    has_fps = fps is not None
 
     video_path = None if video is None else Path(video)
     check_video: Callable[[Any], Path] | None
-    check_video = partial(checked_video, output=video_path, has_fps=fps is not None)
+    check_video = partial(checked_video, output=video_path, has_fps=has_fps)
     videos = []
     if isinstance(frames, list | tuple):  # their mistakes should not show only after hours
         videos = [check_video(item) for item in videos_among(frames)]
@@ -106,10 +105,14 @@ def run(
     if fps is None:
         fps = _DEFAULT_FPS if isinstance(frames, str) else _slowest_rate(application)
     fps = check.number("run", "fps", fps, low=0.01, high=1000)
+    if has_fps and isinstance(frames, str):
+        frames = at_rate(frames, fps)
     if video_path is not None:
         check_video_path(video_path, [frames] if isinstance(frames, str) else [])
     return Run(
-        _Loop(application, frames, video_path, every_frame, fps, progress, live, check_video)
+        _Loop(
+            application, frames, video_path, every_frame, fps, has_fps, progress, live, check_video
+        )
     )
 
 
@@ -230,6 +233,7 @@ class _Loop:
     video: Path | None
     every_frame: bool
     fps: float
+    is_fps_given: bool
     shows_progress: bool
     is_live: bool | None
     check_video: Callable[[Any], Path] | None
@@ -329,7 +333,8 @@ class _Loop:
         images = self.source
         if self.is_live is None and not isinstance(images, Sized):
             images = warn_if_camera(images, self.fps)
-        self.feeder = ImageFeeder(images, folder / "frames", self.fps, self.check_video)
+        video_fps = self.fps if self.is_fps_given else 0.0
+        self.feeder = ImageFeeder(images, folder / "frames", self.fps, self.check_video, video_fps)
         resources.callback(self.feeder.close)
         return self.feeder.uri
 
@@ -421,5 +426,3 @@ class _Loop:
             )
         if status.state is CameraState.ENDED and status.reason != "end of file":
             log.warning("%s", status.reason)
-        if status.raw_rate and not status.raw_rate.is_assumed:  # an assumed one had its warning
-            log.warning("%s", status.raw_rate.note)

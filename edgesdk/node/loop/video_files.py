@@ -11,13 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from edgesdk.capture.source import Kind, has_raw_suffix, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_image, is_video
 from edgesdk.support.redaction import redact_url
 
 log = logging.getLogger(__name__)
 
-FPS_OF_VIDEO = "run: fps is for images and arrays; for a video, use sample(fps=...)"
+FPS_OF_VIDEO = (
+    "run: fps is for images and arrays, and for raw H.264 or H.265 files; for another video, use "
+    "sample(fps=...)"
+)
 
 
 def videos_among(items: Collection[Any]) -> list[Any]:
@@ -38,10 +42,18 @@ def refusing_rewrites(items: Iterable[Any]) -> Iterator[Any]:
         yield item
 
 
+def at_rate(uri: str, fps: float) -> str:
+    """Adds *fps* to the *uri* of a raw file, which has options. Raises UsageError for others."""
+    source = parse_source(uri)
+    if source.kind is not Kind.FILE or not has_raw_suffix(source.location):
+        raise UsageError(FPS_OF_VIDEO)
+    return f"{uri}&fps={fps:f}"
+
+
 def checked_video(item: Any, *, output: Path | None, has_fps: bool) -> Path:
     """Returns the path of a listed video. Raises UsageError, and CaptureError if it is missing."""
     name = os.path.expanduser(item)
-    if has_fps:
+    if has_fps and not has_raw_suffix(name):
         raise UsageError(FPS_OF_VIDEO)
     if not os.path.isfile(name):
         name = redact_url(name) if "://" in name else name
