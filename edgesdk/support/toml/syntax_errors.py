@@ -14,8 +14,8 @@ _MAX_EXAMINED_CHARACTERS = 500
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
 # Without proper quotes, the end of a secret is unknown, so this takes the rest of the line.
 _SECRET_VALUE = re.compile(
-    r"""((?:^|[{,])\s*["']?[\w.-]*(?:password|passwd|secret|(?<!require_)token|api_?key)"""
-    r"""["']?\s*[:=]\s*).+""",
+    r"""((?:^|[{,])\s*["']?[\w.-]*(?:password|passwd|secret|(?<!require_)token|api[-_]?key)"""
+    r"""["']?\s*[:=]\s*)(?:(?:"[^"\\]*"|'[^']*')(?=\s*[,}])|.+)""",
     re.IGNORECASE,
 )
 # The remedies for common mistakes in a value, by their pattern.
@@ -27,7 +27,7 @@ _VALUE_REMEDIES = {
 _CURSOR = "\0"
 _REMEDIES_AT_CURSOR = (
     ("invalid value", r"=\s*\0(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
-    ("invalid value", r"=\s*\0[A-Za-z]", "put a text in quotes; a switch is true or false"),
+    ("invalid value", r"=\s*\0[A-Za-z$/]", "put a text in quotes; a switch is true or false"),
     ("", r"=\s*\d\d?\0\d?:\d\d", "put a time in quotes"),
     (
         "expected newline",
@@ -37,7 +37,7 @@ _REMEDIES_AT_CURSOR = (
     (
         "expected newline",
         r"=\s*[\d.]+\s*\0[A-Za-z]",
-        'put a duration or a size in quotes, as in "7d"; for a count, write the number alone',
+        'put a text, duration or size in quotes, as in "7d"; for a count, write the number alone',
     ),
     ("expected '='", r"\0:(?!//)", "write = instead of :"),
     (
@@ -45,7 +45,7 @@ _REMEDIES_AT_CURSOR = (
         r"\[places\..*\s\0\w",
         'put a name with spaces in quotes, as in [places."shop floor"]',
     ),
-    ("expected ']'", r"\s\0\w", "join the parts with dots, without spaces, as in [table.my_name]"),
+    ("expected ']'", r"\s\0\w", "write the header without spaces, as in [cameras.front_door]"),
     ("unclosed array", r'\0[{"]', "a comma may be missing before this entry"),
     (
         "invalid initial character",
@@ -82,8 +82,9 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
 
 
 def _without_secrets(line: str) -> str:
-    line = redact(_URL_VALUE.sub(rf"\1{HIDDEN}", line))
-    return _SECRET_VALUE.sub(rf"\1{HIDDEN}", line)
+    for pattern in (_URL_VALUE, _SECRET_VALUE):
+        line = pattern.sub(rf"\1{HIDDEN}", line)
+    return redact(line)
 
 
 def _remedies(message: str, line: str, column: int) -> list[str]:
