@@ -1,6 +1,7 @@
 """A file without a container runs at the rate that it states, and the user learns which."""
 
 import logging
+import os
 import threading
 from contextlib import closing
 from functools import partial
@@ -83,12 +84,13 @@ def test_a_list_of_files_names_the_one_without_a_rate(tmp_path, caplog):
 def test_a_script_without_logging_settings_learns_each_change_of_rate(tmp_path, caplog):
     for name, rate in ("a", 30), ("b", 30), ("c", 12):
         video(tmp_path / f"{name}.h264", rate)
+    (tmp_path / "c.h264").rename(tmp_path / os.fsdecode(b"caf\xe9.h264"))  # not UTF-8
     with caplog.at_level(logging.WARNING, "edgesdk.frame_rate"):
         list(edge.run(every_frame, tmp_path, progress=False))
 
     first, second = [message for message in caplog.messages if "FPS" in message]
     assert "a.h264: the file runs at the 30 FPS" in first
-    assert "c.h264: the file runs at the 12 FPS" in second
+    assert "caf\ufffd.h264: the file runs at the 12 FPS" in second
 
 
 @pytest.mark.slow

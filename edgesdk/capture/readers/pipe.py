@@ -109,7 +109,8 @@ class PipeReader:
         if rate is None or rate == self._latest_raw_rate:
             return
         self._latest_raw_rate = rate
-        note = f"{path}: {rate.note} and run it alone, or pass fps=N for a list of raw files"
+        name = os.fsencode(path).decode(errors="replace")  # a status must be valid UTF-8
+        note = f"{name}: {rate.note} and run it alone, or pass fps=N for a list of raw files"
         self.raw_rate = rate._replace(note=note)
 
     def _continued(self, frame: DecodedFrame, offset_ns: int) -> DecodedFrame:

@@ -19,8 +19,8 @@ from edgesdk.support.redaction import redact_url
 log = logging.getLogger(__name__)
 
 FPS_OF_VIDEO = (
-    "run: fps is for images and arrays, and for raw H.264 or H.265 files; for another video, use "
-    "sample(fps=...)"
+    "run: fps is for images and arrays, and for local files such as .h264 and .h265; for another "
+    "video, use sample(fps=...)"
 )
 
 
