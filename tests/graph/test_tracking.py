@@ -263,3 +263,16 @@ def test_a_day_of_frames_keeps_no_old_tracks() -> None:
         places = rng.uniform(0, 1200, 3)
         tracker.step(detections(*(walk(x) for x in places)), frame(t / 10))
     assert len(tracker.export_state()["tracks"]) < 100
+
+
+@pytest.mark.parametrize(("first_step", "growth"), [(480, 1.0), (550, 1.3), (600, 2.0)])
+def test_a_car_that_moves_six_lengths_between_frames_keeps_its_track(first_step, growth) -> None:
+    tracker = ByteTrack(**OPTIONS)
+    ids = []
+    left = 0
+    for index in range(3):
+        scale = growth**index
+        car = detections((left, 0, left + 80 * scale, 30 * scale), label=2)
+        ids += tracker.step(car, frame(index / 2)).track_ids.tolist()
+        left += first_step * scale
+    assert ids == [1, 1, 1]

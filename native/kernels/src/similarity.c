@@ -9,6 +9,7 @@
 #define HEIGHT_CHANGE 0.18
 #define WIDTH_CHANGE 0.36 /* arms and legs swing */
 #define GROWTH 0.25       /* more for each size travelled, through perspective */
+#define FARTHEST 4.0      /* sizes travelled, beyond which the tolerance grows no more */
 
 #define JUMP_COST 2.0 /* a wider tolerance makes each match less likely */
 #define MISS_COST 0.4 /* for each frame that missed the track */
@@ -82,7 +83,7 @@ double edge_match_cost(const edge_track *track, const struct outline *expected, 
     double frames = track->unseen_seconds * EDGE_FILTER_FPS;
     double travelled = square(residual_x + f->velocity[CENTRE_X] * frames) +
                        square(residual_y + f->velocity[CENTRE_Y] * frames);
-    double growth = square(GROWTH) * travelled / square(expected->size);
+    double growth = square(GROWTH) * fmin(travelled / square(expected->size), square(FARTHEST));
     double width_variance = square(WIDTH_CHANGE) + growth;
     double height_variance = square(HEIGHT_CHANGE) + growth;
     cost += square(detected->log_width - expected->log_width) / width_variance / 2;
