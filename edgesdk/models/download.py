@@ -46,7 +46,7 @@ from edgesdk.inference.model_file import (
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, mirrored, transfer, url_of
 from edgesdk.models.remote import Progress as Progress
-from edgesdk.support.child import OwnerProcess, is_bundled
+from edgesdk.support.child import OwnerProcess, ending_with_parent, is_bundled
 from edgesdk.support.locks import locked_file
 from edgesdk.support.redaction import redact
 
@@ -340,7 +340,7 @@ def _run(
     with (
         tempfile.TemporaryFile() as output_file,
         subprocess.Popen(
-            command,
+            ending_with_parent(command),  # no exit handler knows one that starts during the exit
             cwd=folder,
             env=environment,
             stdin=subprocess.DEVNULL,

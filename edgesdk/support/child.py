@@ -33,6 +33,14 @@ MAX_OOM_SCORE = 1000
 
 Priority = Literal["normal", "low", "idle"]
 
+# The signal's setting survives exec. The parent may have ended before it was made.
+_EXEC_WHILE_PARENT_LIVES = f"""
+import ctypes, os, signal, sys
+ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, signal.SIGKILL, 0, 0, 0)
+if os.getppid() == int(sys.argv[1]):
+    os.execv(sys.argv[2], sys.argv[2:])
+"""
+
 _WORKER_FLAG = "--edgesdk-worker"
 _bundle_runs_workers = False
 
@@ -94,6 +102,14 @@ def set_oom_score(score: int) -> None:
 def signal_on_parent_exit(signal_number: int) -> None:
     """Has the kernel send this process a signal when the thread that started it ends."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number, 0, 0, 0)
+
+
+def ending_with_parent(command: list[str]) -> list[str]:
+    """Wraps *command*, which begins with a path, so that the kernel kills it when the thread that
+    starts it ends. In a bundle, which has no plain interpreter, it is returned unchanged."""
+    if is_bundled():
+        return command
+    return [sys.executable, "-S", "-c", _EXEC_WHILE_PARENT_LIVES, str(os.getpid()), *command]
 
 
 class OwnerProcess:

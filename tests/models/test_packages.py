@@ -34,7 +34,7 @@ from edgesdk.errors import (
 from edgesdk.models import download
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.download import Download, extract, fetch
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, wait_for
 
 MODEL = bytes(range(256)) * 4096  # 1 MiB
 SHA = hashlib.sha256(MODEL).hexdigest()
@@ -318,6 +318,27 @@ def test_pip_ends_with_a_program_that_exits_during_a_background_download(index, 
     process.send_signal(signal.SIGUSR1)
     assert process.wait(PATIENCE) == 0
     assert not pip.is_running()
+
+
+@pytest.mark.slow
+def test_pip_ends_with_a_program_whose_exit_handlers_miss_it(index, start_pull, tmp_path):
+    index.stop_at = [500_000]
+    index.hang = True
+    process = start_pull()
+    assert index.halfway.wait(PATIENCE)
+    (pip,) = psutil.Process(process.pid).children()
+
+    def has_ended():
+        try:
+            return pip.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    process.kill()
+    process.wait(PATIENCE)
+    index.go_on.set()
+    wait_for(has_ended, "the end of pip")
+    assert not list(tmp_path.glob("staging/*/partial-*/*.whl"))  # it has not resumed the download
 
 
 @pytest.mark.slow
