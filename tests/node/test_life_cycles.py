@@ -34,6 +34,15 @@ apps.watch = {{ app = "edgesdk.programs:watch", deadline = "60s", params = {{ {p
 """
 
 
+def wait_for_result(node, camera):
+    def results():
+        applications = node.snapshot().applications.values()
+        return sum(app.cameras[camera].frames.ok for app in applications if camera in app.cameras)
+
+    before = results()
+    wait_for(lambda: results() > before, "a result", every=0.05)
+
+
 class Owner:
     """Uses the node *a*, which records and watches a camera."""
 
@@ -52,13 +61,7 @@ class Owner:
         self.nodes.write("a", text + tables)
 
     def wait_for_result(self, camera="door"):
-        def results():
-            applications = self.running.node.snapshot().applications
-            frames = applications["watch"].cameras.get(camera)
-            return frames.frames.ok if frames else 0
-
-        before = results()
-        wait_for(lambda: results() > before, "a result", every=0.05)
+        wait_for_result(self.running.node, camera)
 
     def reload(self, **changes):
         self.write(**changes)
@@ -135,7 +138,8 @@ def agent_process(config):
             process.terminate()
 
 
-def test_a_handover_and_a_peer_that_comes_and_goes_leave_nothing(nodes):
+def test_a_handover_and_a_peer_that_comes_and_goes_leave_nothing(nodes, monkeypatch):
+    monkeypatch.setattr(costs, "_MIN_BATCH_SAVING", math.inf)  # as for the events on one node
     nodes.write("a", nodes.door())
     nodes.write("b", nodes.door())
     nodes.start("a")
@@ -149,6 +153,7 @@ def test_a_handover_and_a_peer_that_comes_and_goes_leave_nothing(nodes):
             nodes.wait_for_owner("b", "a")
             wait_for(lambda: not nodes.running["a"].node.feeds, "the closing of the camera")
         nodes.wait_for_owner("a", "a")
+        wait_for_result(nodes.running["a"].node, "door")  # a running camera holds buffers
 
     assert_leaves_nothing(hand_over_and_back)
 
