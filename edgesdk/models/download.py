@@ -61,7 +61,7 @@ _UNREACHABLE = re.compile(
     r"NewConnectionError|ConnectionError|Connection(?:Reset|Refused)|Connection refused"
     r"|Max retries exceeded|Read ?timed out|timed out|TimeoutError|Temporary failure in name"
     r"|Name or service not known|Network is unreachable|No route to host|ProxyError|SSLError"
-    r"|IncompleteRead|ECONNREFUSED|ENOTFOUND|EAI_AGAIN|ETIMEDOUT|ECONNRESET|ENETUNREACH"
+    r"|IncompleteRead|ECONNREFUSED|\bENOTFOUND|EAI_AGAIN|ETIMEDOUT|ECONNRESET|ENETUNREACH"
     r"|EHOSTUNREACH|incomplete-download|Connection interrupted"
     r"|50[0234] (?:Server Error|Bad Gateway|Service)",
     re.IGNORECASE,

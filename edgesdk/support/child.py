@@ -33,12 +33,19 @@ MAX_OOM_SCORE = 1000
 
 Priority = Literal["normal", "low", "idle"]
 
-# The signal's setting survives exec. The parent may have ended before it was made.
+# The death signal survives exec, as do the signals that Python ignores. The parent may have ended
+# before the death signal was set.
 _EXEC_WHILE_PARENT_LIVES = f"""
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, signal.SIGKILL, 0, 0, 0)
-if os.getppid() == int(sys.argv[1]):
+if os.getppid() != int(sys.argv[1]):
+    sys.exit(1)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+try:
     os.execv(sys.argv[2], sys.argv[2:])
+except OSError as error:
+    sys.exit("error: cannot start %s: %s; install it again" % (sys.argv[2], error.strerror))
 """
 
 _WORKER_FLAG = "--edgesdk-worker"
@@ -106,8 +113,8 @@ def signal_on_parent_exit(signal_number: int) -> None:
 
 def ending_with_parent(command: list[str]) -> list[str]:
     """Wraps *command*, which begins with a path, so that the kernel kills it when the thread that
-    starts it ends. In a bundle, which has no plain interpreter, it is returned unchanged."""
-    if is_bundled():
+    starts it ends. Without a plain interpreter, as in a bundle, it is returned unchanged."""
+    if is_bundled() or not sys.executable:
         return command
     return [sys.executable, "-S", "-c", _EXEC_WHILE_PARENT_LIVES, str(os.getpid()), *command]
 

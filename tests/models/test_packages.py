@@ -197,6 +197,22 @@ def test_a_version_that_the_index_lacks_is_not_found(index: Index, tmp_path: Pat
         fetch([wanted(tmp_path, version="9.9")], tmp_path / "staging")
 
 
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("#!/removed/python", "cannot start .*/pip: No such file or directory"),
+        ("#!/bin/sh\necho FileNotFoundError; exit 1", "pip failed: FileNotFoundError"),
+    ],
+)
+def test_a_broken_pip_is_not_a_network_failure(tmp_path, monkeypatch, script, message):
+    (tmp_path / "pip").write_text(f"{script}\n")
+    (tmp_path / "pip").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(download, "find_spec", lambda name: None)
+    with pytest.raises(ModelNotFound, match=message):
+        fetch([wanted(tmp_path)], tmp_path / "staging")
+
+
 @pytest.mark.slow
 def test_an_index_out_of_reach_is_network_unavailable(
     index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
