@@ -66,7 +66,10 @@ def test_the_stated_rate_is_used_if_plausible(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "query", "rate"), [("a.mp4", "", 12), ("a.264", "?fps=6", 6)])
+@pytest.mark.parametrize(
+    ("name", "query", "rate"),
+    [("a.mp4", "", 12), ("a.264", "?fps=6", 6), ("a.264", "?fps=1000", 1000)],
+)
 def test_a_container_and_a_given_rate_need_no_message(tmp_path, caplog, name, query, rate):
     source = f"{video(tmp_path / name, 12)}{query}"
     assert rate_and_messages(source, caplog) == (pytest.approx(rate, rel=0.01), [])

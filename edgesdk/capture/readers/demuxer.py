@@ -98,7 +98,9 @@ class Demuxer:
         """Returns the rate that the user has set or *stream* declares, or 0."""
         if rate := self.raw_rate(stream):
             return rate.fps
-        fps = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
+        if self._source.fps:
+            return self._source.fps
+        fps = float(stream.average_rate or stream.guessed_rate or 0.0)
         return fps if 0.0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
 
     def raw_rate(self, stream: VideoStream) -> RawRate | None:

@@ -18,9 +18,9 @@ from edgesdk.support.redaction import redact_url
 
 log = logging.getLogger(__name__)
 
-FPS_OF_VIDEO = (
-    "run: fps is for images and arrays, and for local files such as .h264 and .h265; for another "
-    "video, use sample(fps=...)"
+_FPS_OF_VIDEO = (
+    "run: fps is for images and arrays, and for local files such as .h264 and .h265; for {}, use "
+    "sample(fps=...)"
 )
 
 
@@ -46,18 +46,18 @@ def at_rate(uri: str, fps: float) -> str:
     """Adds *fps* to the *uri* of a raw file, which has options. Raises UsageError for others."""
     source = parse_source(uri)
     if source.kind is not Kind.FILE or not has_raw_suffix(source.location):
-        raise UsageError(FPS_OF_VIDEO)
+        raise UsageError(_FPS_OF_VIDEO.format("another source"))
     return f"{uri}&fps={fps:f}"
 
 
 def checked_video(item: Any, *, output: Path | None, has_fps: bool) -> Path:
     """Returns the path of a listed video. Raises UsageError, and CaptureError if it is missing."""
     name = os.path.expanduser(item)
+    shown_name = redact_url(name) if "://" in name else name
     if has_fps and not has_raw_suffix(name):
-        raise UsageError(FPS_OF_VIDEO)
+        raise UsageError(_FPS_OF_VIDEO.format(shown_name))
     if not os.path.isfile(name):
-        name = redact_url(name) if "://" in name else name
-        raise CaptureError(f"{name}: no such video file; list only local files that exist")
+        raise CaptureError(f"{shown_name}: no such video file; list only local files that exist")
     if output is not None and output.exists() and output.samefile(name):
         raise UsageError(f"video {output}: this would overwrite the source; rename it")
     return Path(name)

@@ -49,7 +49,7 @@ def test_a_folder_gives_its_videos_unless_it_has_images(tmp_path, caplog):
     ("second", "options", "message"),
     [
         ("b.mp4", {}, "b.mp4: no such video file"),
-        ("a.mp4", {"fps": 5}, "fps is for images"),
+        ("a.mp4", {"fps": 5}, "fps is for images.*; for a.mp4, use"),
         ("a.mp4", {"live": True}, "live=True is for"),
         ("a.mp4", {"video": "a.mp4"}, "overwrite the source"),
     ],
