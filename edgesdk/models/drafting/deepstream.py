@@ -42,7 +42,9 @@ _PIXELS_BY_FILE_NAME: dict[str, dict[str, Any]] = {
     "ppyoloe": {"resize": "stretch", **IMAGENET._asdict()},
     "rtmdet": {"colour": "BGR", "mean": IMAGENET.mean[::-1], "scale": IMAGENET.scale[::-1]},
 }
-_DETR_FILE_NAME = re.compile(r"(?<![a-z])(rt[-_]?detr|d[-_]?fine(?![-_]?tun))", re.IGNORECASE)
+_DETR_FILE_NAME = re.compile(  # but not "3d_finetuned" or "3d-fine-tuned"
+    r"(?<![a-z])(rt[-_]?detr|dfine(?!tun)|d[-_]fine(?![-_]?tun))", re.IGNORECASE
+)
 _PADDLE_INPUT = "image"  # such an export has generated names for its outputs
 _DETR_INPUTS = ("input", _PADDLE_INPUT)
 _QUERY_COUNTS = (100, 200, 300)

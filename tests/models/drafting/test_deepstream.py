@@ -60,6 +60,7 @@ def test_other_models_with_few_rows_keep_their_format():
     by_class = best_first[:, np.argsort(best_first[0, :, 5], kind="stable")]
     assert revised(by_class) is GUESS
     assert revised(best_first, file_name="helmet_3d_finetuned.onnx") is GUESS
+    assert revised(best_first, file_name="dfine_tuned.onnx") is not GUESS
     assert revise_format(GUESS, {"dets": queries}, (640, 640), "input", "best.onnx") is GUESS
     assert revise_format(GUESS, {"tmp_0": queries}, (640, 640), "image", "best.onnx") is not GUESS
 
