@@ -14,9 +14,18 @@ _MAX_EXAMINED_CHARACTERS = 500
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
 # Without proper quotes, the end of a secret is unknown, so this takes the rest of the line.
 _SECRET_VALUE = re.compile(
-    r"""((?:^|[{,])\s*["']?[\w.-]*(?:password|passwd|secret|(?<!require_)token|api[-_]?key)"""
-    r"""["']?\s*[:=]\s*)(?:(?:"[^"\\]*"|'[^']*')(?=\s*[,}])|.+)""",
-    re.IGNORECASE,
+    r"""
+    (
+        (?:^|[{,]) \s* ["']? [\w.-]*
+        (?:password|passwd|secret(?:[-_]?key)?|(?<!require_)token|api[-_]?key) ["']?
+        (?:\s*[:=]\s* | \s+(?![\w ]+\s=))  # the = may be missing
+    )
+    (?:
+        (?:"[^"\\]*"|'[^']*') (?=\s*[,}]|\s+[\w-]+\s=)  # an entry of an inline table
+        | .+
+    )
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
 # The remedies for common mistakes in a value, by their pattern.
 _VALUE_REMEDIES = {
@@ -27,7 +36,8 @@ _VALUE_REMEDIES = {
 _CURSOR = "\0"
 _REMEDIES_AT_CURSOR = (
     ("invalid value", r"=\s*\0(True|False|TRUE|FALSE)\b", "write true or false in lower case"),
-    ("invalid value", r"=\s*\0[A-Za-z$/]", "put a text in quotes; a switch is true or false"),
+    ("invalid value", r"=\s*\0[A-Za-z$]", "put a text in quotes; a switch is true or false"),
+    ("invalid value", r"=\s*\0[.~]*/", "put a path in quotes"),
     ("", r"=\s*\d\d?\0\d?:\d\d", "put a time in quotes"),
     (
         "expected newline",
@@ -42,7 +52,7 @@ _REMEDIES_AT_CURSOR = (
     ("expected '='", r"\0:(?!//)", "write = instead of :"),
     (
         "expected ']'",
-        r"\[places\..*\s\0\w",
+        r"\[\s*places\..*\s\0\w",
         'put a name with spaces in quotes, as in [places."shop floor"]',
     ),
     ("expected ']'", r"\s\0\w", "write the header without spaces, as in [cameras.front_door]"),
