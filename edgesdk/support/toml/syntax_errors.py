@@ -12,20 +12,17 @@ _SHOWN_CHARACTERS = 80
 _MAX_EXAMINED_CHARACTERS = 500
 # A notification's URL may have its secret in any part.
 _URL_VALUE = re.compile(r"(\burl\b.*?://).*")
-# Without proper quotes, the end of a secret is unknown, so this takes the rest of the line.
+_SENSITIVE_KEY = (
+    r"""\s*["']?[\w.-]*"""
+    r"""(?:password|passwd|secret(?:[\w-]*key)?|(?<!require_)token|api[-_ ]?key)["']?"""
+)
+_QUOTED_INLINE_VALUE = r"""(?:"[^"\\]*"|'[^']*')(?=\s*[,}]|\s+[\w-]+\s=)"""
+# Without proper quotes, the end of a secret is unknown, so these take the rest of the line.
 _SECRET_VALUE = re.compile(
-    r"""
-    (
-        (?:^|[{,]) \s* ["']? [\w.-]*
-        (?:password|passwd|secret(?:[-_]?key)?|(?<!require_)token|api[-_]?key) ["']?
-        (?:\s*[:=]\s* | \s+(?![\w ]+\s=))  # the = may be missing
-    )
-    (?:
-        (?:"[^"\\]*"|'[^']*') (?=\s*[,}]|\s+[\w-]+\s=)  # an entry of an inline table
-        | .+
-    )
-    """,
-    re.IGNORECASE | re.VERBOSE,
+    rf"((?:^|[{{,]){_SENSITIVE_KEY}\s*[:=]\s*)(?:{_QUOTED_INLINE_VALUE}|.+)", re.IGNORECASE
+)
+_SECRET_WITHOUT_EQUALS_SIGN = re.compile(
+    rf"(^{_SENSITIVE_KEY}\s+)(?![:=\s]|[\w ]+=[^=]).+", re.IGNORECASE
 )
 # The remedies for common mistakes in a value, by their pattern.
 _VALUE_REMEDIES = {
@@ -92,7 +89,7 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
 
 
 def _without_secrets(line: str) -> str:
-    for pattern in (_URL_VALUE, _SECRET_VALUE):
+    for pattern in (_URL_VALUE, _SECRET_VALUE, _SECRET_WITHOUT_EQUALS_SIGN):
         line = pattern.sub(rf"\1{HIDDEN}", line)
     return redact(line)
 
