@@ -74,10 +74,12 @@ class Agent:
             for name in environment:
                 del os.environ[name]
 
-    def sequences(self, camera: str, app: str = "bright") -> list[int]:
+    def records(self) -> list[dict[str, Any]]:
         data = self.out.read_bytes() if self.out.exists() else b""
-        records = [json.loads(line) for line in data.split(b"\n")[:-1]]
-        return [r["sequence"] for r in records if (r["camera"], r["app"]) == (camera, app)]
+        return [json.loads(line) for line in data.split(b"\n")[:-1]]
+
+    def sequences(self, camera: str, app: str = "bright") -> list[int]:
+        return [r["sequence"] for r in self.records() if (r["camera"], r["app"]) == (camera, app)]
 
 
 @pytest.fixture
@@ -257,9 +259,11 @@ def test_after_a_kill_the_next_agent_accounts_for_open_frames(agent: Agent, wait
     wait_for(lambda: len(agent.sequences("a")) > 10, "results of what came later")
     process.kill()
     process.communicate()
-    before = len(agent.sequences("a"))
     process = agent.start()
-    wait_for(lambda: len(agent.sequences("a")) > before + 10, "results of the next one")
+    # Its first records are those of the frames that were open, however many they are.
+    wait_for(
+        lambda: sum(r["incarnation"] > 1 for r in agent.records()) > 10, "results of the next one"
+    )
     end(process)
     records = [json.loads(line) for line in agent.out.read_text().splitlines()]
     keys = [(r["app"], r["camera"], r["incarnation"], r["sequence"]) for r in records]
