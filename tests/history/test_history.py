@@ -73,6 +73,29 @@ def ask(
     return [json.loads(line) for line in out.read_text().splitlines()], node.summary().inferences
 
 
+def values_files(root: Path) -> list[Path]:
+    """Returns the stores of values, oldest first: the film may cross into the next hour."""
+    return sorted(root.glob("door/*/*/values.sqlite"))
+
+
+def select_values(root: Path, sql: str) -> list[Any]:
+    """Returns the rows of *sql* from the stores of all hours."""
+    rows = []
+    for file in values_files(root):
+        with closing(sqlite3.connect(file)) as database:
+            rows += database.execute(sql).fetchall()
+    return rows
+
+
+def delete_values(root: Path, sql: str) -> int:
+    """Runs *sql* on the stores of all hours, and returns how many rows it deleted."""
+    deleted = 0
+    for file in values_files(root):
+        with closing(sqlite3.connect(file)) as database, database:
+            deleted += database.execute(sql).rowcount
+    return deleted
+
+
 def without_times(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{k: v for k, v in record.items() if k != "timings_ns"} for record in records]
 
@@ -127,23 +150,21 @@ def test_values_that_are_gone_are_made_again_from_the_video_with_the_same_bytes(
 ) -> None:
     app = walkers(cards.cells, 0.5)
     keep(app)
-    (values,) = (tmp_path / "past").glob("door/*/*/values.sqlite")
+    root = tmp_path / "past"
     sql = "SELECT operator, incarnation, sequence, value FROM vals ORDER BY sequence"
-    with sqlite3.connect(values) as database:
-        before = database.execute(sql).fetchall()
-        database.execute("DELETE FROM vals WHERE sequence % 6 = 5")
-        left = len(database.execute(sql).fetchall())
+    before = select_values(root, sql)
+    delete_values(root, "DELETE FROM vals WHERE sequence % 6 = 5")
+    left = len(select_values(root, sql))
     assert 0 < left < len(before)
-    known, inferred = ask(tmp_path / "past", app, complete=False)
+    known, inferred = ask(root, app, complete=False)
     assert inferred == {}, "live losses stay losses"
     assert len(known) == left
-    _, inferred = ask(tmp_path / "past", app)
+    _, inferred = ask(root, app)
     assert sum(inferred.values()) == len(before) - left
-    with sqlite3.connect(values) as database:
-        assert database.execute(sql).fetchall() == before
-        # Equal pictures have equal execution ids: live, and decoded from the recording.
-        made_by = database.execute("SELECT provenance FROM executions").fetchall()
-        assert len({json.loads(one)["execution_id"] for (one,) in made_by}) == 1
+    assert select_values(root, sql) == before
+    # Equal pictures have equal execution ids: live, and decoded from the recording.
+    made_by = select_values(root, "SELECT provenance FROM executions")
+    assert len({json.loads(one)["execution_id"] for (one,) in made_by}) == 1
 
 
 @pytest.mark.slow
@@ -309,7 +330,7 @@ def test_sql_counts_results_packed_or_not_and_reads_nothing_else(
     expected = [(len(records), records[-1]["outputs"]["all"]["total"])]
     for packed in (False, True):
         if packed:
-            assert sum(pack_hour(hour.folder) for hour in archive.hours()) == 1
+            assert {pack_hour(hour.folder) for hour in archive.hours()} == {1}
         tables = ResultTables(archive.results())
         assert [(n, total) for n, _, total in tables.query(sql).rows] == expected
         assert tables.query(sql).rows[0][1] == expected[0][1]
@@ -416,15 +437,14 @@ def test_after_a_kill_only_the_frames_in_flight_are_computed_again(
 ) -> None:
     app = walkers(cards.cells, 0.5)
     keep(app)
-    (values,) = (tmp_path / "past").glob("door/*/*/values.sqlite")
-    with closing(sqlite3.connect(values)) as database, database:
-        # The node had no time for some frames, and had not stored the last ones yet.
-        lost = database.execute("DELETE FROM vals WHERE sequence BETWEEN 10 AND 25").rowcount
-        database.execute("DELETE FROM vals WHERE sequence > 34")
-        in_flight = database.execute("DELETE FROM gates WHERE sequence > 34").rowcount
-    _, inferred = ask(tmp_path / "past", app, complete=False)
+    root = tmp_path / "past"
+    # The node had no time for some frames, and had not stored the last ones yet.
+    lost = delete_values(root, "DELETE FROM vals WHERE sequence BETWEEN 10 AND 25")
+    delete_values(root, "DELETE FROM vals WHERE sequence > 34")
+    in_flight = delete_values(root, "DELETE FROM gates WHERE sequence > 34")
+    _, inferred = ask(root, app, complete=False)
     assert 0 < sum(inferred.values()) <= in_flight < lost
-    assert ask(tmp_path / "past", app, complete=False)[1] == {}
+    assert ask(root, app, complete=False)[1] == {}
 
 
 def sampled(card: str, fps: float) -> edge.Application[Any]:
