@@ -21,8 +21,9 @@ _QUOTED_INLINE_VALUE = r"""(?:"[^"\\]*"|'[^']*')(?=\s*[,}]|\s+[\w-]+\s=)"""
 _SECRET_VALUE = re.compile(
     rf"((?:^|[{{,]){_SENSITIVE_KEY}\s*[:=]\s*)(?:{_QUOTED_INLINE_VALUE}|.+)", re.IGNORECASE
 )
+_REST_OF_A_KEY = r"[\w ]+=[^=]|[\w .-]+\s="
 _SECRET_WITHOUT_EQUALS_SIGN = re.compile(
-    rf"(^{_SENSITIVE_KEY}\s+)(?![:=\s]|[\w ]+=[^=]).+", re.IGNORECASE
+    rf"(^{_SENSITIVE_KEY}\s+)(?![:=\s]|{_REST_OF_A_KEY}).+", re.IGNORECASE
 )
 # The remedies for common mistakes in a value, by their pattern.
 _VALUE_REMEDIES = {
