@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
@@ -44,6 +43,7 @@ from edgesdk.history.events.cache import read_cache, updated
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.listen import free_port
 from edgesdk.support.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
 from edgesdk.support.time_units import DAY, HOUR, SECOND
 
@@ -215,8 +215,7 @@ def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
 
 @contextmanager
 def agent(folder: Path, cameras: list[Path]) -> Iterator[str]:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        listen = f"127.0.0.1:{probe.getsockname()[1]}"
+    listen = f"127.0.0.1:{free_port()}"
     lines = ['node.state = "state"', 'history = { path = "history", free = "0%" }']
     lines += [
         f'web.listen = "{listen}"',

@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import hashlib
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -50,6 +49,7 @@ from edgesdk.history.video.frames import pixels_of
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.shm_cleanup import shm_name
+from edgesdk.support.listen import free_port
 
 HOUR = 3600 * 10**9
 CAMERAS, DAYS, FPS = 16, 7, 5
@@ -84,11 +84,7 @@ def write_video(path: Path, size: tuple[int, int], seconds: int) -> None:
 @contextmanager
 def camera(folder: Path, name: str) -> Iterator[str]:
     """Serves the videos of *folder* over RTSP, and yields the URL of *name*, which loops."""
-    ports = []
-    for _ in range(2):
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            ports.append(str(probe.getsockname()[1]))
+    ports = [str(free_port()), str(free_port())]
     program = str(Path(sys.executable).with_name("rtsp-server"))
     command = [program, "-d", str(folder), "-H", "127.0.0.1", "-p", ports[0], "-cp", ports[1]]
     server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

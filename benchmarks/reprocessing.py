@@ -16,7 +16,6 @@ import argparse
 import json
 import os
 import shutil
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -34,6 +33,7 @@ import numpy as np
 
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.store.values import VALUES_FILE
+from edgesdk.support.listen import free_port
 from edgesdk.support.time_units import DAY, SECOND
 
 FPS = 10
@@ -147,8 +147,7 @@ def set_up(folder: Path, model: Path) -> None:
     seeds: list[str] = []
     for node, tables in (("recorder", CAMERA), ("peer", "")):
         run(folder, "cluster", "add", node, "--dir", "site")
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            address = f"127.0.0.1:{probe.getsockname()[1]}"
+        address = f"127.0.0.1:{free_port()}"
         cluster = f'bundle = "site/{node}.bundle"\nlisten = "{address}"\nseeds = {seeds}\n'
         (folder / f"{node}.toml").write_text(
             f'node.name = "{node}"\n{tables}[cluster]\n{cluster}discovery = false\n'

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +20,7 @@ from edgesdk.config import parse_config
 from edgesdk.errors import HistoryError
 from edgesdk.node.member import member_of
 from edgesdk.runtime.agent import Agent
+from edgesdk.support.listen import free_port
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 from tests.history.stored import NOW, store_result
 from tests.waiting import wait_for
@@ -39,8 +39,7 @@ class Site:
         self.addresses: dict[str, str] = {}
         for name in ("north", "south", "spare"):
             self.authority.add(name)
-            with socket.create_server(("127.0.0.1", 0)) as probe:
-                self.addresses[name] = f"127.0.0.1:{probe.getsockname()[1]}"
+            self.addresses[name] = f"127.0.0.1:{free_port()}"
             self.start(name)
         self.peer = [self.addresses["north"]]
         self.bundle = self.authority.operator_bundle

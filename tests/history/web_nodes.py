@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,6 +19,7 @@ from edgesdk.history.corrections.report import (
     StoredReport,
     write_report,
 )
+from edgesdk.support.listen import free_port
 from tests.history.scenes import record, store_tracks
 from tests.history.stored import DAY, HOUR, SECOND
 from tests.waiting import PATIENCE, wait_for
@@ -61,19 +61,14 @@ def store_report(state: Path, camera: str, **fields: Any) -> None:
     write_report(state, camera, stored)
 
 
-def _free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
-
-
 class WebNodes(ExitStack):
     """north has the cameras; south, at the same site, has no history; far is at another site."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self.folder, self.authority = folder, Authority.create(folder / "site")
-        self.addresses = {name: _free_address() for name in ("north", "south", "far")}
-        self.urls = {name: f"http://{_free_address()}" for name in self.addresses}
+        self.addresses = {name: f"127.0.0.1:{free_port()}" for name in ("north", "south", "far")}
+        self.urls = {name: f"http://127.0.0.1:{free_port()}" for name in self.addresses}
         self.running: dict[str, ExitStack] = {}
         self.nodes: dict[str, RunningNode] = {}
 

@@ -27,10 +27,11 @@ from edgesdk.node.recount.peer_recordings import recorded_elsewhere
 from edgesdk.node.reprocessing import SharedRun
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, write_heads
+from edgesdk.support.listen import free_port
 from tests.history.corrections.yard import PERSON, image_of, mock_yolox
 from tests.history.scenes import record
 from tests.history.stored import SECOND
-from tests.history.web_nodes import START, _free_address
+from tests.history.web_nodes import START
 from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow
@@ -66,7 +67,7 @@ class Site(ExitStack):
         seeds = []
         for name, tables in (("recorder", RECORDER.replace("./", f"{self.folder}/")), ("peer", "")):
             authority.add(name)
-            address = _free_address()
+            address = f"127.0.0.1:{free_port()}"
             text = f"""{tables}
                 node = {{ name = "{name}", state = "{name}", cache = "{name}/cache" }}
                 [cluster]
