@@ -21,9 +21,13 @@ _QUOTED_INLINE_VALUE = r"""(?:"[^"\\]*"|'[^']*')(?=\s*[,}]|\s+[\w-]+\s=)"""
 _SECRET_VALUE = re.compile(
     rf"((?:^|[{{,]){_SENSITIVE_KEY}\s*[:=]\s*)(?:{_QUOTED_INLINE_VALUE}|.+)", re.IGNORECASE
 )
-_REST_OF_A_KEY = r"[\w ]+=[^=]|[\w .-]+\s="
+# A key with a space, such as `secret key`, is the error, so only its quoted value is hidden.
+_SECRET_OF_KEY_WITH_SPACE = re.compile(
+    rf"""(^{_SENSITIVE_KEY}\s[\w .-]+=\s*)["'].+""", re.IGNORECASE
+)
+_REST_OF_KEY = r"[\w .-]+(?:\s=|=\s*[^=\s#])"  # the padding of base64 is followed by no value
 _SECRET_WITHOUT_EQUALS_SIGN = re.compile(
-    rf"(^{_SENSITIVE_KEY}\s+)(?![:=\s]|{_REST_OF_A_KEY}).+", re.IGNORECASE
+    rf"(^{_SENSITIVE_KEY}\s+)(?![:=\s]|{_REST_OF_KEY}).+", re.IGNORECASE
 )
 # The remedies for common mistakes in a value, by their pattern.
 _VALUE_REMEDIES = {
@@ -90,7 +94,8 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
 
 
 def _without_secrets(line: str) -> str:
-    for pattern in (_URL_VALUE, _SECRET_VALUE, _SECRET_WITHOUT_EQUALS_SIGN):
+    patterns = _URL_VALUE, _SECRET_VALUE, _SECRET_OF_KEY_WITH_SPACE, _SECRET_WITHOUT_EQUALS_SIGN
+    for pattern in patterns:
         line = pattern.sub(rf"\1{HIDDEN}", line)
     return redact(line)
 
