@@ -12,12 +12,13 @@ from edgesdk.backends import zmq as backends_zmq
 from edgesdk.errors import DeviceLost, InferFailed, ModelUnsupported
 from edgesdk.inference import ModelFile, open_session
 from edgesdk.inference.session import samples
+from edgesdk.support.listen import free_port
 from tests.backends.detection_server import CARD, DetectionServer, models
 
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DetectionServer]:
-    made = DetectionServer()
+    made = DetectionServer(f"tcp://127.0.0.1:{free_port()}")
     monkeypatch.setenv("EDGESDK_DEVICES", f"zmq:{made.address}")
     yield made
     made.close()

@@ -74,7 +74,7 @@ def ask(
 
 
 def values_files(root: Path) -> list[Path]:
-    """Returns the stores of values, oldest first: the film may cross into the next hour."""
+    """Returns the stores of values, oldest first: a recording may cross into the next hour."""
     return sorted(root.glob("door/*/*/values.sqlite"))
 
 

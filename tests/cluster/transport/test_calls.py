@@ -25,6 +25,7 @@ from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.connection import CALLS, Hello, SecureConnection, TlsContexts
 from edgesdk.cluster.transport.endpoint import Reply
 from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
+from edgesdk.support.listen import free_port
 from tests.cluster.conftest import Cluster
 from tests.cluster.transport_nodes import Call, Recorder
 from tests.cluster.transport_processes import NodeProcess, There
@@ -97,7 +98,7 @@ def test_a_group_reaches_the_peer_and_its_answer_comes_back(cluster, origin, pee
 
 @pytest.mark.slow
 def test_calls_to_a_killed_peer_end_at_once_and_its_restart_is_found(origin, start_process):
-    peer = start_process(3)
+    peer = start_process(3, "127.0.0.1", free_port())
     calls = [kept(origin, peer)[0] for _ in range(3)]
     peer.end()
     for call in calls:

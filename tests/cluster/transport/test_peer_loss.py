@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from edgesdk.support.listen import free_port
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import wait_for
 
@@ -39,7 +40,7 @@ def test_the_last_messages_of_a_dead_peer_are_received(cluster, start_process, s
 
 def test_a_peer_restarted_on_its_address_is_left_and_joined_again(cluster, start_process):
     one = start_process(1)
-    two = start_process(2, "127.0.0.1", 0, one.seed)
+    two = start_process(2, "127.0.0.1", free_port(), one.seed)
     one.wait("joined", "node-2")
     two.process.kill()
     two.process.wait()
@@ -52,7 +53,7 @@ def test_a_peer_restarted_on_its_address_is_left_and_joined_again(cluster, start
 
 
 def test_a_restarted_peer_that_does_not_know_us_is_met_again(start_process):
-    two = start_process(2)
+    two = start_process(2, "127.0.0.1", free_port())
     dialer = start_process(3, "127.0.0.1", 0, two.seed)
     dialer.wait("joined", "node-2")
     two.process.kill()

@@ -27,6 +27,7 @@ from edgesdk.cluster.transport.connection import (
 )
 from edgesdk.cluster.transport.endpoint import MAX_MESSAGE, NodeClient, TransportLimits
 from edgesdk.errors import ClusterError
+from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE
 
 
@@ -110,9 +111,8 @@ def test_a_leaving_node_announces_its_departure(cluster, start_node):
 
 
 def test_a_seed_that_is_not_there_yet_is_met_when_it_comes(cluster, start_node):
-    one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
-    address = two.address
-    two.transport.close()
+    one = start_node(cluster.credentials(1))
+    address = ("127.0.0.1", free_port())
     one.transport.reach(*address, forever=True)
     assert cause(one, address) == "not listening"
     start_node(cluster.credentials(2), address)
@@ -373,7 +373,7 @@ def test_a_node_that_is_too_busy_for_its_self_test_goes_on(cluster, monkeypatch,
 
 
 def test_a_port_in_use_is_reported_and_a_closed_one_is_free_at_once(cluster, start_node):
-    one = start_node(cluster.credentials(1))
+    one = start_node(cluster.credentials(1), ("127.0.0.1", free_port()))
     with pytest.raises(ClusterError, match=f"cannot listen on TCP 127.0.0.1:{one.address[1]}"):
         start_node(cluster.credentials(2), one.address)
     one.transport.close()
