@@ -53,9 +53,11 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import read_choices
 from edgesdk.models.registry import pin_of
+from edgesdk.node.presence.register import NodeRegister
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.site.entries import decode_entry
 from edgesdk.node.site.entry_store import EntryStore
+from edgesdk.node.site.node_lists import spares_of
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.accounting.problem_log import ProblemLog
@@ -95,6 +97,9 @@ since_0169e1ae = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7")
 since_a9a91872 = except_releases("9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae")
 since_55d0af1f = except_releases(
     "9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae", "a9a91872"
+)
+since_88d0594e = except_releases(
+    "9540f5f", "7956fbe8", "c324fc69", "0cce74c7", "0169e1ae", "a9a91872", "55d0af1f"
 )
 
 
@@ -612,3 +617,27 @@ def test_a_list_of_models_keeps_its_operators_and_results(written, in_process) -
     code, out, err = in_process("query", was["sql"], "--history", "list/history", "--json")
     assert code == 0, err
     assert_whole([json.loads(line) for line in out.splitlines()], was["rows"])
+
+
+@since_88d0594e
+def test_a_place_keeps_its_visitors_and_the_occupancy_set_by_hand(
+    written, in_process, monkeypatch
+) -> None:
+    was = written["places"]
+    monkeypatch.setattr(time, "time_ns", lambda: int(was["now"] * 1e9))
+    monkeypatch.setattr(time, "time", lambda: was["now"])
+    code, out, err = in_process("counts", "--config", "place.toml", *was["days"], "--json")
+    assert code == 0, err
+    figures = {key: was["total"][key] for key in ("in", "out", "peak", "occupancy")}
+    assert_whole(json.loads(out)["places"][0]["total"], figures)
+
+
+@since_88d0594e
+def test_a_node_remembers_its_peers_cameras(written) -> None:
+    was = written["presence"]
+    assert_whole(NodeRegister(Path("shared/editor/state"), was["cluster"]).saved, was["nodes"])
+
+
+@since_88d0594e
+def test_chosen_lists_keep_their_spares(written) -> None:
+    assert_whole(spares_of(load_config("lists.toml")), written["chosen_lists"]["spares"])

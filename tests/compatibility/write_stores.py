@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``55d0af1f`` or later, with its
+Run it with the Python of an installation of the release, ``88d0594e`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -75,9 +75,11 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.registry import pin_of
 from edgesdk.models.score_head import ScoreHead
+from edgesdk.node.presence.register import NodeRegister
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.site.entries import decode_entry
 from edgesdk.node.site.entry_store import EntryStore
+from edgesdk.node.site.node_lists import even_lists, save_chosen, spares_of
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.runtime import agent
 from edgesdk.runtime.accounting.ledger import Journal
@@ -209,6 +211,12 @@ SHARED_CAMERA = """
 cameras.door = {{ uri = "{uri}", title = "Süd door", nodes = ["editor", "standby"] }}
 apps.walkers.app = "walkers.py:walkers"
 notifications.phone = {{ url = "https://ntfy.invalid/door", classes = ["cat"] }}
+places.shop.doors = [{{ camera = "door", line = "gate" }}]
+"""
+PLACE_NODE = """schema = 1
+node = { name = "editor", state = "shared/editor/state" }
+history = { path = "shared/editor/history", free = "0%" }
+places.shop.doors = [{ camera = "door", line = "gate" }]
 """
 CROSSINGS_SQL = "SELECT camera, epoch_us(time) AS us, label, direction FROM crossings ORDER BY 2"
 WATCH_SQL = """SELECT sequence, "Süd porch".now AS inside, gate FROM watch ORDER BY 1"""
@@ -552,6 +560,39 @@ def shared_cameras() -> dict[str, Any]:
     return found
 
 
+def places() -> dict[str, Any]:
+    """The editor's place, with the copies of its door and an occupancy that was set by hand."""
+    Path("place.toml").write_text(PLACE_NODE)
+    edgesdk("counts", "--config", "place.toml", "--place", "shop", "--set", "7")
+
+    days = ["--from", moment(time.time() - 86_400), "--to", moment(time.time() + 86_400)]
+    (place,) = json.loads(edgesdk("counts", "--config", "place.toml", *days, "--json"))["places"]
+    assert place["total"]["in"]
+    return {"now": time.time(), "days": days, "total": place["total"]}
+
+
+def presence() -> dict[str, Any]:
+    """What the editor knows of the standby."""
+    cluster = Credentials.load("shared/authority/editor.bundle").fingerprint
+    nodes = NodeRegister(Path("shared/editor/state"), cluster).saved
+    assert nodes
+    return {"cluster": cluster, "nodes": nodes}
+
+
+def chosen_lists() -> dict[str, Any]:
+    """The lists of three cameras after the fourth invitation, and one that the owner wrote."""
+    machines = ["pc", "board1", "board2", "board3"]
+    chosen = even_lists(dict.fromkeys(("door", "gate", "yard"), machines), machines)
+
+    text = 'schema = 1\ncluster = { bundle = "lists/pc.bundle", authority = "lists" }\n'
+    for camera, nodes in (chosen.lists | {"safe": ["pc", "board1"]}).items():
+        text += f'cameras.{camera} = {{ uri = "rtsp://{camera}.invalid/", nodes = {nodes} }}\n'
+    Path("lists").mkdir()
+    Path("lists.toml").write_text(text)
+    save_chosen(load_config("lists.toml"), chosen)
+    return {"spares": spares_of(load_config("lists.toml"))}
+
+
 def copied_counts() -> dict[str, Any]:
     """The standby's copies of the editor's counts, and a span that it has forgotten."""
     folder = Path("shared/standby/history/door")
@@ -804,6 +845,9 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         *("shared/authority/standby.bundle", "shared/editor/history", "shared/standby/history"),
         *("shared/standby/state/site", "shared/standby/state/totals"),
         *("renamed", "recordings", "yard/history", "yard/state/heads", "list", "list.toml"),
+        *("shared/editor/state/places.sqlite", "shared/editor/state/history-owner", "place.toml"),
+        *map(str, Path("shared/editor/state").glob("presence-*.json")),
+        *("lists", "lists.toml"),
     )
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
@@ -819,7 +863,7 @@ def main(archive: Path) -> None:
             history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
             programs, roster, shared_cameras, copied_counts, takeover, problems, silences,
             web_accounts, home_assistant, kubernetes, portal, renamed_camera, notifications,
-            recordings, corrections, model_list,
+            recordings, corrections, model_list, places, presence, chosen_lists,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
