@@ -203,6 +203,57 @@ def test_a_verdict_lasts_until(
     assert precision_at_start(tmp_path) == "fp16"
 
 
+@pytest.mark.parametrize(
+    ("is_wrong_on", "precision"),
+    [
+        pytest.param(lambda image: image.min() == image.max(), "fp16", id="blank images"),
+        pytest.param(lambda image: image.max() < 0.2, "fp32", id="dark images"),
+        pytest.param(lambda image: image.min() > 0.8, "fp32", id="bright images"),
+    ],
+)
+def test_a_difference_on_blank_images_alone_is_no_fault(
+    gpu: MockGpu, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_wrong_on, precision: str
+) -> None:
+    real_load = gpu.load
+
+    def load(artifact, device, options):
+        session = real_load(artifact, device, options)
+        real_infer = session.infer
+
+        def infer(inputs):
+            gpu.distort = np.zeros_like if is_wrong_on(inputs["image"]) else np.float16
+            return real_infer(inputs)
+
+        session.infer = infer
+        return session
+
+    monkeypatch.setattr(gpu, "load", load)
+    assert precision_at_start(tmp_path) == precision
+
+
+@pytest.mark.parametrize(
+    ("verdict", "holds"),
+    [
+        ("correct", True),
+        ("a.xml gives wrong results on GPU: its output 'vector' is not finite", True),
+        ("a.xml gives wrong results on GPU: its output 'vector' differs from the CPU's", False),
+        (
+            "a.xml gives wrong results on GPU: compared with the CPU, it misses 1 of 1 objects",
+            False,
+        ),
+    ],
+)
+def test_only_the_faults_that_release_0_9_may_have_found_on_blank_images_are_tested_again(
+    tmp_path: Path, verdict: str, holds: bool
+) -> None:
+    store = ArtifactCache(tmp_path)
+    store.put("verdict-0", lambda path: path.write_text(verdict))
+    assert verdicts.Verdicts(store).get("verdict-0") == (verdict if holds else "")
+
+    verdicts.Verdicts(store).put("verdict-0", verdict)
+    assert verdicts.Verdicts(store).get("verdict-0") == verdict
+
+
 def test_a_lack_of_memory_is_no_verdict(gpu: MockGpu, tmp_path: Path) -> None:
     def fail(rows):
         raise PrepareFailed("Error Code 2: OutOfMemory")

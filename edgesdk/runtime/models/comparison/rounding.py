@@ -18,6 +18,7 @@ from edgesdk.models.validation.probe import (
     SHRINK_FACTORS,
     ProbeBox,
     distant_image,
+    golden_image,
     probe_boxes,
     same_object,
 )
@@ -36,6 +37,8 @@ _BLIND_FRACTION = 0.2
 _RELATIVE_ERROR = 0.1
 _ABSOLUTE_ERROR = 1e-3
 _FLOAT16_MAX = 65504
+_FAINT_CONTRAST = 0.125  # of the drawing that confirms a fault on a blank image
+_NOT_FINITE = "is not finite"
 
 
 class _Result(NamedTuple):
@@ -54,19 +57,36 @@ def rounding_fault(
     """
     cpu_codec = Codec(card, variant, on_cpu.describe())
     device_codec = Codec(card, variant, on_device.describe())
-    for image in _images(cpu_codec):
+
+    def fault_on(image: Any) -> str:
         try:
             expected = _run(cpu_codec, on_cpu, image)
         except InferFailed:  # a model may divide by the contrast of a blank image
-            continue
+            return ""
         actual = _run(device_codec, on_device, image)
 
         fault = _output_fault(card, expected, actual, is_strict)
         if not fault and expected.boxes is not None and actual.boxes is not None:
             fault = _detection_fault(card, expected.boxes, actual.boxes, is_strict)
+        return fault
+
+    for image in _images(cpu_codec):
+        fault = fault_on(image)
+        # Normalising a blank image magnifies the CPU's own rounding, so its values prove nothing.
+        if fault and not fault.endswith(_NOT_FINITE) and cpu_codec.features is None:
+            pixels, colour, _ = image
+            if pixels.min() == pixels.max():
+                fault = fault_on((_with_faint_drawing(pixels), colour, None))
         if fault:
             return fault
     return ""
+
+
+def _with_faint_drawing(blank: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Returns an image ``[height, width, 3]`` that is nearly as dark or as bright as *blank*."""
+    height, width, _ = blank.shape
+    blend = (1 - _FAINT_CONTRAST) * blank + _FAINT_CONTRAST * golden_image(width, height)
+    return blend.astype(np.uint8)
 
 
 def _images(codec: Codec) -> Iterator[Any]:
@@ -95,7 +115,7 @@ def _output_fault(card: ModelCard, expected: _Result, actual: _Result, is_strict
             continue  # its size depends on data
         # Minus infinity is what float16 makes of the large negative number in a mask.
         if is_strict and (reference < np.inf).all() and not (output < np.inf).all():
-            return f"its output {role!r} is not finite"
+            return f"its output {role!r} {_NOT_FINITE}"
         if reference.dtype.kind != "f" and not is_strict:
             continue  # a near tie changes an index by any amount
         if expected.boxes is not None:

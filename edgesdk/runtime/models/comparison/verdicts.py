@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import platform
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,12 @@ from edgesdk.models.card_schema import Variant
 CORRECT = "correct"
 _RULES_VERSION = 1  # of the comparison; changing it has every device tested again
 _MAX_LENGTH = 600
+# Release 0.9 may have found these faults on a blank image alone, so they are tested again. Its
+# other verdicts still hold. Later releases store such a fault with the prefix.
+_NEEDS_CONFIRMATION = re.compile(
+    "differs from the CPU's|is constant|its best score is|compared with the CPU, it"
+)
+_CONFIRMED = "confirmed: "
 
 
 def verdict_key(
@@ -55,12 +62,15 @@ class Verdicts:
         """Returns the verdict, or "" if there is none."""
         with suppress(OSError):
             if self._store is not None and (path := self._store.get(key)):
-                return path.read_text("utf-8", "replace")
+                verdict = path.read_text("utf-8", "replace")
+                if verdict.startswith(_CONFIRMED) or not _NEEDS_CONFIRMATION.search(verdict):
+                    return verdict.removeprefix(_CONFIRMED)
         return self._unstored.get(key, "")
 
     def put(self, key: str, verdict: str) -> None:
         def write(path: Path) -> None:
-            path.write_text(verdict[:_MAX_LENGTH], "utf-8", "replace")
+            prefix = _CONFIRMED if _NEEDS_CONFIRMATION.search(verdict) else ""
+            path.write_text(prefix + verdict[:_MAX_LENGTH], "utf-8", "replace")
 
         self.forget(key)
         if self._store is not None:
