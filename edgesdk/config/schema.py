@@ -394,8 +394,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
             link, 50 to 95. With 95, it drops frames instead of lowering their quality.
         edits_from: The node whose web UI may edit the lines, zones, ignored areas, classes and
             score of this node's own cameras. ``edgesdk join`` writes its inviter. Default: none.
-        optional: This node may come and go, as a laptop does. Its absence then raises no alarm,
-            unless it has cameras, or a shared one lists it.
+        optional: This node may come and go, as a laptop or a PC that is off at night does. Its
+            absence then raises no alarm, even if it has cameras, unless a shared one lists it.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]

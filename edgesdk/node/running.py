@@ -187,6 +187,9 @@ class RunningNode:
                 if (remaining_s := deadline - time.monotonic()) <= 0:
                     return False
                 self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
+
+        if not self._stopping.is_set():
+            self.agent.is_job = True  # the program has waited for the end of its cameras
         return True
 
     def reload(self, config: str | Path | Config | None = None) -> Changes:

@@ -70,6 +70,7 @@ class Agent:
 
     Attributes:
         lease: Renewed by the manager that started this node, if any.
+        is_job: Whether the node was started for work that ends, so that its stop is no loss.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Agent:
         self._states: States = {}
         self.lease = ManagerLease()
         self.is_managed = False  # whether it has ever had an assignment
+        self.is_job = not standing or bool(apps or cameras) or frames is not None
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         cluster_member = member(self, self._own)
         frame_history = history(self._own)
@@ -260,6 +262,11 @@ class Agent:
             for name in names
             if name in origin_of or name not in self.node.config.apps
         }
+
+    @property
+    def file_config(self) -> Config:
+        """Returns the configuration as it was loaded, without the caller's *cameras*."""
+        return self._own
 
     @property
     def own_config(self) -> Config:

@@ -120,7 +120,8 @@ class AbsentNode(msgspec.Struct, frozen=True):
     Attributes:
         last_seen: A Unix time, or None if it is unknown.
         cameras: Those that only it can run.
-        is_lost: False for a node without cameras that is optional, or was shut down cleanly.
+        is_lost: False if no shared camera lists it, and it is optional, or has no cameras and was
+            shut down cleanly.
         shared: The shared cameras that list it.
         is_connected: It has only missed a request so far, so it may be busy.
     """

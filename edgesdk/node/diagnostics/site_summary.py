@@ -33,7 +33,7 @@ def summarise_site(
         listed_names = {camera.name for camera in cameras}
         unreported = [CameraLabel(name) for name in one.shared if name not in listed_names]
         for label in (*one.cameras, *unreported):
-            problem = f"its node is {state}"
+            problem = "" if state == "stopped" else f"its node is {state}"
             cameras.append(
                 SiteCamera(label.name, one.node, state, label.title, label.place, problem)
             )
@@ -42,7 +42,7 @@ def summarise_site(
     cameras.sort(
         key=lambda camera: (not camera.problem, *_in_order(camera.place, camera.name, camera.node))
     )
-    used = [camera for camera in cameras if camera.state != "unused"]
+    used = [camera for camera in cameras if camera.state not in ("unused", "stopped")]
     return SiteSummary(_headline(rows, used), problems, rows, cameras)
 
 

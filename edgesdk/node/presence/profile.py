@@ -46,6 +46,8 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
         shared: The shared cameras that list it.
         subscribed: The cameras whose counts its places need.
         session: Changes whenever the nodes of those cameras must begin to send them anew.
+        is_job: It runs work that ends, such as ``edgesdk run``, in place of the node's agent.
+        are_cameras_optional: Its owner has said that it comes and goes, even with *cameras*.
     """
 
     cameras: tuple[CameraLabel, ...] = ()
@@ -57,6 +59,8 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
     shared: tuple[str, ...] = ()
     subscribed: tuple[str, ...] = ()
     session: int = 0
+    is_job: bool = False
+    are_cameras_optional: bool = False
 
 
 def pack_profile(profile: NodeProfile) -> bytes:

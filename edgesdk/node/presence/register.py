@@ -26,6 +26,11 @@ class KnownNode(msgspec.Struct, frozen=True):
     is_optional: bool = False
     has_stopped: bool = False
     shared: tuple[str, ...] = ()
+    are_cameras_optional: bool = False
+
+    @property
+    def has_required_cameras(self) -> bool:
+        return bool(self.cameras) and not self.are_cameras_optional
 
 
 class _RegisterFile(msgspec.Struct, frozen=True):

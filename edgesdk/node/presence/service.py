@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from edgesdk.balance.messages import PROFILE_KIND
-from edgesdk.config import state_directory
+from edgesdk.config import Config, state_directory
 from edgesdk.node.presence.policy import SiteState
 from edgesdk.node.presence.profile import NodeProfile, pack_profile, unpack_profile
 from edgesdk.node.presence.register import KnownNode, NodeRegister
@@ -65,6 +65,8 @@ class SitePresence(NodeService):
 
         self._lock = threading.RLock()
         self._known = dict(self._register.saved)
+        # A job that ends cleanly leaves its node as the node's agent had left it.
+        self._before_joining: dict[str, KnownNode] = {}
         self._profiles: dict[str, NodeProfile] = {}  # of connected peers
         self._joined_s: dict[str, float] = {}
         self._left_s: dict[str, float] = {}
@@ -96,7 +98,9 @@ class SitePresence(NodeService):
     def close(self) -> None:
         self._loop.stop(_GATHER_S)
         with self._lock:
-            self._announce(replace(self._own_profile(), is_leaving=True, rules=()))
+            # Release 0.9 knows no jobs, and would miss the cameras that only a job had.
+            profile = self._own_profile(self._agent.file_config)
+            self._announce(replace(profile, is_leaving=True, rules=()))
             # A helper that is missing at the next start may have been shut down after this node.
             for name in self._joined_s:
                 self._update(name, last_seen=int(time.time()), has_stopped=True)
@@ -113,6 +117,9 @@ class SitePresence(NodeService):
                 self._restarted.add(name)
             self._joined_s.setdefault(name, loop_time())
             self._informed.pop(name, None)
+            self._before_joining.setdefault(
+                name, self._known.get(name, KnownNode(has_stopped=True))
+            )
             self._update(name, last_seen=int(time.time()), has_stopped=False)
         self._loop.wake()
         self._loop.start()  # the node may load its models for minutes yet
@@ -125,10 +132,22 @@ class SitePresence(NodeService):
             self._left_s[name] = loop_time() - departure.overdue_s
             self._left_incarnations[name] = peer.incarnation
             self._restarted.discard(name)
-            is_leaving = self._profiles.pop(name, NodeProfile()).is_leaving
+            profile = self._profiles.pop(name, NodeProfile())
+            has_stopped = profile.is_leaving or departure.is_orderly
             last_seen = int(time.time() - departure.silent_s)
-            self._update(name, last_seen=last_seen, has_stopped=is_leaving or departure.is_orderly)
+            self._update(name, last_seen=last_seen, has_stopped=has_stopped)
+
+            if not profile.is_job:
+                self._before_joining.pop(name, None)
+            elif has_stopped:
+                self._known[name] = self._without_job(name)
         self._loop.wake()
+
+    def _without_job(self, name: str) -> KnownNode:
+        """Returns what is known of a node, except what its job has changed. Requires the lock."""
+        known = self._known[name]
+        before = self._before_joining.get(name, known)
+        return replace(known, cameras=before.cameras, has_stopped=before.has_stopped)
 
     def subscribe(self, cameras: Iterable[str]) -> None:
         """Asks the peers that have any of *cameras* to begin to send their counts."""
@@ -160,7 +179,8 @@ class SitePresence(NodeService):
             if is_connected:
                 last_seen = int(time.time() - self._member.transport.silent_s(name))
 
-            is_lost = bool(known.cameras or shared) or not (known.has_stopped or known.is_optional)
+            is_needed = known.has_required_cameras or bool(shared)
+            is_lost = is_needed or not (known.has_stopped or known.is_optional)
             if (
                 is_lost
                 or not known.is_optional
@@ -191,6 +211,7 @@ class SitePresence(NodeService):
                 cameras=profile.cameras,
                 shared=profile.shared,
                 is_optional=profile.is_optional,
+                are_cameras_optional=profile.are_cameras_optional,
             )
             unmet = self._known.keys() - self._joined_s.keys() - self._left_s.keys()
             for name in unmet.intersection(profile.stopped):
@@ -222,11 +243,10 @@ class SitePresence(NodeService):
             if has_reported:
                 self._informed.clear()
             if not self._loop.is_stopped:
-                self._announce(self._own_profile())
+                self._announce(self._own_profile(self._agent.own_config))
         self._save()
 
-    def _own_profile(self) -> NodeProfile:
-        config = self._agent.own_config
+    def _own_profile(self, config: Config) -> NodeProfile:
         cameras = []
         shared = []
         for name, camera in config.cameras.items():
@@ -235,15 +255,17 @@ class SitePresence(NodeService):
             elif self._member.credentials.node_id in camera.nodes:
                 shared.append(name)
 
-        is_optional = self._agent.is_managed or bool(config.cluster and config.cluster.optional)
+        is_optional = bool(config.cluster and config.cluster.optional)
         rules = () if self._reporter is None else tuple(self._reporter.rules().values())
         return NodeProfile(
             tuple(cameras),
-            is_optional,
+            is_optional or self._agent.is_managed,
             rules=rules,
             shared=tuple(shared),
             subscribed=self._subscribed,
             session=self._session,
+            is_job=self._agent.is_job,
+            are_cameras_optional=is_optional,
         )
 
     def _announce(self, profile: NodeProfile) -> None:
@@ -295,7 +317,7 @@ class SitePresence(NodeService):
 
             known = self._known.get(name, KnownNode())
             has_crashed = name in self._left_s and not (known.has_stopped or known.is_optional)
-            if absent.shared and not absent.cameras and not has_crashed:
+            if absent.shared and not known.has_required_cameras and not has_crashed:
                 restart_s = STANDBY_RESTART_NS / SECOND  # other nodes run its cameras meanwhile
                 since_s[name] = self._left_s.get(name, self._arrival_s) + restart_s
             else:
@@ -314,4 +336,7 @@ class SitePresence(NodeService):
                 for name in self._joined_s:
                     self._update(name, last_seen=now)
             known = dict(self._known)
+            for name, profile in self._profiles.items():
+                if profile.is_job:  # it may end while this node is off
+                    known[name] = self._without_job(name)
         self._register.save(known)

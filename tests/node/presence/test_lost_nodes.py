@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 from typer.testing import CliRunner
 
+from edgesdk import start_node
 from edgesdk.cli.cluster import app
 from tests.integrations.notifications.test_notifier import WebServer
 from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
@@ -74,6 +75,55 @@ def test_a_removed_board_and_a_managed_machine_are_not_missed(nodes):
     nodes.authority.remove("b")
     nodes.ask("operator", "a", "revoke", nodes.authority.revoked_der)
     assert absent(nodes, "a") == {"c": False}
+
+
+def stop(nodes, name):
+    """Closes a node once its profile has reached the node a, and waits until a has noticed."""
+    wait_for(lambda: name in presence(nodes, "a")._profiles, "the profile", skip_s=1)
+    nodes.running[name].close()
+    wait_for(lambda: name not in presence(nodes, "a")._joined_s, "its leaving")
+
+
+def run_job(nodes, name, **options):
+    nodes.running[name] = nodes.enter_context(start_node(nodes.folder / f"{name}.toml", **options))
+    stop(nodes, name)
+
+
+def test_a_finished_job_leaves_its_node_as_the_agent_had_left_it(nodes):
+    start(nodes, a="", b=CAMERA, c="")
+    for name in "bc":
+        stop(nodes, name)
+        run_job(nodes, name, cameras={"clip": "synthetic:"})
+    nodes.write("d", CAMERA)
+    run_job(nodes, "d", standing=False)
+
+    assert absent(nodes, "a") == {"b": True, "c": False, "d": False}
+    (lost,) = presence(nodes, "a").absent_nodes(["b"])
+    assert [camera.name for camera in lost.cameras] == ["yard"]
+
+
+def test_a_job_may_end_while_its_peer_is_off(nodes):
+    start(nodes, a="")
+    nodes.write("b", CAMERA)
+    with start_node(nodes.folder / "b.toml", standing=False):
+        wait_for(lambda: presence(nodes, "a")._profiles, "the profile", skip_s=1)
+        nodes.running["a"].close()
+    nodes.start("a")
+    assert absent(nodes, "a") == {"b": False}
+
+
+def test_an_optional_node_with_a_camera_is_not_missed(nodes):
+    start(nodes, a="", b=CAMERA)
+    file = nodes.folder / "b.toml"
+    file.write_text(file.read_text() + "optional = true\n")
+    nodes.running["b"].reload()
+    stop(nodes, "b")
+    nodes.running["a"].close()
+    nodes.start("a")
+
+    site = nodes.get("a", "/cluster/activity").json()["site"]
+    assert (site["headline"], site["problems"]) == ("1 of 1 node works", [])
+    assert [(row["state"], row["problem"]) for row in site["cameras"]] == [("stopped", "")]
 
 
 def test_an_undeliverable_alarm_is_queued_only_once_it_is_known_to_be_true(nodes, caplog):
