@@ -56,7 +56,7 @@ def deploy(
 
     Its models are pinned by digest, and sent to the nodes that lack them.
     One node is updated first, then the others in waves. A failure stops the rollout,
-    with exit code 1.
+    with exit code 1. If frames need a model that a node is still building, the command waits.
     Private keys, hidden files, virtual environments and node state are never uploaded.
     The application can read the keys and camera passwords of the nodes that run it.
 
@@ -74,17 +74,17 @@ def deploy(
     if rollback and dry_run:
         raise UsageError("--dry-run lists the files to upload, and --rollback uploads none")
 
-    if rollback:
-        cluster = deployment.connect(bundle, peer)
-        _finish(deployment.rollback(cluster, app, watch=watch, on_node=_show), as_json)
-        return
-
     with progress_display(as_json) as show_progress:
 
         def progress(step: str, done: int, total: int | None) -> None:
             show_progress(step, done / total if total else None)
 
-        if dry_run:
+        if rollback:
+            cluster = deployment.connect(bundle, peer)
+            report = deployment.rollback(
+                cluster, app, watch=watch, on_node=_show, progress=progress
+            )
+        elif dry_run:
             report = deployment.preview(
                 app,
                 cameras=cameras or (),

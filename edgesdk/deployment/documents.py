@@ -160,10 +160,20 @@ class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrialRequest(msgspec.Struct, frozen=True):
-    """The body of ``deploy.try``: a record for this node, and the longest time to watch it."""
+    """The body of ``deploy.try``: a record for this node, and the longest time to watch it.
+
+    Only a command that *shows_builds* understands a :class:`TrialProgress` as the response.
+    """
 
     record: SignedRecord
     watch_s: Annotated[float, msgspec.Meta(ge=0, le=MAX_WATCH_S)]
+    shows_builds: bool = False
+
+
+class TrialProgress(msgspec.Struct, frozen=True):
+    """The response to ``deploy.try`` while the trial waits for the *build* of a model."""
+
+    build: str
 
 
 class CameraQuestion(msgspec.Struct, frozen=True, kw_only=True):

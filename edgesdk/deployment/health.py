@@ -74,6 +74,23 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
     return health.state, _error(health)
 
 
+def unbuilt_models(node: Node, app: str) -> set[str]:
+    """Returns the digests of the models that *app* needs, and that await a build on this node."""
+    needed = set()
+    for operator in node.plan.operators if node.plan else ():
+        if app in operator.applications and not operator.is_optional:
+            needed.add(operator.card_digest)
+    return {card.digest for card in node.model_manager.interim_cards() if card.digest in needed}
+
+
+def check_builds(node: Node, app: str) -> None:
+    """Raises ProgramError if this node has failed to build a model of *app*."""
+    for digest in unbuilt_models(node, app):
+        model = node.model_manager.remote.get(digest)
+        if model is not None and AWAITS_DEVICE not in model.obstacle:
+            raise ProgramError(model.obstacle)
+
+
 def _awaits_model(failure: str) -> bool:
     return NO_PEER in failure or AWAITS_DEVICE in failure
 
@@ -115,10 +132,12 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
     """
     baseline = totals_of(node, app)
     start_s = time.monotonic()
-    if not baseline or not seconds or node.plan is None:
+    plan = node.plan
+    if not baseline or not seconds or plan is None or app not in plan.applications:
         return False
     restarts = health_of(node, app).restarts
-    timeout_s = seconds + node.plan.applications[app].deadline_ns / 1e9 + _GRACE_S
+    was_building = bool(unbuilt_models(node, app))
+    timeout_s = seconds + plan.applications[app].deadline_ns / 1e9 + _GRACE_S
 
     while not cancel.wait(_POLL_S):
         elapsed_s = time.monotonic() - start_s
@@ -147,7 +166,7 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
         if not passed_count or lacked_model:
             return False
         if elapsed_s >= timeout_s:
-            if node.model_manager.interim_cards() and not health.is_faulty:
+            if (was_building or node.model_manager.interim_cards()) and not health.is_faulty:
                 return False  # the CPU is too slow, but the accelerator is still to come
             cause = _error(health) or "an operator hangs, or the node is overloaded"
             raise ProgramError(

@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from edgesdk.config import Duration
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import SUPERSEDED, ApplicationStatus, NodeOutcome, OutcomeState
-from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, watch_first_frames
+from edgesdk.deployment.health import (
+    WATCH_S,
+    cameras_of,
+    check_builds,
+    state_of,
+    totals_of,
+    unbuilt_models,
+    watch_first_frames,
+)
 from edgesdk.deployment.records import Release, SignedRecord, decode_params
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import Cancelled, EdgeError, ProgramError, UnknownModel
@@ -46,9 +54,21 @@ class _ActiveRelease(NamedTuple):
     selected: tuple[str, ...]
 
 
+class _WaitingTrial(NamedTuple):
+    """A trial of the record *signed* that waits for a build, and the release that it replaces."""
+
+    signed: SignedRecord
+    previous: _ActiveRelease | None
+
+
+class _TrialSuperseded(Exception):
+    """A later change has taken the application over from a waiting trial."""
+
+
 class ReleaseInstaller:
     """Changes what *agent* runs on the node *name*, one application at a time. Thread-safe.
 
+    A trial that waits for a build lets other changes go ahead, even those of its own application.
     *fetch* obtains a release's program and models, or raises EdgeError. *stopping* aborts any
     change.
     """
@@ -72,6 +92,7 @@ class ReleaseInstaller:
         self._stopping = stopping
         self._lock = threading.Lock()
         self._active: dict[str, _ActiveRelease] = {}
+        self._waiting: dict[str, _WaitingTrial] = {}
         self._failures: dict[str, _Failure] = {}
         self._query_errors: dict[str, str] = {}
 
@@ -94,16 +115,20 @@ class ReleaseInstaller:
             record = signed.record()
             app = record.name
             release = record.release_for(self._name)
+            refusal = f"{SUPERSEDED} {app} on this node; check it with: edgesdk apps"
             if not is_news or release is None:
-                raise ProgramError(f"{SUPERSEDED} {app} on this node; check it with: edgesdk apps")
+                raise ProgramError(refusal)
 
-            if self._active_release(app) == release and self._is_healthy(app):
+            has_passed = self._active_release(app) == release and app not in self._waiting
+            if has_passed and self._is_healthy(app):
                 self._store.note_running(signed, release, self._active[app].selected)
                 self._failures.pop(app, None)
                 return self._outcome(app, "unchanged")
 
             try:
-                verified = self._change(signed, release, watch_s)
+                verified = self._change(signed, release, watch_s, awaits_builds=watch_s > 0)
+            except _TrialSuperseded:
+                raise ProgramError(refusal) from None
             except EdgeError:
                 return self._outcome(app, "failed", detail=self._failures[app].message)
             outcome = self._outcome(app, "updated", verified=verified)
@@ -117,6 +142,9 @@ class ReleaseInstaller:
         """
         with self._lock:
             entry = self._store.entries[app]
+            if app in self._waiting and entry.signed.order() <= self._waiting[app].signed.order():
+                return
+
             record = entry.signed.record()
             desired = record.release_for(self._name, entry.running)
             failure = self._failures.get(app)
@@ -131,8 +159,19 @@ class ReleaseInstaller:
                 return
             elif desired != self._active_release(app) and _may_try(desired, failure):
                 self._catch_up(entry.signed, desired, passed_before=desired == entry.running)
-            elif reselect and app in self._active:
+            elif reselect and app in self._active and app not in self._waiting:
                 self._reselect(app, entry.signed)
+
+    def awaited_build(self, app: str) -> str:
+        """Describes the build for which a trial of *app* waits; empty if there is none."""
+        node = self._agent.node
+        unbuilt = unbuilt_models(node, app) if app in self._waiting else set()
+        for build in node.model_manager.builds.in_progress():
+            # An update of a running stream already waits while it loads the model.
+            is_loading = node.model_manager.ready_ns(build.card.digest) is not None
+            if is_loading or build.card.digest in unbuilt:
+                return str(build)
+        return ""
 
     def statuses(self) -> list[ApplicationStatus]:
         """Describes every application of the node, and those that it should run but does not."""
@@ -220,18 +259,24 @@ class ReleaseInstaller:
             self._change(signed, release, 0.0 if passed_before else WATCH_S)
             log.info("caught up with %s, version %s", signed.record().name, release.version[:12])
 
-    def _change(self, signed: SignedRecord, release: Release, watch_s: float) -> bool:
+    def _change(
+        self, signed: SignedRecord, release: Release, watch_s: float, *, awaits_builds: bool = False
+    ) -> bool:
         """Switches to *release*, and returns whether it produced a result. If it fails, the
         previous release runs again, the failure is noted, and EdgeError is raised."""
         app = signed.record().name
-        previous_release, previous_selection = self._active.get(app, (None, ()))
+        previous = self._waiting[app].previous if app in self._waiting else self._active.get(app)
+        previous_release, previous_selection = previous or (None, ())
         has_started = False
         try:
             self._fetch(release)
             selected = self._cameras.selected_by(release)
             self._run(app, release, selected)
             has_started = True
-            verified = watch_first_frames(self._agent.node, app, watch_s, self._stopping)
+            if awaits_builds and unbuilt_models(self._agent.node, app):
+                verified = self._watch_during_build(app, _WaitingTrial(signed, previous), watch_s)
+            else:
+                verified = watch_first_frames(self._agent.node, app, watch_s, self._stopping)
             self._store.note_running(signed, release, selected)
         except EdgeError as error:
             if has_started and not self._stopping.is_set():
@@ -242,6 +287,32 @@ class ReleaseInstaller:
         self._failures.pop(app, None)
         self._query_errors.pop(app, None)
         return verified
+
+    def _watch_during_build(self, app: str, trial: _WaitingTrial, watch_s: float) -> bool:
+        """Repeats :func:`watch_first_frames` while the frames of *app* need a model's build.
+
+        Requires the lock, and releases it meanwhile. Also raises _TrialSuperseded.
+        """
+        node = self._agent.node
+        self._waiting[app] = trial
+        self._lock.release()
+        try:
+            while self._waiting.get(app) is trial:
+                was_building = bool(unbuilt_models(node, app))
+                earlier_totals = totals_of(node, app)
+                verified = watch_first_frames(node, app, watch_s, self._stopping)
+
+                is_idle = totals_of(node, app) == earlier_totals
+                has_stand_in = verified and bool(unbuilt_models(node, app))
+                if not was_building or is_idle or has_stand_in:
+                    return verified
+                check_builds(node, app)
+            return False
+        finally:
+            self._lock.acquire()
+            if self._waiting.get(app) is not trial:
+                raise _TrialSuperseded
+            del self._waiting[app]
 
     def _revert(
         self, app: str, cause: EdgeError, release: Release | None, selected: tuple[str, ...]
@@ -273,6 +344,7 @@ class ReleaseInstaller:
             if app in self._active:
                 self._agent.deploy(app, None)
                 del self._active[app]
+                self._waiting.pop(app, None)
             return
 
         patterns = selected if release.where else release.patterns
@@ -284,6 +356,7 @@ class ReleaseInstaller:
             app, DeployedApplication(address, patterns, release.memory, timeout, pins, params)
         )
         self._active[app] = _ActiveRelease(release, selected)
+        self._waiting.pop(app, None)
 
     def _note_failure(
         self, signed: SignedRecord, release: Release, error: EdgeError, *, retry: bool

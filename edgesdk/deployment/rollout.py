@@ -20,6 +20,7 @@ from edgesdk.deployment.documents import (
     DeploymentReport,
     NodeOutcome,
     OutcomeState,
+    TrialProgress,
     TrialRequest,
 )
 from edgesdk.deployment.health import WATCH_S
@@ -91,14 +92,15 @@ def deploy(
             unless they are given.
         params: Values for the application's keyword parameters. An update keeps the others.
         reset_params: Return the parameters that are not given to their defaults.
-        watch: The longest time in seconds to watch the first frames on each node.
+        watch: The longest time in seconds to watch the first frames on each node. Unless it is 0,
+            the watch is repeated while those frames need a model that the node is still building.
         allow_empty: Deploy even if no camera matches yet.
         on_node: Called with each node's outcome as soon as it is known, and again if a failure in
             its wave withdraws it. Calls of it and of *progress* may come from other threads, but
             never overlap.
         on_packed: Called with the result of :func:`preview` before anything is uploaded.
-        progress: Called while a model is downloaded or uploaded, with a description, the bytes so
-            far, and the bytes in all or None.
+        progress: Called while a model is downloaded, uploaded or built, with a description, the
+            bytes so far, and the bytes in all or None.
 
     Returns:
         The outcome on each node. ``complete`` is false if a node failed.
@@ -118,7 +120,7 @@ def deploy(
     preview_report = _preview_report(packed, models, name, patterns, where)
     on_packed(preview_report)
 
-    rollout = _Rollout(cluster, "deploy", preview_report.app, on_node)
+    rollout = _Rollout(cluster, "deploy", preview_report.app, on_node, progress)
     rollout.check_name_is_free()
     where = where.strip()
     earlier = rollout.record.latest()
@@ -240,6 +242,7 @@ def rollback(
     *,
     watch: float = WATCH_S,
     on_node: OnNode = lambda outcome: None,
+    progress: Progress = lambda step, done, total: None,
 ) -> DeploymentReport:
     """Undoes the last command that changed the application *name*, as :func:`deploy` would.
 
@@ -247,7 +250,7 @@ def rollback(
     Otherwise all return to the previous version and its cameras. Raises UsageError if there is
     none.
     """
-    rollout = _Rollout(cluster, "deploy --rollback", _checked_name(name), on_node)
+    rollout = _Rollout(cluster, "deploy --rollback", _checked_name(name), on_node, progress)
     rollout.check_is_deployed()
     record = rollout.record
     if not record.revision and name in rollout.survey.untrusted:
@@ -304,10 +307,18 @@ def _checked_name(name: str) -> str:
 class _Rollout:
     """Carries out one command for the application *name*."""
 
-    def __init__(self, cluster: ClusterNodes, command: Command, name: str, on_node: OnNode) -> None:
+    def __init__(
+        self,
+        cluster: ClusterNodes,
+        command: Command,
+        name: str,
+        on_node: OnNode,
+        progress: Progress = lambda step, done, total: None,
+    ) -> None:
         self._cluster = cluster
         self._name = name
         self._on_node = on_node
+        self._progress = progress
         self._command: Command = command
         self.survey = ClusterSurvey(cluster)
         self.record = self.survey.record(name)
@@ -459,7 +470,8 @@ class _Rollout:
         while wave:
             # One record pins the whole wave. With one each, gossip would undo the others' updates.
             signed = sign(self._next_step(release, wave), self._cluster.credentials)
-            errors = fan_out(partial(self._try, TrialRequest(signed, watch), release), wave).errors
+            trial = TrialRequest(signed, watch, shows_builds=True)
+            errors = fan_out(partial(self._try, trial, release), wave).errors
 
             # A node refuses the record if a faster one has passed it on already, so it gets a later
             # one. If all refuse, another command has really overtaken this one.
@@ -469,23 +481,31 @@ class _Rollout:
 
     def _try(self, trial: TrialRequest, release: Release, node: str) -> None:
         """Has *node* run and watch *release*, and records its outcome. Raises EdgeError."""
-        watch = trial.watch_s
-        deadline_s = time.monotonic() + watch + _TRIAL_MARGIN_S
-        while (answer := self._cluster.request(node, "deploy.try", trial, _REQUEST_S)) is None:
-            if time.monotonic() > deadline_s:
-                raise ClusterError("it has not finished starting the new version")
-
-        outcome = replace(converted(answer, NodeOutcome), node=node)
+        outcome = replace(self._await_outcome(trial, node), node=node)
         previous_version = self.survey.version(node, self._name)
         if outcome.state == "unchanged" and outcome.version != previous_version:
             outcome = replace(outcome, state="updated")  # it has caught up from a peer meanwhile
 
         details = [outcome.detail]
         if outcome.state == "updated" and outcome.cameras and not outcome.verified:
-            details = [f"not verified: it processed no frame within {watch:g} s"]
+            details = [f"not verified: it processed no frame within {trial.watch_s:g} s"]
         if release.models and not self.survey.inventories[node].pins_models:
             details.append(_IGNORES_PINS + ", ".join(pin.name for pin in release.models))
         self._record_outcome(replace(outcome, detail="; ".join(filter(None, details))))
+
+    def _await_outcome(self, trial: TrialRequest, node: str) -> NodeOutcome:
+        """Repeats the request until *node* has an outcome. A build may take any time."""
+        waiting_since_s = time.monotonic()
+        while time.monotonic() < waiting_since_s + trial.watch_s + _TRIAL_MARGIN_S:
+            answer = self._cluster.request(node, "deploy.try", trial, _REQUEST_S)
+            if isinstance(answer, dict) and "build" in answer:
+                waiting_since_s = time.monotonic()
+                build = converted(answer, TrialProgress).build
+                with self._outcome_lock:
+                    self._progress(f"waiting for {node}, which is {build}", 0, None)
+            elif answer is not None:
+                return converted(answer, NodeOutcome)
+        raise ClusterError("it has not finished starting the new version")
 
     def _withdraw_unverified(self, wave: Sequence[str]) -> None:
         """Takes a version back from the nodes of a failed *wave* that could not show its fault."""

@@ -13,7 +13,7 @@ from edgesdk.cluster.models.pinned import MAX_UPLOAD_BYTES
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.deployment.cameras import NodeCameras
-from edgesdk.deployment.documents import NodeInventory, NodeOutcome, TrialRequest
+from edgesdk.deployment.documents import NodeInventory, NodeOutcome, TrialProgress, TrialRequest
 from edgesdk.deployment.installer import ReleaseInstaller
 from edgesdk.deployment.peers import PeerExchange
 from edgesdk.deployment.records import SignedRecord, converted
@@ -209,9 +209,9 @@ class DeploymentService(NodeService):
         self._agent.check_accepts_programs()
         return self._exchange.models.put(body)
 
-    def _try(self, body: Any) -> NodeOutcome | None:
-        """Starts a trial or waits for it. Returns None while it runs, so that the caller repeats
-        the request and notices a node that has died, however long the trial takes."""
+    def _try(self, body: Any) -> NodeOutcome | TrialProgress | None:
+        """Starts a trial or waits for it. Returns no outcome while it runs, so that the caller
+        repeats the request and notices a node that has died, however long the trial takes."""
         request = converted(body, TrialRequest)
         self._wait_for_start()
         if self._store.problem:
@@ -227,7 +227,11 @@ class DeploymentService(NodeService):
                     lambda: self._installer.try_record(request.record, request.watch_s), "trial"
                 )
                 self._trials[request.record] = trial
-        return trial.result() if wait([trial], _TRIAL_WAIT_S).done else None
+        if wait([trial], _TRIAL_WAIT_S).done:
+            return trial.result()
+
+        build = self._installer.awaited_build(request.record.record().name)
+        return TrialProgress(build) if build and request.shows_builds else None
 
     def _publish(self, body: Any) -> None:
         signed = converted(body, SignedRecord)
