@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from edgesdk.cli.display import print_table
 from edgesdk.errors import UsageError
 from edgesdk.history.operation_body import converted
-from edgesdk.history.places.report import OccupancyCorrection, PlaceReport
+from edgesdk.history.places.report import OccupancyCorrection, PlaceFigures, PlaceReport, gap_text
 from edgesdk.node.places.offline import store_correction
 
 if TYPE_CHECKING:
@@ -37,9 +37,17 @@ def print_place(place: PlaceReport, labels: Sequence[str], time_zone: str) -> No
     for label, figures in zip([*labels, "total"], [*place.periods, place.total], strict=True):
         numbers = figures.came_in, figures.went_out, figures.peak, figures.occupancy
         cells = ["-" if number is None else number for number in numbers]
-        rows.append([label, *cells, ", ".join(figures.marks)])
+        rows.append([label, *cells, _status_text(figures)])
     print_table([time_zone, "in", "out", "peak", "at its end", "status"], rows)
     print()
+
+
+def _status_text(figures: PlaceFigures) -> str:
+    gap = f"{gap_text(figures.missing_seconds)} missing"
+    if figures.missing_since_reset_seconds > figures.missing_seconds:
+        gap = f"{gap_text(figures.missing_since_reset_seconds)} missing since the reset"
+    texts = [f"{mark} ({gap})" if mark == "partly analysed" else mark for mark in figures.marks]
+    return ", ".join(texts)
 
 
 def _to_the_minute(time: str) -> str:

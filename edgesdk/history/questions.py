@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -11,7 +11,11 @@ from edgesdk.errors import HistoryError, UsageError, WireError
 from edgesdk.history.retention.deletion import Erasure, folders_of, forget_span, log_erasure
 from edgesdk.history.sql.query import ask
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.time_units import MICROSECOND
 from edgesdk.support.verbs import read_body
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.service import NodePlaces
 
 
 class QueryRequest(msgspec.Struct, frozen=True):
@@ -59,7 +63,9 @@ def _for_msgpack(value: Any) -> Any:
     return str(value) if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64 else value
 
 
-def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
+def answer_forget(
+    root: str | None, body: Any, *, dry_run: bool = False, places: NodePlaces | None = None
+) -> Any:
     """Executes a ForgetRequest, or in a *dry_run* only counts. Raises WireError, HistoryError and
     UsageError.
     """
@@ -75,4 +81,7 @@ def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
             raise HistoryError(str(error)) from None
         if erasure and not dry_run:
             log_erasure(request.camera, erasure)
+    if places is not None:  # they also have the counts of nodes that are gone
+        span_us = request.start_ns // MICROSECOND, request.end_ns // MICROSECOND
+        erasure.copied_counts += places.forget(request.camera, span_us, dry_run=dry_run)
     return msgspec.to_builtins(erasure) if request.details else [erasure.frames, erasure.results]

@@ -40,7 +40,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
     def forget(body: Any, dry_run: bool = False) -> Any:
         from edgesdk.history.questions import answer_forget
 
-        return answer_forget(root, body, dry_run=dry_run)
+        return answer_forget(root, body, dry_run=dry_run, places=node().host.places())
 
     @cache
     def fill_server() -> FillServer:

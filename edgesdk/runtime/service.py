@@ -78,6 +78,9 @@ class NodePlaces(Protocol):
     ) -> list[PlaceReport]:
         """Returns the figures of this node's places in periods of Unix seconds."""
 
+    def forget(self, camera: str, span_us: tuple[int, int], *, dry_run: bool) -> int:
+        """Deletes the counts that peers have sent of *camera*, and returns their number."""
+
 
 class NodeHost:
     """What a node needs from the layer above it. These are the answers for a node without services.

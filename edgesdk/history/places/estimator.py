@@ -9,16 +9,18 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from edgesdk.config import Config, PlaceConfig
+from edgesdk.config import Config
 from edgesdk.errors import UsageError
 from edgesdk.graph.place import did_you_mean
 from edgesdk.history.counts.logs import HOUR_US, SECOND_US, SLOT_US, TimeSpan
 from edgesdk.history.counts.periods import CountQuery, UnixPeriod, report_periods
 from edgesdk.history.places import occupancy
+from edgesdk.history.places.listings import Listing, PlaceDefinition, counted_parts, listings_of
 from edgesdk.history.places.logs import (
     CopyCursor,
     CounterState,
@@ -38,18 +40,12 @@ from edgesdk.history.places.report import (
     place_status,
 )
 from edgesdk.history.places.store import PlaceStore
+from edgesdk.support.time_units import MICROSECOND
 
 _BATCH_US = 24 * HOUR_US
 _REFRESH_US = 10 * SECOND_US  # divides a minute, so that a reset shows at once
 _CLOCK_ERROR_US = 10 * SECOND_US  # a node whose clock is further off reports that
-
-
-class PlaceDefinition(msgspec.Struct, frozen=True):
-    """Holds all that a place's figures depend on, besides the stored data."""
-
-    place: PlaceConfig
-    counters: list[PlaceCounter]
-    time_zone: str
+_DEFINITION = msgspec.json.Decoder(PlaceDefinition)
 
 
 def definitions_of(config: Config, own_name: str) -> dict[str, PlaceDefinition]:
@@ -64,6 +60,7 @@ class OccupancyEstimator:
     """Computes the places of *node* in *store*. Thread-safe. Methods raise HistoryError.
 
     Attributes:
+        counters: Those of all present and former definitions, so that ``forget`` reaches them.
         statuses: By place, as of the last :meth:`refresh`. Replaced, never mutated.
     """
 
@@ -73,23 +70,63 @@ class OccupancyEstimator:
         self.counters: Sequence[PlaceCounter] = ()
         self.statuses: Mapping[str, PlaceStatus] = {}
         self._node = node
+        self._listings: dict[str, list[Listing]] = {}  # by place, also of removed ones
+        self._with_doors: dict[str, PlaceDefinition] = {}  # the latest such version, by place
         self._states: dict[str, dict[PlaceCounter, CounterState]] = {}  # by node
         self._recent: dict[str, list[PlaceSlot]] = {}  # those that are not stored yet, by place
         self._refreshed: object = None
         self._refreshed_us = 0
 
-    def define(self, definitions: Mapping[str, PlaceDefinition]) -> None:
+    def define(self, definitions: Mapping[str, PlaceDefinition], now_us: int | None = None) -> None:
+        """Applies the places of a configuration from *now_us* on, by default from now."""
+        if now_us is None:
+            now_us = time.time_ns() // MICROSECOND
         texts = {
             name: msgspec.json.encode(definition).decode()
             for name, definition in definitions.items()
         }
-        counters = [
-            counter for definition in definitions.values() for counter in definition.counters
-        ]
         with self.store.transaction():
-            self.store.define(texts)
+            self._follow_renames(definitions)
+            self.store.define(texts, now_us)
             self.definitions = definitions
-            self.counters = list(dict.fromkeys(counters))
+            self._read_versions()
+
+    def _follow_renames(self, definitions: Mapping[str, PlaceDefinition]) -> None:
+        """Takes a new place with the counters of one that has just gone for the same place."""
+        stored = self.store.definitions()
+        known = {*stored, *(name for name, _, _ in self.store.former_definitions())}
+        for old_name in sorted(stored.keys() - definitions.keys()):
+            counters = set(_DEFINITION.decode(stored[old_name]).counters)
+            for name, definition in definitions.items():
+                if name not in known and set(definition.counters) == counters:
+                    self.store.rename(old_name, name)
+                    known.add(name)
+                    break
+
+    def _read_versions(self) -> None:
+        versions: dict[str, list[tuple[int, PlaceDefinition]]] = defaultdict(list)
+        starts_us: dict[str, int] = defaultdict(int)
+        for name, until_us, text in self.store.former_definitions():
+            versions[name].append((starts_us[name], _DEFINITION.decode(text)))
+            starts_us[name] = until_us
+        for name, definition in self.definitions.items():
+            versions[name].append((starts_us[name], definition))
+
+        counters = []
+        self._with_doors = {}
+        for name in versions:
+            for _, definition in versions[name]:
+                counters += definition.counters
+                if definition.place.doors:
+                    self._with_doors[name] = definition
+        self._listings = {name: listings_of(versions[name]) for name in versions}
+        self.counters = list(dict.fromkeys(counters))
+
+    def expire(self, oldest_us: int) -> None:
+        """Deletes the counts, corrections and former doors from before *oldest_us*."""
+        with self.store.transaction():
+            self.store.expire(oldest_us, self.counters)
+            self._read_versions()
 
     def wanted_from(self, node: str, sender: str) -> list[tuple[PlaceCounter, CopyCursor]]:
         """Returns the counters that *node*, which has the id *sender*, may have."""
@@ -104,9 +141,16 @@ class OccupancyEstimator:
                 return
             changed_us = self.store.add(node, update)
             self._states.setdefault(node, {})[update.counter] = update.state
-            for name, definition in self.definitions.items():
-                if changed_us is not None and update.counter in definition.counters:
+            for name, listings in self._listings.items():
+                is_listed = any(listing.counter == update.counter for listing in listings)
+                if changed_us is not None and is_listed:
                     self.store.discard_slots(name, changed_us - SLOT_US)
+
+    def forget(self, camera: str, span: TimeSpan, *, dry_run: bool = False) -> int:
+        """Applies :meth:`PlaceStore.forget` to all lines and zones of *camera*."""
+        with self.store.transaction():
+            counters = [counter for counter in self.counters if counter.camera == camera]
+            return sum(self.store.forget(counter, span, dry_run=dry_run) for counter in counters)
 
     def disconnect(self, node: str) -> bool:
         """Forgets the states from *node*, and returns whether there were any. Never waits."""
@@ -170,7 +214,7 @@ class OccupancyEstimator:
         if last := self.store.last_slot(name, settled_us):
             start_us = last.start_us + SLOT_US
             tally = last.tally
-        elif (first_us := self.store.first_us(name, self.definitions[name].counters)) is not None:
+        elif (first_us := self.store.first_us(name, self._listings[name])) is not None:
             tally = Tally(min(first_us, now_us - 1))
             start_us = tally.since_us - tally.since_us % SLOT_US
         else:
@@ -188,26 +232,26 @@ class OccupancyEstimator:
         return self._slots(name, tally, (start_us, now_us), now_us)
 
     def _slots(self, name: str, tally: Tally, period: TimeSpan, now_us: int) -> list[PlaceSlot]:
-        place = self.definitions[name].place
-        histories = []
-        for counter in self.definitions[name].counters:
+        listings = self._listings[name]
+        histories = {}
+        for counter in {listing.counter for listing in listings}:
             history = self.store.history(counter, period)
             states = self._states_of(counter).values()
             if period[1] == now_us and any(state and state.is_analysed for state in states):
                 history = analysed_until(history, now_us + _CLOCK_ERROR_US)
-            histories.append(history)
+            histories[counter] = history
+        parts = counted_parts(listings, histories)
 
         steps: list[occupancy.OccupancyStep] = []
-        if place.doors:
-            steps += occupancy.reset_steps(place.reset, period)
+        counted = list(occupancy.zone_steps(parts, period[0]))
+        if with_doors := self._with_doors.get(name):
+            steps += occupancy.reset_steps(with_doors.place.reset, period)
             steps += self.store.corrections(name, period)
-            counted = occupancy.door_steps(place, histories)
-        else:
-            counted = occupancy.zone_steps(place, histories, period[0])
+            counted += occupancy.door_steps(parts, with_doors.place.classes)
         for step in sorted(counted, key=lambda step: step.time_us):
             is_ahead = now_us <= step.time_us < now_us + _CLOCK_ERROR_US
             steps.append(step._replace(time_us=now_us - 1) if is_ahead else step)
-        return occupancy.place_slots(steps, histories, tally, period)
+        return occupancy.place_slots(steps, parts, tally, period)
 
     def reports(self, today: UnixPeriod, steps: Sequence[UnixPeriod]) -> list[PlaceReport]:
         """Returns the figures as of the last :meth:`refresh`. There must be some *steps*."""

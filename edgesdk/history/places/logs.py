@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 from msgspec import Meta
 
-from edgesdk.history.counts.logs import TimeSpan, joined_spans, united_spans
+from edgesdk.history.counts.logs import TimeSpan, joined_spans, spans_without, united_spans
 from edgesdk.history.events.summary import CounterKind
 
 if TYPE_CHECKING:
@@ -46,6 +46,10 @@ class CounterHistory(msgspec.Struct, frozen=True, array_like=True):
     changes: list[Change] = []
     analysed: dict[_Text, _Spans] = {}
     unreliable: _Spans = []
+
+    def spans(self) -> list[TimeSpan]:
+        """Returns when any source was analysed."""
+        return united_spans(span for spans in self.analysed.values() for span in spans)
 
 
 class CounterState(msgspec.Struct, frozen=True, array_like=True):
@@ -124,6 +128,34 @@ def merged_history(hours: Mapping[int, Iterable[CounterHistory]]) -> CounterHist
             if joined := joined_spans(merged.analysed.get(source, ()), united_spans(spans)):
                 merged.analysed[source] = joined
     return merged
+
+
+def history_without(
+    history: CounterHistory, kind: CounterKind, excluded: TimeSpan
+) -> CounterHistory:
+    """Returns *history* as if nothing had been analysed from the start of *excluded* up to its
+    end. A zone keeps the level that it had at that end."""
+    start_us, end_us = excluded
+    if not any(first_us < end_us and start_us <= last_us for first_us, last_us in history.spans()):
+        return history
+
+    changes = []
+    last_levels = {}
+    for time_us, source, label, value in history.changes:
+        if not start_us <= time_us < end_us:
+            changes.append((time_us, source, label, value))
+        elif kind == "zone":
+            last_levels[source] = end_us, source, label, value
+
+    outer_span = [(start_us - 1, end_us)]
+    analysed = {}
+    for source, spans in history.analysed.items():
+        if remaining := spans_without(spans, outer_span):
+            analysed[source] = remaining
+
+    levels = [level for source, level in last_levels.items() if source in analysed]
+    changes = sorted([*levels, *changes], key=lambda change: change[0])
+    return CounterHistory(changes, analysed, spans_without(history.unreliable, outer_span))
 
 
 def analysed_until(history: CounterHistory, now_us: int) -> CounterHistory:

@@ -10,8 +10,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from datetime import datetime, time, timedelta
-from itertools import groupby
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from itertools import groupby, pairwise
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -24,10 +24,11 @@ from edgesdk.history.counts.logs import (
     united_spans,
 )
 from edgesdk.history.counts.repeats import combined
+from edgesdk.history.places.listings import CountedPart
 from edgesdk.history.places.logs import CounterHistory
 
-if TYPE_CHECKING:
-    from edgesdk.config import PlaceConfig
+_RESTART_US = 30 * SECOND_US  # includes the 10 s between two results of a still scene
+_STILL_US = 10 * SECOND_US  # without a crossing, on both sides of a restart
 
 
 class Tally(msgspec.Struct, array_like=True):
@@ -37,6 +38,7 @@ class Tally(msgspec.Struct, array_like=True):
         since_us: The last reset or correction, or the first result.
         missing_us: For how long any door has not been analysed since then.
         removed: The occupancy just before the last daily reset, which was at *reset_us*.
+        in_zones: The zones' figure, while the place has zones. *occupancy* is that of its doors.
     """
 
     since_us: int
@@ -46,10 +48,18 @@ class Tally(msgspec.Struct, array_like=True):
     is_corrected: bool = False
     reset_us: int = 0
     removed: int = 0
+    in_zones: int | None = None
+
+    @property
+    def inside(self) -> int:
+        return self.occupancy if self.in_zones is None else self.in_zones
 
 
 class PlaceSlot(msgspec.Struct, array_like=True):
-    """Holds the figures of a quarter of an hour, and the *tally* at its end."""
+    """Holds the figures of a quarter of an hour, and the *tally* at its end.
+
+    *has_doors* says whether a door was analysed. It is None in the slots of release 0.9.
+    """
 
     start_us: int
     tally: Tally
@@ -59,24 +69,25 @@ class PlaceSlot(msgspec.Struct, array_like=True):
     came_in: int = 0
     went_out: int = 0
     peak: int = 0
+    has_doors: bool | None = None
 
 
 class OccupancyStep(NamedTuple):
     """Describes the crossings of one instant, or else sets the *occupancy*."""
 
     time_us: int
-    cause: Literal["crossings", "zones", "reset", "correction"]
+    cause: Literal["crossings", "zones", "end of zones", "reset", "correction"]
     occupancy: int = 0
     came_in: int = 0
     went_out: int = 0
 
 
-def door_steps(place: PlaceConfig, histories: Sequence[CounterHistory]) -> Iterator[OccupancyStep]:
-    """Yields the crossings of all doors, without those that a failover has repeated."""
-    classes = {name.casefold() for name in place.classes}
+def door_steps(parts: Sequence[CountedPart], labels: Iterable[str]) -> Iterator[OccupancyStep]:
+    """Yields the doors' crossings, without a failover's repeats. No *labels* select all."""
+    classes = {name.casefold() for name in labels}
     came_in: Counter[int] = Counter()
     went_out: Counter[int] = Counter()
-    for door, history in zip(place.doors, histories, strict=True):
+    for door, history in _of_kind(parts, "line"):
         for time_us, label, direction in _crossings(history):
             if not classes or label.casefold() in classes:
                 counts = came_in if direction == door.inward else went_out
@@ -88,6 +99,10 @@ def door_steps(place: PlaceConfig, histories: Sequence[CounterHistory]) -> Itera
         )
 
 
+def _of_kind(parts: Iterable[CountedPart], kind: str) -> list[CountedPart]:
+    return [(listing, history) for listing, history in parts if listing.counter.kind == kind]
+
+
 def _crossings(history: CounterHistory) -> list[tuple[int, str, str]]:
     logs: dict[str, CounterLog] = defaultdict(lambda: CounterLog("line", [], [], []))
     for source, spans in history.analysed.items():
@@ -97,12 +112,21 @@ def _crossings(history: CounterHistory) -> list[tuple[int, str, str]]:
     return combined(logs).counted if logs else []
 
 
-def zone_steps(
-    place: PlaceConfig, histories: Sequence[CounterHistory], start_us: int
-) -> Iterator[OccupancyStep]:
+def zone_steps(parts: Sequence[CountedPart], start_us: int) -> Iterator[OccupancyStep]:
+    """Yields the steps from *start_us* on, for the times at which the place has had zones."""
+    zones = _of_kind(parts, "zone")
+    for since_us, until_us in united_spans((zone.since_us, zone.until_us) for zone, _ in zones):
+        for step in _zone_sums(zones, max(start_us, since_us)):
+            if step.time_us < until_us:
+                yield step
+        if until_us >= start_us:
+            yield OccupancyStep(until_us, "end of zones")
+
+
+def _zone_sums(zones: Sequence[CountedPart], start_us: int) -> Iterator[OccupancyStep]:
     """Yields the sum of the areas' maxima at *start_us*, and whenever a zone changes after it."""
     changes = []
-    for index, history in enumerate(histories):
+    for index, (_, history) in enumerate(zones):
         for source in history.analysed:
             for time_us, level in _levels(history, source):
                 changes.append((max(time_us, start_us), index, source, level))
@@ -112,7 +136,8 @@ def zone_steps(
     areas: dict[str | int, dict[tuple[int, str], int]] = defaultdict(dict)
     for time_us, simultaneous in groupby(changes, key=lambda change: change[0]):
         for _, index, source, level in simultaneous:
-            areas[place.zones[index].area or index][index, source] = level
+            zone, _ = zones[index]
+            areas[zone.area][index, source] = level
         yield OccupancyStep(
             time_us, "zones", sum(max(levels.values()) for levels in areas.values())
         )
@@ -144,7 +169,7 @@ def reset_steps(reset: str, period: TimeSpan) -> Iterator[OccupancyStep]:
 
 def place_slots(
     steps: Iterable[OccupancyStep],
-    histories: Sequence[CounterHistory],
+    parts: Sequence[CountedPart],
     tally: Tally,
     period: TimeSpan,
 ) -> list[PlaceSlot]:
@@ -153,7 +178,10 @@ def place_slots(
     for step in sorted(steps, key=lambda step: step.time_us):
         if tally.since_us <= step.time_us < period[1]:
             steps_by_slot[step.time_us - step.time_us % SLOT_US].append(step)
-    analysed, gaps, unreliable = _coverage(histories, period)
+    analysed = _analysed(parts)
+    with_doors = _analysed(_of_kind(parts, "line"))
+    gaps, lasting_gaps = _gaps(parts)
+    unreliable = united_spans(span for _, history in parts for span in history.unreliable)
 
     slots = []
     for start_us in range(*period, SLOT_US):
@@ -163,14 +191,15 @@ def place_slots(
             start_us,
             tally,
             is_analysed=_length(analysed, start_us, end_us) > 0,
+            has_doors=_length(with_doors, start_us, end_us) > 0,
             missing_us=_length(gaps, start_us, end_us),
             unreliable_us=_length(unreliable, start_us, end_us),
         )
         for step in steps_by_slot[start_us]:
             _apply(step, slot)
 
-        slot.peak = max(slot.peak, tally.occupancy)
-        tally.missing_us += _length(gaps, max(start_us, tally.since_us), end_us)
+        slot.peak = max(slot.peak, tally.inside)
+        tally.missing_us += _length(lasting_gaps, max(start_us, tally.since_us), end_us)
         tally.unreliable_us += _length(unreliable, max(start_us, tally.since_us), end_us)
         slots.append(slot)
     return slots
@@ -179,7 +208,7 @@ def place_slots(
 def _apply(step: OccupancyStep, slot: PlaceSlot) -> None:
     tally = slot.tally
     if step.time_us > slot.start_us:  # what a reset at the hour removes is not that hour's peak
-        slot.peak = max(slot.peak, tally.occupancy)
+        slot.peak = max(slot.peak, tally.inside)
 
     if step.cause == "crossings":
         slot.came_in += step.came_in
@@ -187,30 +216,48 @@ def _apply(step: OccupancyStep, slot: PlaceSlot) -> None:
         tally.occupancy = max(0, tally.occupancy + step.came_in - step.went_out)
         return
 
+    if step.cause in ("zones", "end of zones"):
+        tally.in_zones = step.occupancy if step.cause == "zones" else None
+        return
+
     if step.cause == "reset":
         tally.reset_us = step.time_us
         tally.removed = tally.occupancy
-    if step.cause != "zones":
-        tally.since_us = step.time_us
-        tally.missing_us = 0
-        tally.unreliable_us = 0
-        tally.is_corrected = step.cause == "correction"
+    tally.since_us = step.time_us
+    tally.missing_us = 0
+    tally.unreliable_us = 0
+    tally.is_corrected = step.cause == "correction"
     tally.occupancy = step.occupancy
 
 
-def _coverage(
-    histories: Sequence[CounterHistory], period: TimeSpan
-) -> tuple[list[TimeSpan], list[TimeSpan], list[TimeSpan]]:
-    """Returns when any counter was analysed, when any was not, and when any was unreliable."""
-    analysed = []
+def _analysed(parts: Iterable[CountedPart]) -> list[TimeSpan]:
+    return united_spans(span for _, history in parts for span in history.spans())
+
+
+def _gaps(parts: Sequence[CountedPart]) -> tuple[list[TimeSpan], list[TimeSpan]]:
+    """Returns when a listed door or zone was not analysed, with and without quiet restarts."""
+    doors = defaultdict(list)
+    for listing, history in parts:
+        doors[listing.door].append((listing, history))
+
     gaps = []
-    unreliable = []
-    for history in histories:
-        spans = [span for source_spans in history.analysed.values() for span in source_spans]
-        analysed += spans
-        gaps += spans_without([period], spans)
-        unreliable += history.unreliable
-    return united_spans(analysed), united_spans(gaps), united_spans(unreliable)
+    lasting_gaps = []
+    for door in doors.values():
+        listed = [(listing.added_us, listing.until_us) for listing, _ in door]
+        door_gaps = spans_without(listed, _analysed(door))
+        gaps += door_gaps
+        lasting_gaps += spans_without(door_gaps, _quiet_restarts(door))
+    return united_spans(gaps), united_spans(lasting_gaps)
+
+
+def _quiet_restarts(door: Sequence[CountedPart]) -> Iterator[TimeSpan]:
+    """Yields the short gaps around which nobody crossed, unless the door is off more than on."""
+    times_us = sorted(change[0] for _, history in door for change in history.changes)
+    for (first_us, start_us), (end_us, _) in pairwise(_analysed(door)):
+        is_short = end_us - start_us <= min(_RESTART_US, start_us - first_us)
+        crossed_before = bisect_right(times_us, start_us - _STILL_US)
+        if is_short and crossed_before == bisect_right(times_us, end_us + _STILL_US):
+            yield start_us, end_us
 
 
 def _length(spans: Iterable[TimeSpan], start_us: int, end_us: int) -> int:

@@ -14,10 +14,12 @@ _MAX_LISTED = 8
 
 
 class SiteCameras(NamedTuple):
-    """Holds the nodes of each known camera, and the *connected* ones, including ``OWN_NODE``."""
+    """Holds the nodes of each known camera, the *connected* ones, including ``OWN_NODE``, and
+    those that were *removed* from the cluster."""
 
     nodes: Mapping[str, Collection[str]] = {}
     connected: Collection[str] = (OWN_NODE,)
+    removed: Collection[str] = ()
 
 
 class CounterProblem(NamedTuple):
@@ -96,6 +98,12 @@ def counter_problem(
             return CounterProblem("not analysed", state.problem, is_fault=True)
 
     nodes = {*states, *(node for node in site.nodes.get(camera, ()) if counter.node in ("", node))}
+    removed = {counter.node, *nodes}.intersection(site.removed)
+    nodes -= removed
+    if removed and not nodes:
+        remedy = "name its replacement in the place, or take the camera out"
+        text = f"camera {camera}: {_listed(removed)} was removed from the cluster; {remedy}"
+        return CounterProblem("not analysed", text, is_fault=True)
     if not nodes:
         return CounterProblem("not analysed", unknown_camera(counter, site), is_fault=True)
     if not owners and (absent := nodes.difference(site.connected)):

@@ -32,6 +32,7 @@ from edgesdk.history.places.logs import (
 from edgesdk.history.places.problems import is_named, local_problem
 from edgesdk.history.retention.deletion import folders_of
 from edgesdk.history.store.archive import Archive
+from edgesdk.history.store.ownership import read_mark
 from edgesdk.support.stores import FOLDER_MARK
 from edgesdk.support.time_units import MICROSECOND
 
@@ -127,6 +128,8 @@ class CounterReader:
 
         camera = self._counter.camera
         marks = folders_of(self._archive, camera)
+        if camera not in marks and (self._root / camera).is_dir():  # `forget` may have emptied it
+            marks[camera] = read_mark(self._root / camera)
         for name, mark in marks.items():
             if mark is not None and mark.belongs_to(self._sender, name):
                 return self._root / name

@@ -54,7 +54,8 @@ class PlaceStatus(msgspec.Struct, kw_only=True):
 class PlaceFigures(msgspec.Struct, kw_only=True):
     """Holds the visitors (``in``) of a period, its *peak*, and the *occupancy* at its end.
 
-    All are null if nothing is known, and ``in`` and ``out`` are null for a place with zones.
+    All are null if nothing is known, and ``in`` and ``out`` are null while a place has zones.
+    *missing_since_reset_seconds* is the time without analysis that the *occupancy* includes.
     """
 
     came_in: int | None = msgspec.field(default=None, name="in")
@@ -64,6 +65,7 @@ class PlaceFigures(msgspec.Struct, kw_only=True):
     marks: list[CountMark] = []
     missing_seconds: int = 0
     unreliable_seconds: int = 0
+    missing_since_reset_seconds: int = 0
 
 
 class PlaceReport(PlaceStatus, kw_only=True):
@@ -99,7 +101,7 @@ def place_status(
         status.marks.append("unreliable")
         status.problems.append("the counts of one of its cameras were unreliable")
     if place.zones:
-        status.occupancy = tally.occupancy if len(problems) < len(place.zones) else None
+        status.occupancy = tally.inside if len(problems) < len(place.zones) else None
         return status
 
     status.occupancy = tally.occupancy
@@ -111,10 +113,13 @@ def place_status(
 
     missing_s = tally.missing_us // SECOND_US
     if missing_s > TOLERATED_GAP_S and not problems:
-        duration = f"{missing_s} s" if missing_s < 120 else f"{missing_s // 60} min"
         status.marks.append("partly analysed")
-        status.problems.append(f"a door was not analysed for {duration} of this count")
+        status.problems.append(f"a door was not analysed for {gap_text(missing_s)} of this count")
     return status
+
+
+def gap_text(seconds: int) -> str:
+    return f"{seconds} s" if seconds < 120 else f"{seconds // 60} min"
 
 
 def period_figures(
@@ -132,11 +137,14 @@ def period_figures(
         return figures
 
     figures.peak = max(slot.peak for slot in slots)
-    figures.occupancy = status.occupancy if is_current else slots[-1].tally.occupancy
-    if status.kind == "doors":
+    tally = slots[-1].tally
+    figures.occupancy = status.occupancy if is_current else tally.inside
+    if any(status.kind == "doors" if slot.has_doors is None else slot.has_doors for slot in slots):
         figures.came_in = sum(slot.came_in for slot in slots)
         figures.went_out = sum(slot.went_out for slot in slots)
-        missing_us = max(missing_us, slots[-1].tally.missing_us)  # a gap stays in the occupancy
+        if tally.in_zones is None:  # a gap stays in the occupancy
+            figures.missing_since_reset_seconds = tally.missing_us // SECOND_US
+            missing_us = max(missing_us, tally.missing_us)
 
     if is_current and "node off" in status.marks:
         figures.marks.append("node off")

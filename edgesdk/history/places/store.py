@@ -1,7 +1,7 @@
 """Stores the copies of places' doors and zones, and the figures that were computed from them.
 
-Only the owner's corrections cannot be rebuilt from the nodes' histories. Times are UTC
-microseconds.
+The owner's corrections, the places' former definitions and the copies from nodes that are gone
+cannot be rebuilt from the nodes' histories. Times are UTC microseconds.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.counts.logs import HOUR_US, SECOND_US, TimeSpan
+from edgesdk.history.counts.logs import HOUR_US, SECOND_US, SLOT_US, TimeSpan
+from edgesdk.history.places.listings import Listing
 from edgesdk.history.places.logs import (
+    OWN_NODE,
     CopyCursor,
     CounterHistory,
     CounterUpdate,
     PlaceCounter,
+    history_without,
     merged_history,
 )
 from edgesdk.history.places.occupancy import OccupancyStep, PlaceSlot
@@ -42,8 +45,12 @@ _SCHEMA = (
     CREATE TABLE corrections (
         place TEXT, time_us INTEGER, occupancy INTEGER, PRIMARY KEY (place, time_us));
     CREATE TABLE alarms (rule TEXT PRIMARY KEY);""",
+    "CREATE TABLE former_definitions (place TEXT, until_us INTEGER, definition TEXT);",
 )
-_REMEDY = "remove it and restart the node, which loses only the occupancies that were set by hand"
+_REMEDY = (
+    "remove it and restart the node, which loses the occupancies that were set by hand and the "
+    "counts of former doors"
+)
 _BUSY_S = 10.0
 _RETYPING_US = 120 * SECOND_US
 _RETYPING_FACTOR = 2
@@ -103,20 +110,36 @@ class PlaceStore:
     def definitions(self) -> dict[str, str]:
         return dict(self._run("SELECT place, definition FROM places"))
 
-    def define(self, definitions: Mapping[str, str]) -> None:
-        """Discards the slots of each place whose definition has changed, as far as the stored
-        results reach back."""
+    def former_definitions(self) -> list[tuple[str, int, str]]:
+        """Returns the place, the end and the text of each, the oldest first."""
+        query = "SELECT place, until_us, definition FROM former_definitions ORDER BY rowid"
+        return self._run(query)
+
+    def define(self, definitions: Mapping[str, str], now_us: int) -> None:
+        """Ends the definitions that have changed or are missing. Discards the slots of each place
+        with a new one, as far as the stored results reach back."""
         stored = self.definitions()
-        ((first_us,),) = self._run("SELECT coalesce(min(hour_us), 0) FROM hours")
-        for place, _ in stored.items() - definitions.items():
-            self.discard_slots(place, first_us if place in definitions else 0)
+        for place, definition in stored.items() - definitions.items():
+            last = self.last_slot(place, 1 << 62)
+            until_us = max(now_us, last.start_us if last else 0)  # a board may boot without a clock
+            self._run(
+                "INSERT INTO former_definitions VALUES (?, ?, ?)", place, until_us, definition
+            )
             self._run("DELETE FROM places WHERE place = ?", place)
+
+        ((first_us,),) = self._run("SELECT coalesce(min(hour_us), 0) FROM hours")
         for place, definition in definitions.items() - stored.items():
+            self.discard_slots(place, first_us)
             self._run("INSERT INTO places VALUES (?, ?)", place, definition)
 
+    def rename(self, place: str, new_name: str) -> None:
+        for table in ("places", "former_definitions", "slots", "corrections"):
+            query = f"UPDATE OR REPLACE {table} SET place = ? WHERE place = ?"  # noqa: S608
+            self._run(query, new_name, place)
+
     def expire(self, oldest_us: int, counters: Iterable[PlaceCounter]) -> None:
-        """Deletes what is older than *oldest_us*, and the copies of all other *counters*, which
-        ``forget`` would no longer reach."""
+        """Deletes what is older than *oldest_us*, and the copies of all but the *counters* of
+        present and former definitions, which ``forget`` would no longer reach."""
         used = set(map(_text, counters))
         for (counter,) in self._run("SELECT DISTINCT counter FROM senders"):
             if counter not in used:
@@ -125,6 +148,7 @@ class PlaceStore:
         self._run("DELETE FROM hours WHERE hour_us < ?", oldest_us)
         self._run("DELETE FROM slots WHERE start_us < ?", oldest_us - _CARRIED_US)
         self._run("DELETE FROM corrections WHERE time_us < ?", oldest_us)
+        self._run("DELETE FROM former_definitions WHERE until_us < ?", oldest_us)
 
     def cursor(self, counter: PlaceCounter, sender: str) -> CopyCursor:
         query = "SELECT revision, hour_us FROM senders WHERE counter = ? AND sender = ?"
@@ -149,7 +173,7 @@ class PlaceStore:
                 raise HistoryError(f"an update of camera {update.counter.camera} was lost")
 
             whole = replace(history, changes=earlier + history.changes)
-            data = zlib.compress(msgspec.msgpack.encode(whole), 1)
+            data = _packed(whole)
             if data != old_data:
                 self._run("REPLACE INTO hours VALUES (?, ?, ?, ?)", key[0], hour_us, key[1], data)
                 changed.append(hour_us)
@@ -160,6 +184,29 @@ class PlaceStore:
         self._run("REPLACE INTO senders VALUES (?, ?, ?, ?, ?)", *key, node, *cursor)
         return min([*changed, *stored], default=None)
 
+    def forget(self, counter: PlaceCounter, span: TimeSpan, *, dry_run: bool) -> int:
+        """Deletes *span* from the peers' copies of *counter*, and returns how many crossings or
+        levels they had there. A *dry_run* only counts."""
+        query = (
+            "SELECT hours.rowid, hours.hour_us, history FROM hours JOIN senders "
+            "USING (counter, sender) WHERE counter = ? AND node != ? AND hours.hour_us > ? "
+            "AND hours.hour_us < ?"
+        )
+        count = 0
+        for row, hour_us, data in self._run(query, counter, OWN_NODE, span[0] - HOUR_US, span[1]):
+            history = _unpacked(data)
+            count += sum(span[0] <= change[0] < span[1] for change in history.changes)
+            if dry_run:
+                continue
+
+            remaining = history_without(history, counter.kind, span)
+            if remaining.analysed:
+                self._run("UPDATE hours SET history = ? WHERE rowid = ?", _packed(remaining), row)
+            else:
+                self._run("DELETE FROM hours WHERE rowid = ?", row)
+            self._run("DELETE FROM slots WHERE start_us >= ?", hour_us - SLOT_US)
+        return count
+
     def history(self, counter: PlaceCounter, period: TimeSpan) -> CounterHistory:
         """Returns the hours of *period*, and the adjacent ones, which show its edges' analysis."""
         query = "SELECT hour_us, history FROM hours WHERE counter = ? AND hour_us BETWEEN ? AND ?"
@@ -169,14 +216,14 @@ class PlaceStore:
             hours.setdefault(hour_us, []).append(_unpacked(data))
         return merged_history(hours)
 
-    def first_us(self, place: str, counters: Iterable[PlaceCounter]) -> int | None:
+    def first_us(self, place: str, listings: Iterable[Listing]) -> int | None:
         """Returns the time of a place's first result or correction."""
         times_us = [step.time_us for step in self.corrections(place, (0, 1 << 62))]
-        for counter in counters:
+        for listing in listings:
             query = "SELECT hour_us FROM hours WHERE counter = ? ORDER BY hour_us LIMIT 1"
-            for (hour_us,) in self._run(query, counter):
-                analysed = self.history(counter, (hour_us, hour_us)).analysed
-                times_us += [spans[0][0] for spans in analysed.values()]
+            for (hour_us,) in self._run(query, listing.counter):
+                analysed = self.history(listing.counter, (hour_us, hour_us)).analysed
+                times_us += [max(spans[0][0], listing.since_us) for spans in analysed.values()]
         return min(times_us, default=None)
 
     def slots(self, place: str, period: TimeSpan) -> list[PlaceSlot]:
@@ -220,6 +267,10 @@ class PlaceStore:
 
 def _text(counter: PlaceCounter) -> str:
     return msgspec.json.encode(counter).decode()
+
+
+def _packed(history: CounterHistory) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(history), 1)
 
 
 def _unpacked(data: bytes) -> CounterHistory:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _STEP_S = 1.0
+_IDLE_STEP_S = 600.0  # the counts of removed places still expire
 _GATHER_S = 0.1
 _COMPUTING_S = 0.5  # per step and place, while months of history are computed
 _MEETING_S = 30.0  # for the peers to name their cameras and send their counts
@@ -71,7 +72,7 @@ class PlaceMonitor:
         self._loop = BackgroundLoop(
             "places",
             self._step,
-            lambda: _STEP_S if node.config.places else None,
+            lambda: _STEP_S if node.config.places else _IDLE_STEP_S,
             gather_s=_GATHER_S,
             on_stop=self._store.close,
         )
@@ -86,7 +87,6 @@ class PlaceMonitor:
         if definitions == self.estimator.definitions:
             return False
         self.estimator.define(definitions)
-        self._expired_hour = 0
         self._sender.restart()
         self._loop.wake()
         return True
@@ -132,10 +132,15 @@ class PlaceMonitor:
         if self._member is None or self._presence is None:
             return SiteCameras(nodes)
 
+        connected = {OWN_NODE, *(peer.node_id for peer in self._member.peers())}
+        removed = set()
         for node, cameras in self._presence.cameras_by_node().items():
+            if node not in connected and self._member.is_removed(node):
+                removed.add(node)
+                continue
             for name in cameras:
                 nodes.setdefault(name, set()).add(node)
-        return SiteCameras(nodes, {OWN_NODE, *(peer.node_id for peer in self._member.peers())})
+        return SiteCameras(nodes, connected, removed)
 
     def _step(self) -> None:
         self._expire()
@@ -159,9 +164,7 @@ class PlaceMonitor:
 
         history = self._node.config.history
         retention_ns = max((history and history.results) or DEFAULT_RESULTS_NS, _MIN_RETENTION_NS)
-        with self._store.transaction():
-            oldest_us = hour * HOUR_US - retention_ns // MICROSECOND
-            self._store.expire(oldest_us, self.estimator.counters)
+        self.estimator.expire(hour * HOUR_US - retention_ns // MICROSECOND)
         self._expired_hour = hour
 
     def _report_limits(self) -> None:

@@ -14,7 +14,8 @@ from edgesdk.config.paths import places_file
 from edgesdk.errors import UsageError
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.counts.report import CountReport
-from edgesdk.history.places.estimator import OccupancyEstimator, PlaceDefinition, definitions_of
+from edgesdk.history.places.estimator import OccupancyEstimator, definitions_of
+from edgesdk.history.places.listings import PlaceDefinition
 from edgesdk.history.places.logs import OWN_NODE
 from edgesdk.history.places.problems import SiteCameras
 from edgesdk.history.places.reader import CounterReader
@@ -39,7 +40,7 @@ def stored_reports(config: Config, root: Path, report: CountReport) -> list[Plac
     sender = "" if file is None else read_owner_id(file.parent)
     with closing(PlaceStore(file, is_copy=True)) as store:
         estimator = OccupancyEstimator(store, node_name(config.node))
-        estimator.define(_definitions(config, store))
+        estimator.define(_definitions(config, store), now_us)
         for counter, cursor in estimator.wanted_from(OWN_NODE, sender):
             reader = CounterReader(counter, cursor, sender, root, config, None)
             while update := reader.read(now_us):

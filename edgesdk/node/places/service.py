@@ -81,7 +81,7 @@ class PlaceService(NodeService):
             log.error("%s", self._failure)
 
     def _apply_places(self) -> bool:
-        """Returns whether they have changed. Copies of removed places are deleted too."""
+        """Returns whether they have changed. The copies of removed places are maintained too."""
         if self._monitor is not None:
             return self._monitor.reload()
 
@@ -133,6 +133,13 @@ class PlaceService(NodeService):
     ) -> list[PlaceReport]:
         return self._running_monitor().estimator.reports(today, steps) if self.statuses() else []
 
+    def forget(self, camera: str, span_us: tuple[int, int], *, dry_run: bool) -> int:
+        if self._monitor is not None:
+            return self._monitor.estimator.forget(camera, span_us, dry_run=dry_run)
+        if self._failure:
+            raise HistoryError(self._failure)
+        return 0
+
     def verbs(self) -> Mapping[str, Verb]:
         def list_counters(request: tuple[str, Any]) -> object:
             caller, sender = request
@@ -148,7 +155,7 @@ class PlaceService(NodeService):
         }
 
     def _running_monitor(self) -> PlaceMonitor:
-        if not self._node.config.places:
+        if self._monitor is None and not self._node.config.places:
             raise UsageError(f"node {self._node.name} has no [places.NAME] table")
         if self._monitor is None:
             raise HistoryError(self._failure or "its places are shown once the node has started")

@@ -45,11 +45,11 @@ class Site:
         self.folder = folder
         self.estimator = None
 
-    def start(self, text):
+    def start(self, text, now_s=None):
         self.close()
         self.config = parse_config(text)
         self.estimator = OccupancyEstimator(PlaceStore(self.folder / "places.sqlite"), "desk")
-        self.estimator.define(definitions_of(self.config, "desk"))
+        self.estimator.define(definitions_of(self.config, "desk"), now_s and now_s * SECOND_US)
         self.readers = {}
         self.updates = []
 
@@ -57,7 +57,7 @@ class Site:
         if self.estimator is not None:
             self.estimator.store.close()
 
-    def status(self, now_s, *nodes):
+    def status(self, now_s, *nodes, place="shop"):
         for node in self.readers.keys() - set(nodes):
             self.estimator.disconnect(node)
             del self.readers[node]
@@ -72,7 +72,7 @@ class Site:
                     self.updates.append(update)
                     self.estimator.take(node, update)
         self.estimator.refresh(SiteCameras({}, nodes), now_s * SECOND_US)
-        return self.estimator.statuses["shop"]
+        return self.estimator.statuses.get(place)
 
     def peaks(self, start_s, hours):
         steps = [(start_s + 3600 * hour, start_s + 3600 * (hour + 1)) for hour in range(hours)]
@@ -153,8 +153,7 @@ def test_an_occupancy_without_a_reset_outlives_its_crossings(site, tmp_path):
     store(tmp_path / "a/front", at("09:00"), at("13:00"), crossings={at("09:01"): IN})
     site.start(DOOR + 'reset = "off"')
     site.status(at("13:00"), "a")
-    with site.estimator.store.transaction():
-        site.estimator.store.expire(at("10:45") * SECOND_US, site.estimator.counters)
+    site.estimator.expire(at("10:45") * SECOND_US)
     site.start(DOOR + 'reset = "off"\nclasses = ["person"]')
     assert site.status(at("13:00"), "a").occupancy == 1
 
@@ -176,6 +175,34 @@ def test_a_period_after_a_gap_is_marked_and_lacks_no_time(site, tmp_path):
     period = at("10:00"), at("10:15")
     (report,) = site.estimator.reports(period, [period])
     assert (report.total.marks, report.total.missing_seconds) == (["partly analysed"], 0)
+
+
+@pytest.mark.parametrize(
+    ("crossing", "back", "gap_s"),
+    [("09:01", "09:10:20", 0), ("09:10", "09:10:20", 20), ("09:01", "09:10:40", 40)],
+)
+def test_only_a_short_and_quiet_restart_leaves_no_doubt(site, tmp_path, crossing, back, gap_s):
+    store(tmp_path / "a/front", at("09:00"), at("09:10"), crossings={at(crossing): IN})
+    store(tmp_path / "a/front", at(back), at("09:20"))
+    site.start(DOOR)
+    problems = site.status(at("09:20"), "a").problems
+    assert problems == [f"a door was not analysed for {gap_s} s of this count"] * bool(gap_s)
+
+    later = at("09:15"), at("09:30")
+    (report,) = site.estimator.reports(later, [later])
+    assert report.total.missing_since_reset_seconds == gap_s
+    assert bool(report.total.marks) == bool(gap_s)
+
+
+def test_a_removed_node_is_not_awaited():
+    site = SiteCameras({"front": "b"}, connected="b", removed="a")
+    problem = counter_problem(PlaceCounter("a", "front", "gate", "line"), {"a": None}, site)
+    assert problem.is_fault
+    assert "node a was removed" in problem.text
+
+    states = {"a": None, "b": CounterState()}
+    problem = counter_problem(PlaceCounter("", "front", "gate", "line"), states, site)
+    assert problem.mark == "not analysed"
 
 
 def test_only_new_crossings_are_sent(site, tmp_path):

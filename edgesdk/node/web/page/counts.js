@@ -85,9 +85,13 @@ function durationText(seconds) {
  * @param {Figures} figures
  */
 function marksText(figures) {
+  const sinceReset = figures.missing_since_reset_seconds ?? 0;
+  let gap = figures.missing_seconds ? `not analysed for ${durationText(figures.missing_seconds)}` : "after an earlier gap";
+  if (sinceReset > figures.missing_seconds) gap = `not analysed for ${durationText(sinceReset)} since the reset`;
+
   /** @type {Record<string, string>} */
   const texts = {
-    "partly analysed": figures.missing_seconds ? `not analysed for ${durationText(figures.missing_seconds)}` : "after an earlier gap",
+    "partly analysed": gap,
     unreliable: `unreliable for ${durationText(figures.unreliable_seconds)}`,
     "node off": "counts are on a node that is off",
     pending: "still being read",

@@ -9,6 +9,7 @@ import { svg } from "/chart.js";
  * @property {Record<string, [number, number]>} classes
  * @property {string[]} marks
  * @property {number} missing_seconds
+ * @property {number} [missing_since_reset_seconds] Only a place has it.
  * @property {number} unreliable_seconds
  */
 

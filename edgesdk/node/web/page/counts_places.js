@@ -57,7 +57,7 @@ function showStatus(status) {
   if (status.last_reset) method.push(`The last reset, at ${timeText(status.last_reset)}, removed ${status.removed}`);
   part(card, ".occupancy b").textContent = countText(status.occupancy);
   part(card, ".visitors b").textContent = countText(status.visitors_today);
-  part(card, ".visitors").hidden = status.kind !== "doors";
+  part(card, ".visitors").hidden = status.kind !== "doors" && status.visitors_today === null;
   part(card, ".peak b").textContent = countText(status.peak_today);
   part(card, ".method").textContent = `${method.join(". ")}.`;
   part(card, ".unreliable").textContent = status.problems.map((problem) => `Incomplete: ${problem}`).join("\n");
@@ -112,7 +112,7 @@ export function showPlaces(places) {
 export function drawPlace(place, { labels, names, isToday, query }, marksText) {
   const card = /** @type {HTMLElement} */ (cards.get(keyOf(place)));
   const totals = [".occupancy", ".visitors", ".peak"].map((selector) => part(card, selector));
-  if (!isToday && place.kind === "doors") totals.push(figure(countText(place.total.in), "visitors this period"));
+  if (!isToday && (place.kind === "doors" || place.total.in !== null)) totals.push(figure(countText(place.total.in), "visitors this period"));
   if (!isToday) totals.push(figure(countText(place.total.peak), "peak this period"));
   part(card, ".outputs").replaceChildren(...totals);
   part(card, "a").setAttribute("href", `/past/counts.csv?${new URLSearchParams({ ...Object.fromEntries(query), place: place.name })}`);
