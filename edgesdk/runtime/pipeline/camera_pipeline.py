@@ -174,7 +174,9 @@ class CameraPipeline:
 
         if active.stages:
             self._counting.observe(active.stages, view, info)
-            self._start_task(info, view, started_ns, pending_results, active.stages, values, lease)
+            self._start_task(
+                info, view, now_ns, started_ns, pending_results, active.stages, values, lease
+            )
             self._settle_dropped_calls()
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
@@ -245,7 +247,9 @@ class CameraPipeline:
             outputs = {"": _REJECTED_STAGE}
             requested = RequestedOutputs(app, "passed", outputs, sinks, (_REJECTED_STAGE,))
             pending_results.append(PendingResult(stream, requested, now_ns))
-        self._start_task(info, None, now_ns, pending_results, (), {_REJECTED_STAGE: missing})
+        self._start_task(
+            info, None, now_ns, now_ns, pending_results, (), {_REJECTED_STAGE: missing}
+        )
 
     def tick(self, now_ns: int) -> None:
         """Stops waiting for results that have missed their deadline and block newer ones."""
@@ -293,6 +297,7 @@ class CameraPipeline:
         self,
         info: FrameInfo,
         view: FrameView | None,
+        entered_ns: int,
         started_ns: int,
         pending_results: list[PendingResult],
         stages: Sequence[Stage],
@@ -307,6 +312,7 @@ class CameraPipeline:
         task = FrameTask(
             key, info, view, started_ns, stages, values, pending_results, deadline_ns, lease
         )
+        task.created_ns = entered_ns  # the node may have been frozen while the selectors ran
         self._tasks[key] = task
         if lease is not None:
             lease.retain()

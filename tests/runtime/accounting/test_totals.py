@@ -283,3 +283,23 @@ def test_a_frame_from_before_a_freeze_keeps_the_objects_that_the_successor_has_c
     # After a handover, the first frames were captured before the merge too. They do count.
     yard.show(captured=before_merge)
     assert store.get(name).now == 1
+
+
+def test_a_frame_that_a_freeze_catches_at_the_gate_keeps_them_too(yard, monkeypatch):
+    yard.parked = [10]
+    yard.start()
+    for _ in range(5):
+        yard.show()
+    store = yard.node.pipeline_manager.totals
+    name = TotalName("door", "yard", "objects", "count")
+    successors = replace(store.get(name), counts={"total": 2}, now=2)
+    graph = yard.node.feeds["door"].pipeline.graph
+    select = graph.select
+
+    def select_after_thawing(*arguments):
+        store.merge(successors, is_current=False)
+        return select(*arguments)
+
+    monkeypatch.setattr(graph, "select", select_after_thawing)
+    yard.show()
+    assert store.get(name) == successors
