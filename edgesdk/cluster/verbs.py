@@ -24,6 +24,9 @@ CONNECTED_PEERS = NodeRequest[None, list[tuple[str, str, int]]](
 PEERS_WITHOUT_SPARES = NodeRequest[None, list[str]]("cameras.without_spares", list[str], 5.0)
 """Asks a node which of its peers have a release that cannot be a shared camera's spare."""
 
+CAMERA_OWNERS = NodeRequest[None, dict[str, str]]("cameras.owners", dict[str, str], 5.0)
+"""Asks a node which node runs each of its shared cameras."""
+
 
 def handler_of(verb: Verb) -> Handler:
     """Returns the transport's handler for *verb*."""

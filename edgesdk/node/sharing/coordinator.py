@@ -15,7 +15,7 @@ from edgesdk.node.sharing.failover import (
     owners_among,
     rank,
 )
-from edgesdk.node.sharing.fitness import CameraFaults, Fitness, fitter_node
+from edgesdk.node.sharing.fitness import RETRY_NS, CameraFaults, Fitness, fitter_node
 from edgesdk.node.sharing.spreading import CostRatios, MovableCamera, PeerLoad, choose_moves
 from edgesdk.support.snapshot import SharedCameraView
 from edgesdk.support.time_units import MILLISECOND, SECOND
@@ -39,7 +39,9 @@ _OFFER_AGAIN_NS = 5 * SECOND
 # Longer than three listed nodes take to try a camera, or to meet after a power cut.
 _STAND_IN_NS = 30 * SECOND
 _SPARE_TURN_NS = 15 * SECOND  # longer than a spare takes to listen and to try a camera
+_VOLUNTEER_NS = 45 * SECOND  # longer than an owner bears a minor fault
 _MAX_CLAIMS = 4096
+_NO_ROLE = CameraRole(ClaimState.STANDBY, 0)
 
 
 class MeasuredCosts(NamedTuple):
@@ -48,6 +50,14 @@ class MeasuredCosts(NamedTuple):
     load: float | None = None
     costs: Mapping[str, float] = {}
     cores: int = 1
+
+
+class _Relief(NamedTuple):
+    """Holds when a spare volunteers for a camera whose *owner* has *faults*."""
+
+    owner: str
+    faults: int
+    due_ns: int
 
 
 @dataclass(slots=True)
@@ -68,8 +78,9 @@ class Coordinator:
 
     Attributes:
         cameras: The listed nodes of each camera that this node could run.
-        spares: The nodes that may stand in while no listed one runs a camera, the preferred first.
-        roles: Its role for each camera that lists it, or for which it stands in.
+        spares: The nodes that may stand in while no listed one runs a camera properly, the
+            preferred first.
+        roles: Its role for each camera that lists it, or for which it stands in or volunteers.
         duplicates: The cameras that it has yielded to another owner, with that one's name and the
             time since when both ran it. Its user removes them.
     """
@@ -87,6 +98,7 @@ class Coordinator:
         self._rests_until_ns: dict[str, int] = {}
         self._ownerless_ns: dict[str, int] = {}
         self._last_run_here: set[str] = set()  # of the cameras for which it stands in
+        self._reliefs: dict[str, _Relief] = {}  # one stays while the camera then runs here
         self._stepped_ns = now_ns
         self._spread_ns = now_ns
         self._giver = ""
@@ -104,12 +116,13 @@ class Coordinator:
                 was_local = camera in open_cameras and camera not in self.cameras
                 state = ClaimState.RUNNING if was_local else ClaimState.STANDBY
                 roles[camera] = self.roles.get(camera) or CameraRole(state, now_ns)
+                self._reliefs.pop(camera, None)
             elif camera in self.roles and self.node in self.spares.get(camera, ()):
                 roles[camera] = self.roles[camera]  # until a listed node runs the camera
                 self._rests_until_ns.pop(camera, None)
         self.cameras = cameras
         self.roles = roles
-        self._faults = {camera: self._faults.get(camera) or CameraFaults() for camera in roles}
+        self._faults = {camera: self._faults.get(camera) or CameraFaults() for camera in cameras}
 
     def receive(self, node: str, announcement: Announcement, now_ns: int) -> bool:
         """Takes a message from the authenticated *node*. Returns whether it changed a claim."""
@@ -187,12 +200,21 @@ class Coordinator:
 
     def claims_on(self, camera: str, now_ns: int) -> dict[str, PeerClaim]:
         """Returns the unexpired claims of the listed peers by name, and those of the spares unless
-        a listed node runs the camera."""
+        a listed node runs the camera. A listed owner with a fault gets those of the volunteers."""
         listed = self.cameras.get(camera, ())
         claims = self._claims_of(listed, camera, now_ns)
         spares = self.spares.get(camera)
-        if spares and not (self.runs(camera) and self.node in listed) and not owners_among(claims):
-            claims |= self._claims_of(spares, camera, now_ns)
+        if not spares or owners_among(claims):
+            return claims
+        if not self.runs(camera) or self.node not in listed:
+            return claims | self._claims_of(spares, camera, now_ns)
+
+        successor = self.roles[camera].successor
+        if self._faults[camera].present or successor:
+            for node, claim in self._claims_of(spares, camera, now_ns).items():
+                # A spare that runs the camera unasked is no rival, because it yields.
+                if claim.state is not ClaimState.RUNNING or node == successor:
+                    claims[node] = claim
         return claims
 
     def _claims_of(self, nodes: Collection[str], camera: str, now_ns: int) -> dict[str, PeerClaim]:
@@ -218,12 +240,13 @@ class Coordinator:
     ) -> None:
         """Advances all roles. *streaming* holds the open cameras whose frames arrive, and *fitness*
         this node's faults by camera."""
+        fitness = fitness or {}
         self._allow_for_delay(now_ns)
         if now_ns >= self._giver_until_ns:
             self._giver = ""
         for camera, nodes in self.cameras.items():
             if self.node not in nodes and self.lists(camera, self.node):
-                self._stand_in(camera, now_ns)
+                self._stand_in(camera, fitness.get(camera, Fitness()), now_ns)
 
         for camera, role in self.roles.items():
             claims = self.claims_on(camera, now_ns)
@@ -243,7 +266,7 @@ class Coordinator:
             if role.state is ClaimState.RUNNING and not self.roles[camera].state.is_open:
                 for winner, claim in owners_among(claims).items():
                     self.duplicates.append((camera, winner, max(role.since_ns, claim.since_ns)))
-            self._judge(camera, (fitness or {}).get(camera, Fitness()), claims, now_ns)
+            self._judge(camera, fitness.get(camera, Fitness()), claims, now_ns)
         if self.is_leaving:
             self._offer_all(now_ns)
 
@@ -271,7 +294,7 @@ class Coordinator:
 
     def load_to_announce(self, measured: MeasuredCosts, now_ns: int) -> float | None:
         """Returns None while this node should get no camera for balance, from any release."""
-        all_faults = self._faults.values()
+        all_faults = [self._faults[camera] for camera in self.roles]
         has_failed = any(faults.is_on_probation(now_ns) for faults in all_faults)
         is_unfit = bool(all_faults) and all(faults.present for faults in all_faults)
         return None if has_failed or is_unfit else measured.load
@@ -373,21 +396,25 @@ class Coordinator:
         in_order = *sorted(self.cameras[camera]), *self.spares.get(camera, ())
         return next((node for node in in_order if node in nodes), "")
 
-    def _stand_in(self, camera: str, now_ns: int) -> None:
+    def _stand_in(self, camera: str, fitness: Fitness, now_ns: int) -> None:
         """Gives this spare a role while the listed nodes are off, or cannot run *camera*."""
         claims = self.claims_on(camera, now_ns)
         owners = owners_among(claims)
         role = self.roles.get(camera)
-        if self.runs(camera) and owners.keys().isdisjoint(self.cameras[camera]):
-            self._last_run_here.add(camera)
-            self._offer_to_listed(camera, now_ns)
+        if role is None:
+            self._faults[camera].update(fitness, _NO_ROLE, claims, now_ns)
+
+        if self.runs(camera):
+            self._run_as_spare(camera, owners, now_ns)
         elif owners:
-            self._drop_role(camera)
+            self._ownerless_ns.pop(camera, None)
             self._rests_until_ns.pop(camera, None)
+            self._last_run_here.discard(camera)
+            self._volunteer(camera, owners, now_ns)
         elif role is None:
+            self._reliefs.pop(camera, None)
             if self._is_own_turn(camera, claims, now_ns):
                 self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
-                self._faults[camera] = CameraFaults()
                 self._rests_until_ns.pop(camera, None)
         elif camera in self._last_run_here:
             return  # it may be the only node that reaches the camera
@@ -396,9 +423,55 @@ class Coordinator:
             self._drop_role(camera)
             self._rests_until_ns[camera] = now_ns + _REST_NS
 
+    def _run_as_spare(self, camera: str, owners: Mapping[str, PeerClaim], now_ns: int) -> None:
+        """Returns *camera* to its listed nodes, unless it has come from an owner with a fault."""
+        for node, claim in owners.items():
+            if node in self.cameras[camera] and claim.successor != self.node:
+                self._drop_role(camera)
+                return
+
+        self._last_run_here.add(camera)
+        # A node forgets its failures at each reload, so a weak one would keep getting it back.
+        if camera not in self._reliefs:
+            self._offer_to_listed(camera, now_ns)
+
+    def _volunteer(self, camera: str, owners: Mapping[str, PeerClaim], now_ns: int) -> None:
+        """Makes this spare a standby for a while if it is fitter than the owner, who then decides.
+
+        Later spares wait and rest longer, so that a fault of the whole site causes little traffic.
+        """
+        owner = max(owners, key=lambda node: owners[node].heard_ns)
+        faults = owners[owner].faults
+        if camera in self.roles and owners[owner].successor == self.node:
+            return  # the handover has begun
+        if not faults or not self._can_relieve(camera, faults, now_ns):
+            self._drop_role(camera)
+            self._reliefs.pop(camera, None)
+            return
+
+        turn = self._turn(camera)
+        relief = self._reliefs.get(camera)
+        if relief is None or (relief.owner, relief.faults) != (owner, faults):
+            relief = _Relief(owner, faults, now_ns + turn * _SPARE_TURN_NS)
+        elif now_ns > relief.due_ns + _VOLUNTEER_NS:
+            relief = relief._replace(due_ns=now_ns + (1 + turn) * _REST_NS)
+        self._reliefs[camera] = relief
+
+        if now_ns < relief.due_ns:
+            self._drop_role(camera)
+        elif camera not in self.roles:
+            self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
+            self._faults[camera].past &= ~faults  # or the owner would not try it again
+
+    def _can_relieve(self, camera: str, faults: int, now_ns: int) -> bool:
+        # A listed node that knows no spares would open the camera beside this one.
+        if not set(self.peers_without_spares()).isdisjoint(self.cameras[camera]):
+            return False
+        retry_ns = (1 + self._turn(camera)) * RETRY_NS
+        return self._faults[camera].is_fitter_than(faults, now_ns, retry_ns)
+
     def _drop_role(self, camera: str) -> None:
         self.roles.pop(camera, None)
-        self._faults.pop(camera, None)
         self._ownerless_ns.pop(camera, None)
         self._last_run_here.discard(camera)
 
@@ -409,11 +482,14 @@ class Coordinator:
         """Returns whether this spare should now try *camera*, which nobody runs."""
         if now_ns < self._rests_until_ns.get(camera, 0) and self._is_preceded(camera, claims):
             return False
+        waited_ns = now_ns - self._ownerless_ns.setdefault(camera, now_ns)
+        return waited_ns > _STAND_IN_NS + self._turn(camera) * _SPARE_TURN_NS
+
+    def _turn(self, camera: str) -> int:
+        """Returns how many spares of *camera* come before this one."""
         able = self._peers.keys() - self.peers_without_spares()
         spares = self.spares[camera]
-        turn = len(able.intersection(spares[: spares.index(self.node)]))
-        waited_ns = now_ns - self._ownerless_ns.setdefault(camera, now_ns)
-        return waited_ns > _STAND_IN_NS + turn * _SPARE_TURN_NS
+        return len(able.intersection(spares[: spares.index(self.node)]))
 
     def _offer_to_listed(self, camera: str, now_ns: int) -> None:
         role = self.roles[camera]
@@ -435,9 +511,13 @@ class Coordinator:
         faults.update(fitness, role, claims, now_ns)
 
         may_offer = not role.successor and now_ns - role.offered_ns > _OFFER_AGAIN_NS
-        must_offer = may_offer and faults.present and self.runs(camera)
-        if must_offer and (successor := fitter_node(camera, faults, claims, now_ns)):
-            self._offer(camera, successor, now_ns)
+        if not (may_offer and faults.present and self.runs(camera)):
+            return
+        listed = {node: claim for node, claim in claims.items() if node in self.cameras[camera]}
+        for candidates in (listed, claims):
+            if successor := fitter_node(camera, faults, candidates, now_ns):
+                self._offer(camera, successor, now_ns)
+                return
 
     def _allow_for_delay(self, now_ns: int) -> None:
         """Keeps this node from blaming its peers for its own stall."""

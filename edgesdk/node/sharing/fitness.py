@@ -19,7 +19,7 @@ from edgesdk.support.time_units import HOUR, SECOND
 # An owner that works for this long shows that its predecessor's fault did not follow the camera.
 _PROOF_NS = 20 * SECOND
 # While the owner fails, a node that failed in the same way is tried again after this long.
-_RETRY_NS = HOUR // 2
+RETRY_NS = HOUR // 2
 # A node that has failed takes no camera for balance for this long. Each attempt loses some counts.
 _PROBATION_NS = 6 * HOUR
 # Nodes notice a broker's or a service's outage, and its end, up to 30 s apart.
@@ -110,6 +110,14 @@ class CameraFaults:
             elif node == self.failing_owner:  # the fault was the camera's, and has ended
                 self.past = 0
 
+    def is_fitter_than(self, faults: int, now_ns: int, retry_ns: int) -> bool:
+        """Returns whether this node would do better than an owner with *faults*. Its own past
+        failure in the same respect counts for *retry_ns*."""
+        past = self.past
+        if now_ns - self.past_ns > retry_ns:
+            past &= ~faults
+        return self.present | past < faults
+
     def is_on_probation(self, now_ns: int) -> bool:
         return bool(self.past) and now_ns - self.past_ns < _PROBATION_NS
 
@@ -129,7 +137,7 @@ def fitter_node(
             continue
 
         past = claim.past_faults
-        if own.has_worked or age_ns > _RETRY_NS:
+        if own.has_worked or age_ns > RETRY_NS:
             past &= ~own.present  # it may have been repaired, and cannot do worse in that respect
         faults = claim.faults | past
         if own.notifying_peers is not None and node not in own.notifying_peers:

@@ -13,7 +13,7 @@ import msgspec
 
 from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
-from edgesdk.cluster.verbs import PEERS_WITHOUT_SPARES
+from edgesdk.cluster.verbs import CAMERA_OWNERS, PEERS_WITHOUT_SPARES
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.node.sharing.announcer import Announcer
@@ -140,7 +140,11 @@ class CameraSharing(NodeService):
         return {
             HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True),
             PEERS_WITHOUT_SPARES.verb: Verb(self._peers_without_spares, for_nodes=True),
+            CAMERA_OWNERS.verb: Verb(self._owners, for_nodes=True),
         }
+
+    def _owners(self, body: Any) -> dict[str, str]:
+        return {camera: view.owner for camera, view in self.reports.cameras.items() if view.owner}
 
     def _peers_without_spares(self, body: Any) -> list[str]:
         with self._lock:
@@ -206,7 +210,8 @@ class CameraSharing(NodeService):
 
     def _step_now(self) -> None:
         with self._lock:
-            self._step(loop_time_ns(), time.monotonic_ns())
+            frame_clock_ns = time.monotonic_ns()  # first, or a freeze here would renew the leases
+            self._step(loop_time_ns(), frame_clock_ns)
 
     def _step_interval_s(self) -> float | None:
         if not self._coordinator.cameras:

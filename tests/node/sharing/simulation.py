@@ -128,7 +128,7 @@ class SimulatedSite:
     def _fitness(self, node):
         streaming = self._streaming(node)
         fitness = {}
-        for camera in node.coordinator.roles:
+        for camera in node.coordinator.cameras:
             is_analysed = camera in streaming and node.coordinator.runs(camera)
             is_failing = is_analysed and (node.name, camera) in self.failing
             since_ns = node.failing_from_ns.pop(camera, self.now_ns)
