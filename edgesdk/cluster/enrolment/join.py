@@ -24,7 +24,7 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -186,12 +186,26 @@ def _proof(digest: bytes, certificate: bytes) -> bytes:
     return f"proof {mac.hexdigest()}\n".encode()
 
 
+class CameraComparison(msgspec.Struct, frozen=True, array_like=True):
+    """Tells a joining node about those of its cameras' names that the inviter has too.
+
+    Attributes:
+        same: The names that mean the same address on both.
+        namesakes: The other ones, with the titles of the inviter's cameras.
+    """
+
+    same: list[str] = []
+    namesakes: dict[str, str] = {}
+
+
 class _Application(msgspec.Struct, frozen=True, array_like=True):
-    """A join request: the secret, the preferred name, and the public key in DER."""
+    """A join request: the secret, the preferred name, the public key in DER, and a digest of the
+    address of each of the node's own cameras."""
 
     secret: Annotated[bytes, msgspec.Meta(min_length=_SECRET_BYTES, max_length=_SECRET_BYTES)]
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
     public_key: Annotated[bytes, msgspec.Meta(max_length=512)]
+    cameras: dict[str, bytes] = {}
 
 
 class _Admission(msgspec.Struct, frozen=True, array_like=True):
@@ -202,6 +216,7 @@ class _Admission(msgspec.Struct, frozen=True, array_like=True):
     authority: bytes = b""
     revoked: bytes = b""
     seeds: list[str] = []
+    cameras: CameraComparison = msgspec.field(default_factory=CameraComparison)
 
 
 class JoinServer:
@@ -215,7 +230,8 @@ class JoinServer:
     bind: the local address to listen on.
     port: 0 selects a free port.
     seeds: the addresses of nodes, as ``HOST:PORT``.
-    joined: called with the name of each admitted node, before it gets its certificate.
+    compare: called with the name of each admitted node, and its cameras as in :func:`enrol`.
+    joined: called with its name next, before it gets its certificate.
     answered: called with its name and address afterwards, so the node does not wait for it.
     reserved: returns the free names that a node must not get.
     uses: the number of nodes that each token admits.
@@ -230,6 +246,7 @@ class JoinServer:
         bind: str = "0.0.0.0",  # noqa: S104
         port: int = 0,
         seeds: Callable[[], list[str]],
+        compare: Callable[[str, Mapping[str, bytes]], CameraComparison] | None = None,
         joined: Callable[[str], object] = lambda name: None,
         reserved: Callable[[], Container[str]] = tuple,
         answered: Callable[[str, str], object] = lambda name, host: None,
@@ -241,6 +258,7 @@ class JoinServer:
         self._bind = bind
         self._port = port
         self._seeds = seeds
+        self._compare = compare or (lambda name, cameras: CameraComparison())
         self._joined = joined
         self._reserved = reserved
         self._answered = answered
@@ -392,6 +410,7 @@ class JoinServer:
             name, certificate = self._authority.enroll(
                 application.name, key, reserved=self._reserved()
             )
+            cameras = self._compare(name, application.cameras)
         except (ValueError, UnsupportedAlgorithm, EdgeError) as error:
             return _Admission(str(error))
         log.info("%s joined from %s", name, host)
@@ -401,15 +420,18 @@ class JoinServer:
             authority=pem(self._credentials.authority),
             revoked=pem(self._credentials.revocations.current),
             seeds=self._seeds(),
+            cameras=cameras,
         )
 
 
 class Enrolment(NamedTuple):
-    """Holds the new *node*'s name, that of its *inviter*, and the addresses of *seeds*."""
+    """Holds the new *node*'s name, that of its *inviter*, the addresses of *seeds*, and how its
+    *cameras* compare with the inviter's."""
 
     node: str
     inviter: str
     seeds: list[str]
+    cameras: CameraComparison = CameraComparison()
 
 
 def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
@@ -417,19 +439,22 @@ def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:
     return enrol(token, name, bundle).seeds
 
 
-def enrol(token: JoinToken, name: str, bundle: Path) -> Enrolment:
+def enrol(
+    token: JoinToken, name: str, bundle: Path, cameras: Mapping[str, bytes] = {}
+) -> Enrolment:
     """Joins the cluster that issued *token* as *name*.
 
     Writes this node's credentials to *bundle*, which must not exist. A number is appended to the
-    name if it is taken. Raises JoinError with the cause and the remedy.
+    name if it is taken. *cameras* has a digest of each own camera's address, by name. Raises
+    JoinError with the cause and the remedy.
     """
     try:
-        return _join(token, name, bundle)
+        return _join(token, name, bundle, cameras)
     except _Unreached as error:
         # The token has room for one address, which may be on a network that this machine is not in.
         for host in _alternative_hosts(token):
             with contextlib.suppress(_Unreached):
-                return _join(token._replace(host=host), name, bundle)
+                return _join(token._replace(host=host), name, bundle, cameras)
         raise JoinError(str(error)) from None
 
 
@@ -450,7 +475,7 @@ class _Unreached(JoinError):
     """The inviter is not at that address, and the secret was not sent."""
 
 
-def _join(token: JoinToken, name: str, bundle: Path) -> Enrolment:
+def _join(token: JoinToken, name: str, bundle: Path, cameras: Mapping[str, bytes]) -> Enrolment:
     where = f"{token.host}:{token.port}"
     context = anonymous_client_context()  # the server is checked by the token's fingerprint
     key = make_key()
@@ -468,7 +493,7 @@ def _join(token: JoinToken, name: str, bundle: Path) -> Enrolment:
             inviter = subject_of(x509.load_der_x509_certificate(certificate)).node_id
 
             secure.settimeout(_ADMISSION_S)
-            application = _Application(token.secret, name, public_key)
+            application = _Application(token.secret, name, public_key, dict(cameras))
             write_message(secure, msgspec.msgpack.encode(application))
             admission = msgspec.msgpack.decode(read_message(secure), type=_Admission)
     except ConnectionRefusedError:
@@ -509,7 +534,8 @@ def _join(token: JoinToken, name: str, bundle: Path) -> Enrolment:
 
     # The address that has just worked, in case the inviter names one that this node cannot reach.
     reached = [f"{token.host}:{seed.rpartition(':')[2]}" for seed in admission.seeds[:1]]
-    return Enrolment(joined.node_id, inviter, list(dict.fromkeys([*reached, *admission.seeds])))
+    seeds = list(dict.fromkeys([*reached, *admission.seeds]))
+    return Enrolment(joined.node_id, inviter, seeds, admission.cameras)
 
 
 def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None:

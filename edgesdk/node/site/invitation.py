@@ -9,15 +9,16 @@ import logging
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from edgesdk.cluster.addresses import address_for_others, parse_address
-from edgesdk.cluster.enrolment.join import JoinServer
+from edgesdk.cluster.enrolment.join import CameraComparison, JoinServer
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError, JoinError
+from edgesdk.node.site.namesakes import compare_cameras
 from edgesdk.node.site.setup import authority_of, share_cameras, unlist_nodes
 from edgesdk.support.child import python_command
 from edgesdk.support.locks import locked_file
@@ -88,6 +89,12 @@ def invitation_server(
     bind, port = parse_address(config.cluster.listen)
     address = host or address_for_others(bind)
     arrival_lock = threading.Lock()
+    namesakes: dict[str, list[str]] = {}  # by node
+
+    def compare(node: str, digests: Mapping[str, bytes]) -> CameraComparison:
+        comparison = compare_cameras(load_config(file, warns=False), digests)
+        namesakes[node] = list(comparison.namesakes)
+        return comparison
 
     def share(node: str) -> None:
         if not cameras:
@@ -95,7 +102,7 @@ def invitation_server(
         try:
             with locked_file(authority.folder / "invite.lock"):  # other invitations edit them too
                 unlist_nodes(file, authority.removed_names())
-                share_cameras(file, cameras, credentials.node_id, node)
+                share_cameras(file, cameras, credentials.node_id, node, namesakes[node])
         except (EdgeError, OSError) as error:
             log.error("add %s to the nodes of %s by hand: %s", node, ", ".join(cameras), error)
 
@@ -125,6 +132,7 @@ def invitation_server(
         bind=bind,
         port=port % 65535 + 1,
         seeds=lambda: [f"{address}:{port}"],
+        compare=compare,
         joined=before_answer,
         answered=after_answer,
         reserved=reserved_names,

@@ -107,7 +107,10 @@ class _Merger:
         """Raises EdgeError, and has then added nothing."""
         local = self._own.cameras.get(name)
         if local is not None and not local.nodes and local.uri != entry.camera.uri:
-            raise ConfigError("this node's file has another camera of that name; rename one")
+            raise ConfigError(
+                "this node's file has another camera of that name; rename one. If each machine "
+                f"has its own, delete the camera's nodes key on {self.index.editor}"
+            )
         apps = {app: self._application(app, shared) for app, shared in entry.apps.items()}
 
         if local is not None and local != entry.camera:

@@ -12,12 +12,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import tomlkit
+from msgspec.structs import replace
 
 from edgesdk.capture import parse_source
 from edgesdk.cluster.administration import ask_own_node
 from edgesdk.cluster.enrolment.join import Enrolment, JoinToken, enrol
 from edgesdk.cluster.pki.authority import Authority
-from edgesdk.cluster.verbs import CONNECTED_PEERS, PEERS_WITHOUT_SPARES
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.roster import Roster
+from edgesdk.cluster.transport.requests import request
+from edgesdk.cluster.verbs import CAMERA_OWNERS, CONNECTED_PEERS, PEERS_WITHOUT_SPARES
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config, set_values
 from edgesdk.config.paths import SITE_FOLDER
@@ -25,6 +29,7 @@ from edgesdk.config.reload_signal import request_reload
 from edgesdk.config.schema import MAX_TITLE_LENGTH
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.site.entry_store import open_entry_store
+from edgesdk.node.site.namesakes import address_digests
 from edgesdk.node.site.node_lists import (
     NODES_PER_CAMERA,
     ChosenLists,
@@ -35,7 +40,7 @@ from edgesdk.node.site.node_lists import (
 from edgesdk.runtime.node_spec import node_name
 from edgesdk.support.files import write_atomically
 from edgesdk.support.listen import is_loopback_url
-from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.node_requests import NodeRequest, fan_out
 
 T = TypeVar("T")
 
@@ -85,26 +90,45 @@ def authority_of(config: Config, file: Path) -> Path:
 
 def is_connected(config: Config, node: str) -> bool:
     """Returns whether the node of *config* is running, and has the peer *node*."""
-    return any(name == node for name, _, _ in _ask_for_peers(config, CONNECTED_PEERS))
+    return any(name == node for name, _, _ in _ask_agent(config, CONNECTED_PEERS) or ())
 
 
-def _ask_for_peers(config: Config, request: NodeRequest[None, list[T]]) -> list[T]:
-    """Returns the answer of the node of *config*; nothing if it is not running."""
+def _ask_agent(config: Config, question: NodeRequest[None, T]) -> T | None:
+    """Returns the answer of the node of *config*; None if it is not running."""
     if (cluster := config.cluster) is not None:
         with suppress(EdgeError):
-            reply = ask_own_node(cluster.bundle, cluster.listen, request.verb, None, _ASK_S)
-            return request.read_reply(reply)
-    return []
+            reply = ask_own_node(cluster.bundle, cluster.listen, question.verb, None, _ASK_S)
+            return question.read_reply(reply)
+    return None
 
 
-def join_site(file: Path, token: JoinToken, new_text: str) -> None:
+def _present_owners(config: Config) -> dict[str, str]:
+    """Returns the node that runs each shared camera. If the node of *config* is not running, the
+    peers that it has met are asked."""
+    owners = _ask_agent(config, CAMERA_OWNERS)
+    if owners is not None or config.cluster is None:
+        return owners or {}
+
+    def ask(address: tuple[str, int]) -> dict[str, str]:
+        reply = request(credentials, address, CAMERA_OWNERS.verb, None, timeout=_ASK_S)
+        return CAMERA_OWNERS.read_reply(reply)
+
+    owners = {}
+    with suppress(EdgeError):
+        credentials = Credentials.load(config.cluster.bundle)
+        addresses = Roster(state_directory(config.node), credentials).addresses()
+        for answer in fan_out(ask, addresses.values()).answers.values():
+            owners |= answer
+    return owners
+
+
+def join_site(file: Path, token: JoinToken, new_text: str) -> Enrolment:
     """Joins the cluster of *token*, and adds it to *file*. If that does not exist, it is first
     written with *new_text*. Raises EdgeError, and has then written nothing."""
     is_new = not os.path.lexists(file)
     config = Config() if is_new else load_config(file)
     if config.cluster is not None:
-        _join_again(file, config, token)
-        return
+        return _join_again(file, config, token)
     folder = site_folder(config)
     bundle = folder / "node.bundle"
     if bundle.exists():
@@ -119,7 +143,7 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
         raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
     try:
         check_owner(file)
-        enrolment = enrol(token, _member_name(config), bundle)
+        enrolment = enrol(token, _member_name(config), bundle, address_digests(config))
     except (EdgeError, KeyboardInterrupt):
         if is_new:
             file.unlink(missing_ok=True)
@@ -132,8 +156,9 @@ def join_site(file: Path, token: JoinToken, new_text: str) -> None:
         _add_cluster_table(keys, document)
 
     edit_config(file, add_tables)
-    if not is_new and re.fullmatch(rf"{_member_name(config)}-\d+", enrolment.node):
-        set_values(file, _distinct_names(config, enrolment.node))
+    if not is_new and (names := _distinct_names(config, enrolment)):
+        set_values(file, names)
+    return enrolment
 
 
 def membership_values(bundle: Path, enrolment: Enrolment) -> dict[tuple[str, ...], Any]:
@@ -145,20 +170,26 @@ def membership_values(bundle: Path, enrolment: Enrolment) -> dict[tuple[str, ...
     }
 
 
-def _distinct_names(config: Config, node: str) -> dict[tuple[str, ...], Any]:
-    """Returns the settings that tell *node*, whose name was taken, from boards of the same image.
+def _distinct_names(config: Config, enrolment: Enrolment) -> dict[tuple[str, ...], Any]:
+    """Returns the settings that tell the new node from boards of the same image.
 
     Home Assistant shows the name in the file, and a notification only the camera's title.
     """
-    values: dict[tuple[str, ...], Any] = {("node", "name"): node}
+    node = enrolment.node
+    is_renamed = re.fullmatch(rf"{_member_name(config)}-\d+", node) is not None
+    values: dict[tuple[str, ...], Any] = {("node", "name"): node} if is_renamed else {}
     for name, camera in config.cameras.items():
+        is_common = name in enrolment.cameras.same and not why_local(camera)
+        if camera.nodes or is_common:
+            continue
+        has_inviters_title = enrolment.cameras.namesakes.get(name) == (camera.title or name)
         title = f"{camera.title or name} ({node})"
-        if why_local(camera) and not camera.nodes and len(title) <= MAX_TITLE_LENGTH:
+        if (is_renamed or has_inviters_title) and len(title) <= MAX_TITLE_LENGTH:
             values["cameras", name, "title"] = title
     return values
 
 
-def _join_again(file: Path, config: Config, token: JoinToken) -> None:
+def _join_again(file: Path, config: Config, token: JoinToken) -> Enrolment:
     """Moves a node whose editor is gone to the cluster of *token*, which a takeover has created."""
     store = open_entry_store(config) if config.effective_authority is None else None
     if (
@@ -171,7 +202,9 @@ def _join_again(file: Path, config: Config, token: JoinToken) -> None:
 
     check_owner(file)
     bundle = site_folder(config) / f"node-{token.fingerprint.hex()[:8]}.bundle"
-    set_values(file, membership_values(bundle, enrol(token, store.node, bundle)))
+    enrolment = enrol(token, store.node, bundle, address_digests(config))
+    set_values(file, membership_values(bundle, enrolment))
+    return enrolment
 
 
 def reload_agent(file: Path) -> bool:
@@ -206,7 +239,7 @@ def lists_to_choose(config: Config, cameras: Collection[str], newcomer: str = ""
     for name, camera in config.cameras.items():
         if name in cameras and (name in chosen.lists or not camera.nodes):
             lists[name] = list(camera.nodes)
-    return ChosenLists(machines=chosen.machines, lists=lists)
+    return replace(chosen, lists=lists)
 
 
 def _full_lists(config: Config, newcomer: str) -> ChosenLists:
@@ -234,12 +267,19 @@ def _full_lists(config: Config, newcomer: str) -> ChosenLists:
     return ChosenLists(machines=machines if lists else [], lists=lists)
 
 
-def share_cameras(file: Path, cameras: Sequence[str], inviter: str, node: str) -> None:
+def share_cameras(
+    file: Path, cameras: Sequence[str], inviter: str, node: str, namesakes: Sequence[str] = ()
+) -> None:
     """Gives *node* its share of those *cameras* that *file* still has, except where the owner has
-    chosen the nodes, and makes its agent reload. Raises EdgeError."""
+    chosen the nodes or *node* has *namesakes*, and makes its agent reload. Raises EdgeError."""
     config = load_config(file, warns=False)
     present = lists_to_choose(config, cameras, node)
+    present = replace(present, namesakes=present.namesakes | {node: list(namesakes)})
     chosen = _choose(config, present, list(dict.fromkeys([inviter, *present.machines, node])))
+
+    # A camera that no other machine can run stays an ordinary one.
+    lists = {n: nodes for n, nodes in chosen.lists.items() if len(nodes) > 1 or present.lists[n]}
+    chosen = replace(chosen, lists=lists)
     if chosen.lists:
         edit_config(file, partial(_set_lists, chosen.lists))
         save_chosen(config, chosen)
@@ -268,12 +308,15 @@ def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
 
 
 def _choose(config: Config, present: ChosenLists, machines: Sequence[str]) -> ChosenLists:
-    """Evens the lists, but takes no node off one if its recordings would then be out of reach."""
-    chosen = even_lists(present.lists, machines)
-    if len(machines) > NODES_PER_CAMERA:
-        staying = set(_ask_for_peers(config, PEERS_WITHOUT_SPARES)).intersection(machines)
-        for camera, nodes in chosen.lists.items():
-            nodes += sorted(staying.intersection(present.lists[camera]).difference(nodes))
+    """Evens the lists, but takes no node off one if it runs that camera, or if its recordings would
+    then be out of reach."""
+    if len(machines) <= NODES_PER_CAMERA:
+        return even_lists(present.lists, machines, namesakes=present.namesakes)
+
+    chosen = even_lists(present.lists, machines, _present_owners(config), present.namesakes)
+    staying = set(_ask_agent(config, PEERS_WITHOUT_SPARES) or ()).intersection(machines)
+    for camera, nodes in chosen.lists.items():
+        nodes += sorted(staying.intersection(present.lists[camera]).difference(nodes))
     return chosen
 
 

@@ -1,13 +1,17 @@
-"""A spare knows who runs a camera, and runs it only while no listed node does."""
+"""A spare knows who runs a camera, and runs it only while no listed node does so properly."""
 
 # ruff: noqa: F811 - pytest finds the imported fixtures by their names
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from edgesdk.config import load_config
 from edgesdk.history.camera_access import CameraAccess
+from edgesdk.node.sharing.announcer import Announcer
+from edgesdk.node.sharing.fitness import Fault
 from edgesdk.node.site.node_lists import ChosenLists, save_chosen
+from edgesdk.node.site.setup import _present_owners
 from edgesdk.node.site.takeover import take_over
 from tests.node.sharing.simulation import SimulatedSite
 from tests.node.sharing.test_head_exchange import stack, update
@@ -122,6 +126,88 @@ def test_one_spare_keeps_trying_a_dead_camera_whose_nodes_are_off(site):
     assert sum(view.is_reporter for view in views(site)) == 1
 
 
+def spares_with_roles(site):
+    return [name for name in site.spares["door"] if site.nodes[name].coordinator.roles]
+
+
+@pytest.mark.parametrize("fault", [Fault.HOME_ASSISTANT, Fault.MODEL_FILES, Fault.RECORDING])
+@pytest.mark.parametrize("fit_spare", "df")
+def test_the_only_fit_spare_takes_the_camera_without_a_gap(site, fault, fit_spare):
+    site.known_faults = {node: fault for node in site.nodes if node != fit_spare}
+    assert site.run(90, "door") < 1
+    assert {view.owner for view in views(site)} == {fit_spare}
+    assert spares_with_roles(site) == [fit_spare]
+    handovers = site.handovers
+    site.run(60)
+    assert site.handovers == handovers
+
+
+def test_a_spare_keeps_a_camera_when_the_weak_nodes_forget_their_failures(site):
+    site.failing = {(node, "door") for node in "abc"}
+    site.run(60)
+    assert site.owners("door") == ["d"]
+    handovers = site.handovers
+    site.start(*"abc")
+    site.run(400)
+    assert site.handovers == handovers
+
+
+def test_a_fit_listed_node_comes_before_a_spare(site):
+    (owner,) = site.owners("door")
+    site.known_faults = {owner: Fault.HOME_ASSISTANT}
+    site.run(60)
+    assert site.owners("door")[0] in "abc"
+    assert site.handovers == 1
+    assert not spares_with_roles(site)
+
+
+def test_a_fault_that_all_nodes_have_wakes_no_spare(site):
+    site.known_faults = dict.fromkeys(site.nodes, Fault.RECORDING)
+    for _ in range(90):
+        site.run(1)
+        assert not spares_with_roles(site)
+
+
+def test_a_broken_application_visits_each_node_once_and_then_finds_a_repaired_spare(site):
+    site.failing = {(node, "door") for node in site.nodes}
+    site.run(600)
+    assert site.handovers == len(site.nodes) - 1
+    assert spares_with_roles(site) == site.owners("door")
+
+    site.failing.remove(("d", "door"))
+    site.nodes["d"].coordinator.forget_past_faults()
+    site.run(10)
+    assert site.owners("door") == ["d"]
+
+
+def test_a_spare_that_cannot_reach_the_camera_makes_way_for_the_next(site):
+    site.known_faults = dict.fromkeys("abcfg", Fault.RECORDING)
+    site.unreachable = {("d", "door")}
+    assert site.run(60, "door") < 1
+    assert site.owners("door") == spares_with_roles(site) == ["e"]
+
+
+def test_spares_that_an_earlier_release_ignores_withdraw(site, monkeypatch):
+    for node in "abc":
+        monkeypatch.setattr(site.nodes[node].coordinator, "spares", {})
+    site.known_faults = dict.fromkeys("abc", Fault.RECORDING)
+    assert site.run(120, "door") < 1
+    assert site.owners("door")[0] in "abc"
+    assert not spares_with_roles(site)
+
+
+def test_no_spare_volunteers_beside_a_listed_node_that_knows_no_spares(site, monkeypatch):
+    def parts_as_in_release_8(*arguments, **options):
+        parts = Announcer.parts(site.nodes["a"].announcer, *arguments, **options)
+        return {peer: replace(part, valid_ms=0) for peer, part in parts.items()}
+
+    monkeypatch.setattr(site.nodes["a"].announcer, "parts", parts_as_in_release_8)
+    site.run(10)
+    site.known_faults = dict.fromkeys("abc", Fault.RECORDING)
+    site.run(30)
+    assert not spares_with_roles(site)
+
+
 @pytest.mark.slow
 def test_spares_hand_over_show_edit_and_take_over(nodes):
     def list_only(node):
@@ -143,6 +229,9 @@ def test_spares_hand_over_show_edit_and_take_over(nodes):
         nodes.wait_for_total(name, 1)
         assert nodes.outputs(name)[0]["objects"]["total"] == 1
 
+    editor = load_config(nodes.folder / "a.toml")
+    assert _present_owners(editor) == {"door": "c"}
+
     spare = nodes.running["b"]
     assert not CameraAccess(nodes.folder, spare.node).refusal("door", "c")
     assert nodes.running["c"].node.host.shared_cameras()["door"].spares == ("a", "b")
@@ -156,6 +245,9 @@ def test_spares_hand_over_show_edit_and_take_over(nodes):
     wait_for(lambda: stack(nodes.folder / "c") == [1], "the spare's update")
     update(nodes.folder / "c", 2)
     wait_for(lambda: stack(nodes.folder / "b") == [1, 2], "the owner's update")
+
+    nodes.running["a"].close()
+    assert _present_owners(editor) == {"door": "c"}
 
     spare.close()
     assert take_over(nodes.folder / "b.toml").left_behind == ["c"]

@@ -14,7 +14,7 @@ from edgesdk.config.editing import set_values
 from edgesdk.errors import EdgeError
 from edgesdk.node.site.invitation import invitation_server
 from edgesdk.node.site.node_lists import read_chosen
-from edgesdk.node.site.setup import join_site
+from edgesdk.node.site.setup import create_cluster, join_site
 from edgesdk.support.node_requests import fan_out
 from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
 from tests.waiting import PATIENCE, wait_for
@@ -47,6 +47,38 @@ def test_exactly_the_invited_number_of_identical_boards_join_at_once(nodes, monk
     for board in boards:
         assert board.cameras["own"].title == f"own ({board.node.name})"
         assert board.cluster.edits_from == "a"
+
+
+@pytest.mark.parametrize("uses", [1, 2])
+@pytest.mark.parametrize(
+    ("name", "camera", "is_shared", "title"),
+    [
+        ("a", 'uri = "rtsp://second/main"', False, "door (a-2)"),
+        ("b", 'uri = "rtsp://second/main"', False, "door (b)"),
+        ("b", 'uri = "rtsp://second/main"\ntitle = "Shed"', False, "Shed"),
+        ("a", 'uri = "rtsp://first/main"', True, ""),
+        ("a", 'uri = "rtsp://other:login@first/main"', True, ""),
+    ],
+)
+def test_a_board_shares_a_camera_of_its_name_only_at_the_same_address(
+    tmp_path, uses, name, camera, is_shared, title
+):
+    def write(file, name, camera):
+        node = f'name = "{name}", state = "{file.stem}"'
+        file.write_text(f"node = {{ {node} }}\n[cameras.door]\n{camera}\n")
+
+    inviter = tmp_path / "first.toml"
+    board = tmp_path / "second.toml"
+    write(inviter, "a", 'uri = "rtsp://first/main"')
+    write(board, name, camera)
+    create_cluster(inviter)
+    server = invitation_server(inviter, ["door"], "127.0.0.1", uses)
+    with closing(server):
+        join_site(board, server.invite(), "")
+    server.wait()
+
+    assert bool(load_config(inviter).cameras["door"].nodes) == is_shared
+    assert load_config(board).cameras["door"].title == title
 
 
 def test_a_board_accepts_edits_only_from_the_node_that_it_names(nodes, caplog):

@@ -27,6 +27,20 @@ def test_lists_stay_even_and_only_the_new_machine_enters_one(camera_count):
         assert max(listings.values()) - min(listings[node] for node in machines) <= 1
 
 
+@pytest.mark.parametrize("owned", [1, 3, 8])
+def test_the_node_that_runs_a_camera_stays_on_its_list(owned):
+    lists = {f"c{number}": ["pc", "n1", "n2", "n3"] for number in range(8)}
+    owners = {name: "pc" if number < owned else "n3" for number, name in enumerate(lists)}
+    machines = list(lists["c0"])
+    for number in range(4, 12):
+        machines.append(f"n{number}")
+        lists = even_lists(lists, machines, owners).lists
+        for camera, nodes in lists.items():
+            assert owners[camera] in nodes
+            assert len(set(nodes)) == len(nodes) == 3
+        assert {node for nodes in lists.values() for node in nodes} == set(machines)
+
+
 class Site:
     def __init__(self, folder, members, **lists):
         self.authority = Authority.create(folder / "ca")
@@ -41,10 +55,11 @@ class Site:
             table = {"uri": f"rtsp://{name}/"} | ({"nodes": list(nodes)} if nodes else {})
             set_values(self.file, {("cameras", name): table})
 
-    def invite(self, names):
+    def invite(self, names, namesakes=()):
         for name in names:
             self.authority.add(name)
-            share_cameras(self.file, cameras_to_share(load_config(self.file)), "a", name)
+            cameras = cameras_to_share(load_config(self.file))
+            share_cameras(self.file, cameras, "a", name, namesakes)
 
     def remove(self, name):
         self.authority.remove(name)
@@ -113,6 +128,25 @@ def test_a_replacement_gets_an_added_camera_and_no_pinned_one(tmp_path):
     site.remove("b")
     site.invite("c")
     assert [site.holders(name)[0] for name in ("door", "yard", "shed")] == ["ac", "ac", "a"]
+
+
+def test_a_camera_stays_unshared_until_a_machine_without_a_namesake_joins(tmp_path):
+    site = Site(tmp_path, "a", door="")
+    site.invite("bcd", ["door"])
+    assert site.holders("door") == ("", "")
+    site.invite("e")
+    site.invite("fg", ["door"])
+    assert site.holders("door") == ("ae", "")
+    site.remove("e")
+    assert site.holders("door") == ("a", "")
+
+
+def test_machines_with_a_namesake_share_the_other_cameras(tmp_path):
+    site = Site(tmp_path, "a", door="", yard="")
+    site.invite("b")
+    site.invite("cde", ["door"])
+    assert site.holders("door") == ("ab", "")
+    assert sorted("".join(site.holders("yard"))) == list("abcde")
 
 
 def test_a_newer_record_is_not_replaced(tmp_path):
