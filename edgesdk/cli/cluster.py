@@ -276,7 +276,8 @@ def take_over(
     """Copy the shared cameras into this node's file, and edit them here from now on.
 
     Run it when the first machine is gone, or was restored from a backup. Without the old
-    authority it creates a new cluster, which the remaining nodes must join.
+    authority it creates a new cluster, which the remaining nodes must join. Places and their
+    alarms are not copied.
 
     \b
     Example:

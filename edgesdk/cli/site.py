@@ -179,6 +179,10 @@ def take_over_site(file: Path, *, is_partial: bool) -> None:
     if takeover.tables:
         print(f"Written: {', '.join(f'[{table}]' for table in takeover.tables)}.")
     print(f"The previous file is {takeover.backup}.")
+    print(
+        "Places and their alarms are not copied. If the former editor had any, write their "
+        "[places.NAME] tables, and the [notifications.NAME] tables with place and above, again."
+    )
     for warning in takeover.warnings:
         print(f"warning: {warning}", file=sys.stderr)
 

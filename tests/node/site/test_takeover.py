@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from edgesdk.cli.site import take_over_site
 from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
@@ -87,6 +88,14 @@ def test_a_survivor_that_gets_the_authority_keeps_the_cameras_and_the_cluster(no
     nodes.running["b"].reload()
     wait_for(lambda: "take-over" not in nodes.warnings("b"), "the takeover")
     assert nodes.view("b").nodes == ("a", "b")
+
+
+def test_the_command_says_that_places_are_not_copied(nodes, capsys):
+    start_pair(nodes, nodes.door())
+    nodes.running["a"].close()
+    nodes.running["b"].close()
+    take_over_site(nodes.folder / "b.toml", is_partial=False)
+    assert "Places and their alarms are not copied" in capsys.readouterr().out
 
 
 def test_a_takeover_without_the_authority_keeps_the_site_in_a_new_cluster(nodes):
