@@ -119,6 +119,7 @@ def _print_sharing(
         print(f"{recipient} receives the passwords of these cameras{broker}.")
         if config.notifications:
             print("It also receives the URLs of their notifications.")
+        print("A machine that has another camera of the same name keeps its own instead.")
         print(f"To share none, {way_out}, and run the command again with --no-cameras.")
     elif not cameras:
         print("This invitation shares no cameras and no passwords.")
@@ -147,7 +148,9 @@ def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
             [], file=_quoted(file), web=free_web_address(), keep="", mqtt=None, images=False
         )
         before = load_config(file, warns=False) if file.exists() else Config()
-        join_site(file, JoinToken.parse(token), new_text)
+        enrolment = join_site(file, JoinToken.parse(token), new_text)
+        for name in enrolment.cameras.namesakes:
+            print(f"{enrolment.inviter} has another camera named {name}. Each runs only its own.")
         _print_new_names(before, load_config(file, warns=False))
         _print_consent(file)
         for line in gpu_advice():
