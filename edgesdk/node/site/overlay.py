@@ -108,8 +108,8 @@ class _Merger:
         local = self._own.cameras.get(name)
         if local is not None and not local.nodes and local.uri != entry.camera.uri:
             raise ConfigError(
-                "this node's file has another camera of that name; rename one. If each machine "
-                f"has its own, delete the camera's nodes key on {self.index.editor}"
+                "this node's file has another camera of that name; delete the camera's nodes key "
+                f"on {self.index.editor} if each machine has its own, or else rename one"
             )
         apps = {app: self._application(app, shared) for app, shared in entry.apps.items()}
 
