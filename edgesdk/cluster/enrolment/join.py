@@ -186,7 +186,7 @@ def _proof(digest: bytes, certificate: bytes) -> bytes:
     return f"proof {mac.hexdigest()}\n".encode()
 
 
-class CameraComparison(msgspec.Struct, frozen=True, array_like=True):
+class CommonCameraNames(msgspec.Struct, frozen=True, array_like=True):
     """Tells a joining node about those of its cameras' names that the inviter has too.
 
     Attributes:
@@ -216,7 +216,7 @@ class _Admission(msgspec.Struct, frozen=True, array_like=True):
     authority: bytes = b""
     revoked: bytes = b""
     seeds: list[str] = []
-    cameras: CameraComparison = msgspec.field(default_factory=CameraComparison)
+    cameras: CommonCameraNames = msgspec.field(default_factory=CommonCameraNames)
 
 
 class JoinServer:
@@ -246,7 +246,7 @@ class JoinServer:
         bind: str = "0.0.0.0",  # noqa: S104
         port: int = 0,
         seeds: Callable[[], list[str]],
-        compare: Callable[[str, Mapping[str, bytes]], CameraComparison] | None = None,
+        compare: Callable[[str, Mapping[str, bytes]], CommonCameraNames] | None = None,
         joined: Callable[[str], object] = lambda name: None,
         reserved: Callable[[], Container[str]] = tuple,
         answered: Callable[[str, str], object] = lambda name, host: None,
@@ -258,7 +258,7 @@ class JoinServer:
         self._bind = bind
         self._port = port
         self._seeds = seeds
-        self._compare = compare or (lambda name, cameras: CameraComparison())
+        self._compare = compare or (lambda name, cameras: CommonCameraNames())
         self._joined = joined
         self._reserved = reserved
         self._answered = answered
@@ -431,7 +431,7 @@ class Enrolment(NamedTuple):
     node: str
     inviter: str
     seeds: list[str]
-    cameras: CameraComparison = CameraComparison()
+    cameras: CommonCameraNames = CommonCameraNames()
 
 
 def join_cluster(token: JoinToken, name: str, bundle: Path) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from edgesdk.cluster.addresses import address_for_others, parse_address
-from edgesdk.cluster.enrolment.join import CameraComparison, JoinServer
+from edgesdk.cluster.enrolment.join import CommonCameraNames, JoinServer
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import load_config
@@ -91,7 +91,7 @@ def invitation_server(
     arrival_lock = threading.Lock()
     namesakes: dict[str, list[str]] = {}  # by node
 
-    def compare(node: str, digests: Mapping[str, bytes]) -> CameraComparison:
+    def compare(node: str, digests: Mapping[str, bytes]) -> CommonCameraNames:
         comparison = compare_cameras(load_config(file, warns=False), digests)
         namesakes[node] = list(comparison.namesakes)
         return comparison

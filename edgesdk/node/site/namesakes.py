@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from itertools import islice
 
 from edgesdk.capture import parse_source
-from edgesdk.cluster.enrolment.join import CameraComparison
+from edgesdk.cluster.enrolment.join import CommonCameraNames
 from edgesdk.config import CameraConfig, Config
 
 _DIGEST_BYTES = 8
@@ -26,7 +26,7 @@ def address_digests(config: Config) -> dict[str, bytes]:
     return {name: _address_digest(camera) for name, camera in islice(own, _MAX_CAMERAS)}
 
 
-def compare_cameras(config: Config, digests: Mapping[str, bytes]) -> CameraComparison:
+def compare_cameras(config: Config, digests: Mapping[str, bytes]) -> CommonCameraNames:
     """Compares the inviter's *config* with the :func:`address_digests` of a joining node."""
     same = []
     namesakes = {}
@@ -35,7 +35,7 @@ def compare_cameras(config: Config, digests: Mapping[str, bytes]) -> CameraCompa
             same.append(name)
         elif name in digests:
             namesakes[name] = camera.title or name
-    return CameraComparison(same, namesakes)
+    return CommonCameraNames(same, namesakes)
 
 
 def _address_digest(camera: CameraConfig) -> bytes:
