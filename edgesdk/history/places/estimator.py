@@ -232,7 +232,7 @@ class OccupancyEstimator:
         return self._slots(name, tally, (start_us, now_us), now_us)
 
     def _slots(self, name: str, tally: Tally, period: TimeSpan, now_us: int) -> list[PlaceSlot]:
-        listings = self._listings[name]
+        listings = self._real_listings(name)
         histories = {}
         for counter in {listing.counter for listing in listings}:
             history = self.store.history(counter, period)
@@ -252,6 +252,14 @@ class OccupancyEstimator:
             is_ahead = now_us <= step.time_us < now_us + _CLOCK_ERROR_US
             steps.append(step._replace(time_us=now_us - 1) if is_ahead else step)
         return occupancy.place_slots(steps, parts, tally, period)
+
+    def _real_listings(self, name: str) -> list[Listing]:
+        """Omits removed doors without any results, or a wrong name would leave a lasting gap."""
+        real_doors = set()
+        for listing in self._listings[name]:
+            if listing.is_current or self.store.has_results(listing.counter):
+                real_doors.add(listing.door)
+        return [listing for listing in self._listings[name] if listing.door in real_doors]
 
     def reports(self, today: UnixPeriod, steps: Sequence[UnixPeriod]) -> list[PlaceReport]:
         """Returns the figures as of the last :meth:`refresh`. There must be some *steps*."""

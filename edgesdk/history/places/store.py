@@ -30,6 +30,7 @@ from edgesdk.history.places.logs import (
     merged_history,
 )
 from edgesdk.history.places.occupancy import OccupancyStep, PlaceSlot
+from edgesdk.support.stores import stored_database_version
 from edgesdk.support.web.sqlite_file import SqliteFile
 
 _SCHEMA = (
@@ -62,10 +63,13 @@ _SLOT = msgspec.msgpack.Decoder(PlaceSlot)
 class PlaceStore:
     """Opens the database *file*, or with *is_copy* a temporary copy of it. Raises EdgeError.
 
+    Only the node *migrates* the file, which a node of an earlier release would then refuse.
+    With *is_copy*, only the copy is migrated.
+
     Call its methods inside :meth:`transaction`, from any thread.
     """
 
-    def __init__(self, file: Path | None, *, is_copy: bool = False) -> None:
+    def __init__(self, file: Path | None, *, is_copy: bool = False, migrates: bool = True) -> None:
         self._file = file
         self._lock = threading.Lock()
         if file is None:
@@ -73,12 +77,19 @@ class PlaceStore:
             self._connection.executescript("".join(_SCHEMA))
             return
 
-        with self._errors(), closing(SqliteFile(file, _SCHEMA, remedy=_REMEDY).read) as stored:
+        version = len(_SCHEMA)
+        if (is_copy or not migrates) and file.exists():
+            with self._errors():
+                version = stored_database_version(file, _BUSY_S) or version
+
+        schema = _SCHEMA[:version]
+        with self._errors(), closing(SqliteFile(file, schema, remedy=_REMEDY).read) as stored:
             target = "" if is_copy else file
             self._connection = sqlite3.connect(target, timeout=_BUSY_S, check_same_thread=False)
             self._connection.execute("PRAGMA synchronous = NORMAL")
             if is_copy:
                 stored.backup(self._connection)
+                self._connection.executescript("".join(_SCHEMA[version:]))
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -157,6 +168,9 @@ class PlaceStore:
 
     def nodes(self, counter: PlaceCounter) -> list[str]:
         return [row[0] for row in self._run("SELECT node FROM senders WHERE counter = ?", counter)]
+
+    def has_results(self, counter: PlaceCounter) -> bool:
+        return bool(self._run("SELECT 1 FROM hours WHERE counter = ? LIMIT 1", counter))
 
     def add(self, node: str, update: CounterUpdate) -> int | None:
         """Applies the *update* of *node*. Returns the first hour that has changed, if any."""

@@ -61,7 +61,7 @@ def store_correction(config: Config, correction: OccupancyCorrection) -> None:
             "reload it, or run this on the place's node"
         )
 
-    with closing(PlaceStore(file)) as store:
+    with closing(PlaceStore(file, migrates=False)) as store:
         estimator = OccupancyEstimator(store, node_name(config.node))
         estimator.definitions = _definitions(config, store)
         estimator.correct(correction, time.time_ns() // MICROSECOND)
@@ -71,7 +71,7 @@ def applied_places(config: Config) -> dict[str, PlaceConfig]:
     """Returns the places as the node has last read them. Raises EdgeError."""
     if not config.places or not os.path.exists(places_file(config.node)):
         return {}
-    with closing(PlaceStore(places_file(config.node))) as store:
+    with closing(PlaceStore(places_file(config.node), migrates=False)) as store:
         return {name: stored.place for name, stored in _definitions(Config(), store).items()}
 
 

@@ -3,11 +3,14 @@
 # ruff: noqa: F811 - pytest finds the imported fixtures by their names
 
 import os
+import sqlite3
+from contextlib import closing
 
 import pytest
 
 from edgesdk.history.counts.logs import SECOND_US
 from edgesdk.history.places.report import OccupancyCorrection
+from edgesdk.history.places.store import PlaceStore
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.stores import FOLDER_MARK, mark_folder
@@ -61,6 +64,8 @@ def stored_hours(site):
         (["front", "front back", "front"], 3 + 2),
         (["front", "front back", "front back@a"], 3 + 6),
         (["front back", "front"], 3 + 2),
+        (["front back:typo", "front"], 3),
+        (["front", "front typo", "front"], 3),
         (["front back", "front", "back front"], 3 + 6),
         (["front back", "back@a front@a"], 3 + 6),
         (["-front", "front"], 3),
@@ -184,3 +189,19 @@ def test_forget_reaches_the_counts_of_a_node_that_is_gone(site, tmp_path):
     for dry_run, visitors in ((True, 2), (False, 1)):
         assert site.estimator.forget("front", span, dry_run=dry_run) == 1
         assert site.status(at("20:00")).visitors_today == visitors
+
+
+@pytest.mark.parametrize(
+    ("options", "version"), [({"migrates": False}, 1), ({"is_copy": True}, 1), ({}, 2)]
+)
+def test_only_the_node_migrates_the_file_of_an_earlier_release(site, tmp_path, options, version):
+    site.start(place("front"))
+    file = tmp_path / "places.sqlite"
+    with closing(sqlite3.connect(file)) as database:
+        database.executescript("DROP TABLE former_definitions; PRAGMA user_version = 1;")
+
+        with closing(PlaceStore(file, **options)) as opened, opened.transaction():
+            assert list(opened.definitions()) == ["shop"]
+            if "migrates" not in options:
+                assert opened.former_definitions() == []
+        assert database.execute("PRAGMA user_version").fetchone() == (version,)
