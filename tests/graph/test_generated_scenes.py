@@ -26,7 +26,7 @@ LIMITS = {
     "riders": 3,
     "swaying_things": 4,
     "dim_visitors": 3,
-    "sitting_back": 0,
+    "sitting_back": 4,  # it looks like sitting down at a table
     "jumping_boxes": 0,
     "better_model": 7,
     "speeds_along_a_road": 0,

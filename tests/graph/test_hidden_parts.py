@@ -168,11 +168,29 @@ def test_the_growth_of_an_approaching_car_does_not_change_its_speed():
     assert speeds(script, plane)[-4:] == pytest.approx([10] * 4, rel=0.01)
 
 
-@pytest.mark.parametrize("seconds", [0.2, 1, 2])
-@pytest.mark.parametrize("box", [(590, 280, 735, 470), (600, 410, 720, 495)], ids=["bed", "pool"])
-def test_a_person_whose_top_falls_while_their_bottom_rises_has_moved(box, seconds):
-    script = glide("person", (0, STANDING), (2, STANDING), (2 + seconds, box), (6, box))
-    assert play(zone_at(500, 400, 800, 520), script)[-1].fields["now"] == 1
+@pytest.mark.parametrize("fps", [2, 5, 10])
+@pytest.mark.parametrize("seconds", [0.2, 0.6, 1.5])
+@pytest.mark.parametrize("top", [290, 330], ids=["chair", "low seat"])
+def test_a_person_who_sits_down_at_a_table_that_then_hides_their_legs_stays(top, seconds, fps):
+    seated = 600, top, 720, 440
+    keyframes = (0, STANDING), (2, STANDING), (2 + seconds, seated), (6, seated)
+    script = glide("person", *keyframes, fps=fps)
+    assert play(zone_at(500, 520, 800, 600), script, fps)[-1].fields["now"] == 1
+    assert counted(line_at(y=520), script, fps=fps) == []
+
+
+@pytest.mark.parametrize("step", [6, 10, -10, 30])
+def test_a_parked_car_behind_creeping_vans_crosses_no_line(step):
+    script = [[("car", CAR)]] * 15
+    for van_left in [*range(-200, 900, abs(step))][:: np.sign(step)] * 2:
+        left, top, right, bottom = CAR
+        van_right = van_left + 600
+        if van_left <= left < van_right:
+            left = van_right
+        if van_left < right <= van_right:
+            right = van_left
+        script.append([("car", (left, top, right, bottom))] if right - left > 100 else [])
+    assert counted(line_at(x=576), script) == counted(line_at(x=704), script) == []
 
 
 @pytest.mark.parametrize("first", range(1, 6))

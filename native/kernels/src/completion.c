@@ -3,7 +3,9 @@
  * recede, turn or pass under a lintel. In doubt, the box is taken as it is: a wrong completion
  * would lose the crossing of an object in plain view.
  *
- * The top is never completed. It has no effect on the place on the ground, and people sit down. */
+ * The top is never completed. It has no effect on the place on the ground, and people sit down. A
+ * box that shrinks from both ends is taken for someone who sits down at a table. Sitting back on a
+ * bed looks the same, but is rarer. */
 #include "completion.h"
 
 #include "edges.h"
@@ -20,7 +22,6 @@
 /* Heights per second. */
 #define SUDDEN_LOSS 0.42 /* whatever begins to recede shrinks more slowly */
 #define WALKING_SPEED 0.2
-#define DUCKING_SPEED 0.35 /* sideways; sitting back on a bed is slower */
 #define DEPTH_SPEED 0.1
 
 /* An obstacle does not follow the object, so a cut that travels along is a change of shape. */
@@ -33,7 +34,7 @@
 #define WOBBLES 3.0         /* a cut exceeds this many times the usual change of its side */
 #define FREE_EDGE 0.3       /* the most that the opposite edge moves, as a share of a cut */
 #define RECEDING_WIDTH 0.35 /* the least loss of width, against that of the height */
-#define SITTING_FALL 0.55   /* of the top, against the rise of the bottom; leaning gives less */
+#define SITTING_LOSS 1.7    /* the least loss of height, against that at the bottom */
 #define TURNED 1.3          /* the growth of one side that explains why the other has shrunk */
 #define WIDE 1.2            /* the aspect of a vehicle */
 
@@ -144,25 +145,18 @@ static double newly_hidden_below(const edge_track *track, const edge_tracker_fra
         return 0;
     }
 
-    /* An obstacle leaves the top in place, unlike sitting back on a bed or dropping into a pool.
-     * Someone in plain view can duck behind one only by stepping sideways. */
-    double fall = box[TOP] - (extent->ground - extent->size[VERTICAL]);
-    double step = fabs(common_move(last, box, HORIZONTAL)) / extent->size[VERTICAL];
-    bool may_duck = step > DUCKING_SPEED * track->unseen_seconds;
-    if (!is_wide(extent) && !may_duck && fall > SITTING_FALL * hidden) {
-        return 0;
-    }
-
-    bool recedes =
-        has_receded(share_of_size(extent, box, HORIZONTAL), share_of_size(extent, box, VERTICAL));
+    double height_share = share_of_size(extent, box, VERTICAL);
+    bool recedes = has_receded(share_of_size(extent, box, HORIZONTAL), height_share);
     if (edge_shrinks_suddenly(track, box)) {
         bool moves_away = extent->ground_velocity < 0 && moves_in_depth(track);
         return recedes && moves_away ? 0 : hidden;
     }
 
     /* A gradual loss is a cut only if the object's own motion cannot explain it. */
+    bool sits_down = (1 - height_share) * extent->size[VERTICAL] > SITTING_LOSS * hidden;
     bool may_be_leaving = recedes || (is_wide(extent) && moves_in_depth(track)) ||
-                          may_be_in_doorway(track) || may_leave_at_top(track, frame, box);
+                          (may_be_in_doorway(track) && !sits_down) ||
+                          may_leave_at_top(track, frame, box);
     return may_be_leaving ? 0 : hidden;
 }
 
@@ -208,6 +202,10 @@ static void complete_sides(const edge_track *track, const edge_tracker_frame *fr
     }
 
     double expected_left = track->filter.position[CENTRE_X] - width / 2;
+    const edge_place *place = &track->place;
+    if (edge_place_is_parked_around(place, box)) { /* the filter follows a slowly covered box */
+        expected_left = (place->box[LEFT] + place->box[RIGHT] - width) / 2;
+    }
     double left_share = (box[LEFT] - expected_left) / missing;
     if (is_at_border(frame, box, LEFT) != is_at_border(frame, box, RIGHT)) {
         left_share = is_at_border(frame, box, LEFT);
