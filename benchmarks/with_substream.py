@@ -65,7 +65,6 @@ def emulated_substream(substream: Path) -> Iterator[list[int]]:
 
         small_view = FrameView(small_frame.to_ndarray(format="bgr24"))
         reduced = ReducedFrame(small_view, full_view.size, fetch)
-        reduced.follows_keyframe = number % GOP_FRAMES == 0
         return FrameView.of_reduced(reduced)
 
     def begin_and_request(

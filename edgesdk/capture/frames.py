@@ -94,8 +94,6 @@ class DecodedFrame:
     """Whether the pixels that ``reduced`` stands in for can be requested."""
     is_snapshot: bool = False
     """Whether it was requested on its own, so that a server may have answered from a cache."""
-    follows_keyframe: bool = False
-    """Whether it is the first frame with ``has_detail`` since the main stream's last keyframe."""
 
     @property
     def size(self) -> tuple[int, int]:

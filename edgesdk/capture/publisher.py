@@ -321,10 +321,7 @@ class Publisher:
         """Converts *decoded* into the ring. Returns False if readers hold every slot."""
         if decoded.reduced is not None:  # a sub-stream's pixels stand in for it
             tag = tag._replace(
-                full_width=decoded.width,
-                full_height=decoded.height,
-                has_detail=decoded.has_detail,
-                follows_keyframe=decoded.follows_keyframe,
+                full_width=decoded.width, full_height=decoded.height, has_detail=decoded.has_detail
             )
             decoded = decoded.reduced
             reduced_properties = decoded.properties(

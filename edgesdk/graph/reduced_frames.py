@@ -25,7 +25,6 @@ class ReducedFrame:
 
     Attributes:
         has_detail: Whether the main stream's frame has arrived.
-        follows_keyframe: Whether it is the first since a keyframe, and so the cheapest to request.
     """
 
     def __init__(
@@ -33,13 +32,10 @@ class ReducedFrame:
         small: FrameView,
         size: tuple[int, int],
         fetch: Callable[[ReducedFrame], None] | None,
-        *,
-        follows_keyframe: bool = False,
     ) -> None:
         self.small = small
         self.size = size
         self.has_detail = False
-        self.follows_keyframe = follows_keyframe
         self._fetch = fetch
         self._full_view: FrameView | None = None
         self._callbacks: list[Callable[[], object]] = []
@@ -50,12 +46,6 @@ class ReducedFrame:
         if self._full_view is None:
             self._full_view = _enlarged(self.small, self.size)
         return self._full_view
-
-    @property
-    def min_scale(self) -> float:
-        """The factor by which a reader must scale the frame down for the small one to suffice."""
-        width, height = self.small.size
-        return math.sqrt(self.size[0] * self.size[1] / (width * height)) / _MAX_ENLARGEMENT
 
     def small_view(self, box: tuple[int, int, int, int]) -> FrameView:
         """Returns the part of the small frame that shows *box* of the full one."""
@@ -76,7 +66,9 @@ class ReducedFrame:
     def lacks_detail(self, scale: float = 0.0) -> bool:
         """Returns whether the main stream's frame can still be requested, and would show more to a
         reader that scales it down by *scale*."""
-        return self._fetch is not None and scale < self.min_scale
+        width, height = self.small.size
+        reduction = math.sqrt(self.size[0] * self.size[1] / (width * height))
+        return self._fetch is not None and scale * _MAX_ENLARGEMENT < reduction
 
     def request_detail(self, on_settled: Callable[[], object]) -> None:
         """Requests the main stream's frame, and calls *on_settled* later, whether or not it has

@@ -37,9 +37,6 @@ class DetailServer:
         self._writer: RingWriter | None = None
         self._offers: deque[_Offer] = deque()
 
-    def has_offer_since(self, keyframe: DecodedFrame) -> bool:
-        return bool(self._offers) and self._offers[-1].keyframe is keyframe
-
     def offer(self, sequence: int, frame: DecodedFrame, keyframe: DecodedFrame) -> None:
         """Keeps *frame* for requests. Raises CaptureError if the ring cannot be created."""
         if self._writer is None:

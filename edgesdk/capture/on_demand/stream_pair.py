@@ -295,12 +295,8 @@ class StreamPair:
         if stand_in is not None:
             if not self._substream.must_publish(stand_in, self._control.idle_mask, now_ns):
                 return DecodedFrame(*frame.size, write_nothing, is_idle=True)
-
-            keyframe = self._keyframe or frame
-            offered = DecodedFrame(*frame.size, write_nothing, reduced=stand_in, has_detail=True)
-            offered.follows_keyframe = not self._details.has_offer_since(keyframe)
-            self._details.offer(self._publisher.next_sequence, frame, keyframe)
-            return offered
+            self._details.offer(self._publisher.next_sequence, frame, self._keyframe or frame)
+            return DecodedFrame(*frame.size, write_nothing, reduced=stand_in, has_detail=True)
 
         pixels = frame.loaded()
         if pixels is not None:

@@ -32,7 +32,6 @@ from edgesdk.graph.regions.layout import (
     has_whole_frame,
     object_sizes,
 )
-from edgesdk.graph.regions.main_stream import MainStreamSchedule
 from edgesdk.graph.regions.merging import merge
 from edgesdk.graph.regions.mosaics import Mosaic, unpack
 from edgesdk.graph.regions.motion import MotionLocator, MotionMap
@@ -68,7 +67,7 @@ class FramePlan(NamedTuple):
     regions are the patches of *mosaics*, in order. Their objects can be found in a copy of the
     frame that is up to *patch_scale* times smaller. *targets* are what the regions must show,
     besides tiles. *stream_layout* is the planner's, if *layout* is that of another model.
-    *min_scale* is that of a sub-stream which must serve all regions, even those that are finer."""
+    *min_scale* is a lower limit of its scales, which the planner leaves at 0."""
 
     regions: Sequence[Region]
     layout: Layout
@@ -158,7 +157,6 @@ class RegionPlanner:
         cell_side = max(self._layout.tile) / _CELLS_PER_TILE
         self._motion = MotionLocator(cell_side, hold_ns, self._ignore)
         self._search = MotionSearch()
-        self._main_stream = MainStreamSchedule(self._layout)
         self._known_objects = KnownObjects(self._layout, self._sweep.length)
         self._known_objects_ns = 0  # the capture time of the frame that they are from
 
@@ -293,33 +291,22 @@ class RegionPlanner:
 
         moving, overdue = self._known_objects.targets(motion, self._sweep.step)
         moving = _not_ignored(moving, motion)
-        lost = _not_ignored(self._known_objects.lost, motion)
-        objects = [*lost, *moving]
+        objects = [*_not_ignored(self._known_objects.lost, motion), *moving]
         clear_boxes = self._known_objects.clear_boxes
         required, unexplained = required_targets(motion.boxes, objects, clear_boxes, layout)
-        first_overdue = _not_ignored(overdue, motion)[:1]
-        required += first_overdue
+        required += _not_ignored(overdue, motion)[:1]
 
         # The first object is searched for in a crop, in case the model cannot find it in a patch.
         may_pack = bool(moving) and self._may_pack(now_ns)
         cost_of = partial(_estimated_cost, layout=layout, view=view, may_pack=may_pack)
         targets = self._search.extend(layout, required, unexplained, cost_of, now_ns)
 
-        min_scale = 0.0
-        reduced = view.reduced
-        self._main_stream.follow(unexplained)
-        if reduced and self._main_stream.may_wait(reduced, moving, lost + first_overdue, now_ns):
-            self._main_stream.postpone(reduced, targets[len(required) :], now_ns)
-            min_scale = reduced.min_scale
-        else:
-            targets = [*targets, *self._main_stream.take_searches()]
-
         if self._stretches and has_whole_frame(targets):
             plan = _cheapest_plan(layout.small(targets), layout, now_ns, may_pack=may_pack)
             plan = _with_whole_frame(plan)
         else:
             plan = _cheapest_plan(targets, layout, now_ns, may_pack=may_pack)
-        return plan._replace(moving=motion.boxes, motion=motion, min_scale=min_scale)
+        return plan._replace(moving=motion.boxes, motion=motion)
 
     def _note_change(self, now_ns: int) -> bool:
         """Records a frame without located motion. Returns whether that calls for a search."""
@@ -360,7 +347,7 @@ class RegionPlanner:
             return plan
         planned_boxes = {region.box for region in plan.regions}
         new_regions = [region for region in due if region.box not in planned_boxes]
-        return plan._replace(regions=[*plan.regions, *new_regions], min_scale=0.0)
+        return plan._replace(regions=[*plan.regions, *new_regions])
 
 
 def _with_whole_frame(plan: FramePlan) -> FramePlan:

@@ -678,10 +678,7 @@ class CameraFeed:
         self._source.refuse_bomb(tag.full_width, tag.full_height)
         fetch_detail = partial(self._fetch_detail, tag.sequence) if tag.has_detail else None
         full_size = (tag.full_width, tag.full_height)
-        reduced = ReducedFrame(
-            small_view, full_size, fetch_detail, follows_keyframe=tag.follows_keyframe
-        )
-        return FrameView.of_reduced(reduced)
+        return FrameView.of_reduced(ReducedFrame(small_view, full_size, fetch_detail))
 
     def _fetch_detail(self, sequence: int, frame: ReducedFrame) -> None:
         """Requests the main stream's pixels for a *frame* of the sub-stream."""
