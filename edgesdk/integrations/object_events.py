@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
+from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext, TrackMotion
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -101,8 +101,15 @@ class ObjectEvents:
             candidates = _candidates(output, operators[index], value, outputs, rows)
             context = origin.contexts.get(tracked[-1], NO_CONTEXT)
             for place, track, details in candidates + _of_riders(candidates, tracks, context):
+                usual_motion = TrackMotion.CARRIED if origin.view_moves else TrackMotion.OWN
+                motion = context.motions.get(track, usual_motion)
+                if motion is TrackMotion.UNKNOWN and not are_known:
+                    continue
+
                 # What a pan or a restart brings into view has not arrived.
-                was_there = origin.view_moves or are_known or track in context.resting_ids
+                was_there = (
+                    motion is TrackMotion.CARRIED or are_known or track in context.resting_ids
+                )
                 is_suspended = was_there and not isinstance(place, _Crossing)
                 key = tracker, place, track
                 if key not in self._reported and not is_suspended:

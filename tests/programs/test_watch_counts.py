@@ -106,6 +106,24 @@ def test_a_pan_counts_nothing_and_is_reported(caplog):
     assert caplog.text.count("counting is suspended") == 1
 
 
+DRIFT = [abs(number % 32 - 16) // 2 for number in range(70)]
+
+
+def test_a_drifting_view_counts_walkers_but_not_a_car_that_is_parked_on_the_line(caplog):
+    script = []
+    for number, offset in enumerate(DRIFT):
+        lefts = [8 * (number - 9 * walker) for walker in range(1, 5)]
+        walkers = [("person", (x, 20, x + 16, 70)) for x in lefts if 60 < x < 260]
+        script.append([("car", (124 - offset, 110, 204 - offset, 175)), *walkers])
+
+    door = [(0.5, 0), (1, 0), (1, 0.5), (0.5, 0.5)]
+    results = play(script, map(draw, script, DRIFT), zones={"door": door, "yard": WHOLE})
+    assert "the whole view moves" in caplog.text
+    assert totals(results)[1:] == (4, 0)
+    assert results[-1]["door"].fields["total"] == 4
+    assert results[-1]["yard"].fields["total"] == 4 + 1
+
+
 def test_the_same_boxes_count_before_a_still_background_or_with_a_moving_camera():
     assert totals(play(PARKED)) == (8, 0, 4)
     assert totals(play(PARKED, map(draw, PARKED, OFFSETS), moving_camera=True)) == (8, 0, 4)

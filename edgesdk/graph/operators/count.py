@@ -38,7 +38,13 @@ from edgesdk.graph.operators.state import (
     TrackMemory,
     read_state,
 )
-from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
+from edgesdk.graph.operators.track_context import (
+    NO_CONTEXT,
+    Box,
+    ObjectEstimate,
+    TrackContext,
+    TrackMotion,
+)
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
@@ -345,13 +351,14 @@ class ZoneCount:
                 passed_ids.append(estimate.track)
             else:
                 continue
-            if not visit.counted:
+            if not visit.counted and context.motion_of(estimate.track) is not TrackMotion.UNKNOWN:
                 entered_labels[estimate.track] = estimate.label
                 visit.counted = True
 
         entered_ids = self.counted_before.remove_from(list(entered_labels), info, context)
-        if context.view_moves:
-            entered_ids = []
+        entered_ids = [
+            track for track in entered_ids if context.motion_of(track) is TrackMotion.OWN
+        ]
         entries = [{"track_id": track, "label": entered_labels[track]} for track in entered_ids]
         self.totals["total"] += len(entries)
 

@@ -56,6 +56,10 @@ def within_frame(points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.flo
     return np.asarray(np.clip(points, border, 1 - border))
 
 
+def centre_of(box: Sequence[float]) -> tuple[float, float]:
+    return (box[0] + box[2]) / 2, (box[1] + box[3]) / 2
+
+
 def displacement(before: Sequence[float], after: Sequence[float]) -> float:
     """Returns the largest movement of any edge of a box, as a fraction of the box's height."""
     farthest = max(abs(after[edge] - before[edge]) for edge in range(4))

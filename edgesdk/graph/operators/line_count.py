@@ -12,6 +12,7 @@ import msgspec
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.geometry import Points, anchor_of, is_cut_off
+from edgesdk.graph.operators.objects.companions import Companions
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -23,7 +24,13 @@ from edgesdk.graph.operators.state import (
     check_finite,
     read_state,
 )
-from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, ObjectEstimate, TrackContext
+from edgesdk.graph.operators.track_context import (
+    NO_CONTEXT,
+    Box,
+    ObjectEstimate,
+    TrackContext,
+    TrackMotion,
+)
 from edgesdk.values import Detections, Measurement
 
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
@@ -130,7 +137,7 @@ class LineCount:
     that jitters on the line or flickers across it never counts. A fast object may be seen only once
     on a side, so a steady step there is enough: see ``USUAL_CONFIRM``. The path from the last
     position on one side to the first on the other must meet the line between its ends; an end at
-    the frame's border cannot be bypassed.
+    the frame's border cannot be bypassed. A person whom a companion hides crosses after them.
 
     ``crossings`` has the track, class and direction of each crossing in this frame, and ``crossed``
     only the ids.
@@ -146,6 +153,7 @@ class LineCount:
         self._anchor = anchor
         self._confirm = confirm
         self._memory: TrackMemory[_Path] = TrackMemory(_Path)
+        self._companions = Companions()
 
     def export_state(self) -> dict[str, Any]:
         tracks = [
@@ -171,11 +179,9 @@ class LineCount:
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        if context.view_moves:  # the line moves through the scene, so all known sides are void
-            self._memory = TrackMemory(_Path)
-            crossings = []
-        else:
-            crossings = self._crossings(tracks, info, context)
+        crossings = self._crossings(tracks, info, context)
+        if context.view_moves or context.motions:  # the line has moved over what stands still
+            self._memory.drop(lambda track: context.motion_of(track) is TrackMotion.CARRIED)
 
         for crossing in crossings:
             self.totals[crossing["direction"]] += 1
@@ -195,9 +201,14 @@ class LineCount:
 
         crossers = []
         objects = context.objects_to_count(tracks, self._memory)
+        objects += self._hidden_followers(objects, info, context)
         ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
+            motion = context.motion_of(estimate.track)
+            if motion is TrackMotion.CARRIED:
+                continue
+
             path = sighting.entry
             earlier_box = context.earlier_box(estimate) if sighting.is_new else None
             if earlier_box is not None:
@@ -207,7 +218,7 @@ class LineCount:
             if estimate.uncovered and self._explains_side(estimate.uncovered, path, line, info):
                 path.was_misplaced = True
 
-            if self._advance(path, estimate.box, line, info):
+            if self._advance(path, estimate.box, line, info, may_cross=motion is TrackMotion.OWN):
                 crossers.append(estimate)
 
         crossings = []
@@ -220,6 +231,20 @@ class LineCount:
                     {"track_id": counted.track, "label": counted.label, "direction": direction}
                 )
         return crossings
+
+    def _hidden_followers(
+        self, objects: list[ObjectEstimate], info: FrameInfo, context: TrackContext
+    ) -> list[ObjectEstimate]:
+        """Returns the hidden people whose companion has crossed the line before them."""
+        followers = []
+        for person, track in self._companions.hidden_people(objects, info.capture_mono_ns, context):
+            if person.track not in self._memory or track not in self._memory:
+                continue
+            companion = self._memory[track]
+            is_behind = self._memory[person.track].sides.side == -companion.sides.side
+            if companion.has_crossed and is_behind:
+                followers.append(person)
+        return followers
 
     def _uncounted_vehicle(
         self, rider: ObjectEstimate, objects: list[ObjectEstimate]
@@ -243,8 +268,11 @@ class LineCount:
         _, drop = anchor_of((0, 0, 0, uncovered), self._anchor, info)
         return -path.sides.side * line.distance(line.x, line.y + drop) > path.farthest
 
-    def _advance(self, path: _Path, box: Box, line: _Line, info: FrameInfo) -> bool:
-        """Moves *path* on to *box*. Returns whether it has crossed the line."""
+    def _advance(
+        self, path: _Path, box: Box, line: _Line, info: FrameInfo, *, may_cross: bool = True
+    ) -> bool:
+        """Moves *path* on to *box*. Returns whether it has crossed the line. Unless it *may_cross*,
+        a change of sides stays unconfirmed."""
         height = max(info.height, 1)
         x, y = anchor_of(box, self._anchor, info)
         x = min(max(x, 0.0), 1.0) * info.width / height
@@ -269,6 +297,9 @@ class LineCount:
 
         if not self._confirms_new_side(sides, side, x, y, is_steady=is_steady):
             return False
+        if sides.side != 0 and not may_cross:
+            return False
+
         has_crossed = sides.side != 0 and line.is_crossed_by(sides) and not path.was_misplaced
         path.was_misplaced = False
         path.has_crossed |= has_crossed

@@ -130,6 +130,10 @@ class TrackMemory(Generic[E]):
         self._forget(now_ns)
         return sightings
 
+    def drop(self, is_void: Callable[[int], bool]) -> None:
+        """Forgets the tracks whose ids *is_void* accepts."""
+        self._entries = {track: kept for track, kept in self._entries.items() if not is_void(track)}
+
     def latest(self, limit: int = MAX_TRACKS) -> Iterator[tuple[int, int, int, E]]:
         """Yields the *limit* most recently seen tracks, oldest first. Each is its id, the steps
         since it was last seen, the time of that in nanoseconds, and its entry."""

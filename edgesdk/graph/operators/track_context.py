@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping, Sequence
+from enum import Enum, auto
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -13,6 +14,17 @@ from edgesdk.graph.operators.state import track_ids
 from edgesdk.values import Detections
 
 Box = Sequence[float]
+
+
+class TrackMotion(Enum):
+    """Says why a track moves in the frame."""
+
+    OWN = auto()
+    """The view is still, or the track clearly outruns it."""
+    CARRIED = auto()
+    """The view's motion may explain it, so it is not counted."""
+    UNKNOWN = auto()
+    """It has just appeared in a moving view, so its counts wait."""
 
 
 class Arrival(NamedTuple):
@@ -58,6 +70,7 @@ class TrackContext(NamedTuple):
         undecided: Pairs of a person's id and that of a vehicle which they may turn out to ride.
         unobserved_ids: The tracks that are absent because only a better model than this frame's
             detects them. They stay as they were.
+        motions: The tracks that have been compared with a moving view, by id.
     """
 
     detected_ids: NDArray[np.int64] | None = None
@@ -70,6 +83,10 @@ class TrackContext(NamedTuple):
     vehicles: Mapping[int, ObjectEstimate] = MappingProxyType({})
     undecided: Sequence[tuple[int, int]] = ()
     unobserved_ids: frozenset[int] = frozenset()
+    motions: Mapping[int, TrackMotion] = MappingProxyType({})
+
+    def motion_of(self, track: int) -> TrackMotion:
+        return self.motions.get(track, TrackMotion.CARRIED if self.view_moves else TrackMotion.OWN)
 
     def estimates_of(self, tracks: Detections) -> list[ObjectEstimate]:
         """Returns the object of each row. A box or label that a custom operator set is kept."""

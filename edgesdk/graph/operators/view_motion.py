@@ -8,6 +8,7 @@ a moment ago: on bare asphalt, all corners belong to passing cars, whether detec
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,6 +27,7 @@ _HOLD_NS = SECOND  # the view counts as moving for this long afterwards, for the
 _MIN_STILL_NS = SECOND  # a view that has been still for this long is that of a mounted camera
 _RESEMBLANCE_NS = 10 * SECOND  # a change counts only if two frames were alike this recently
 _LANDMARK_NS = 5 * SECOND  # texture that has lasted this long belongs to the scene
+_MAX_MOVE_NS = SECOND  # a view that was still for longer may have moved only at the end
 _MAX_OBJECT_SHARE = 0.85  # so does texture that covers more of the frame, as after darkness
 _MAX_PENDING_CHANGES = 64
 _MAX_REMEMBERED_FRAMES = 128
@@ -67,6 +69,7 @@ _MIN_SPREAD_AREA = 0.2
 _MAX_IN_PLACE_SHARE = 0.2  # in a moving view: a clock in the image, or the centre of a zoom
 _MIN_COHERENT_SHARE = 0.6  # that move together in a gradual pan or zoom
 _MIN_FOLLOWED_SHARE = 0.4  # that are found again after a change that is not a cut
+_FAST_PERCENTILE = 75  # of their shifts, which differ in a zoom
 
 
 @dataclass
@@ -128,12 +131,14 @@ class _Flow(NamedTuple):
         is_followed: Whether each was found again.
         is_in_place: Whether each has stayed where it was.
         scale: The frame's pixels per pixel of the copy.
+        shift: How far the view has moved, in frame widths; infinite if that is unknown.
     """
 
     corners: NDArray[np.float32]
     is_followed: NDArray[np.bool_]
     is_in_place: NDArray[np.bool_]
     scale: float
+    shift: float = math.inf
 
     @property
     def is_continuous(self) -> bool:
@@ -175,12 +180,14 @@ class ViewMotion:
     Attributes:
         is_pan: Whether the last motion was that of a mounted camera: the view had been still
             before, and the change was more than a cut between two scenes.
+        speed: That of the last motion, in frame widths per second; infinite if it is unknown.
     """
 
     def __init__(self) -> None:
         import cv2  # noqa: F401 - on the first frame, it would stall all cameras
 
         self.is_pan = False
+        self.speed = math.inf
         self._has_been_still = False
         self._reference: _Snapshot | None = None
         self._last_observed_ns = 0
@@ -254,6 +261,8 @@ class ViewMotion:
             if change.flow.has_moved(np.concatenate([*reference_boxes, boxes])):
                 is_cut = not change.flow.is_continuous and not self._is_moving(now_ns)
                 self.is_pan = change.was_still and not is_cut
+                duration_ns = min(max(change.captured_ns - change.reference_ns, 1), _MAX_MOVE_NS)
+                self.speed = change.flow.shift * SECOND / duration_ns
                 self._last_motion_ns = now_ns
 
         self._recent_boxes.append((now_ns, boxes))
@@ -324,14 +333,18 @@ def _flow(before: _Snapshot, after: _Snapshot, info: FrameInfo) -> _Flow | None:
         maxLevel=_FLOW_LEVELS,
     )
     is_followed = (is_found.ravel() > 0) & (errors.ravel() < _MAX_FLOW_ERROR)
-    is_near = np.linalg.norm(positions - corners, axis=1) < _MAX_SHAKE
-    is_in_place = (is_followed & is_near) | is_unchanged
+    shifts = np.linalg.norm(positions - corners, axis=1)
+    is_in_place = (is_followed & (shifts < _MAX_SHAKE)) | is_unchanged
 
     # Before a plain background, all corners belong to objects, which go their own ways.
     is_abrupt = _changed_share(before.samples, after.samples) >= _ABRUPT_SHARE
     if not is_abrupt and not _move_together(corners, positions, is_followed):
         is_in_place[:] = True
-    return _Flow(corners * scale, is_followed | is_unchanged, is_in_place, scale)
+
+    shift = math.inf
+    if is_followed.sum() >= _MIN_CORNERS:
+        shift = float(np.percentile(shifts[is_followed], _FAST_PERCENTILE)) / after.detail.shape[1]
+    return _Flow(corners * scale, is_followed | is_unchanged, is_in_place, scale, shift)
 
 
 def _move_together(

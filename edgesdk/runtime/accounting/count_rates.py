@@ -13,7 +13,7 @@ from edgesdk.graph.plan import PlannedOperator
 
 log = logging.getLogger(__name__)
 
-_VIEW_MOVES = "the whole view moves, so counting is suspended"
+_VIEW_MOVES = "the whole view moves, so counting is suspended for all but fast objects"
 _LOG_INTERVAL_NS = 600_000_000_000  # a camera on patrol pans all day
 _WINDOW_NS = 5_000_000_000
 _PAUSE_NS = 3_000_000_000

@@ -6,6 +6,7 @@ stored like a gate's decisions, under the keys below, so that a recount sees the
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
@@ -16,6 +17,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
+from edgesdk.graph.operators.objects.own_motion import SPEED_LEVELS, OwnMotion, speed_level
 from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 VIEW_MOVES_KEY = "view moves"
 """Stored for each frame whose view moves. The value is whether that is a pan."""
+VIEW_SPEED_KEY = "view speed"
+"""Begins the key that is stored for such a frame if its speed is known. The level follows."""
 SEARCHING_KEY = "searching"
 """Stored for each frame after which a detector's search has tiles left."""
 RESTART_KEY = "tracks begin anew"
@@ -82,10 +86,12 @@ class Tracking:
 
         self._view_motions: dict[int, ViewMotion] = {}
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
+        self._own_motions: dict[int, OwnMotion] = {}
         for stage in graph.stages.values():
             tracker = graph.stages[stage.tracker].step if stage.tracker in graph.stages else None
             if stage.is_counter and isinstance(tracker, ByteTrack) and not tracker.moving_camera:
                 self._view_motions[stage.tracker] = ViewMotion()
+                self._own_motions[stage.tracker] = OwnMotion()
 
     def take_over(self, previous: Tracking) -> None:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
@@ -93,6 +99,7 @@ class Tracking:
         for stage, previous_stage in self._graph.common_stages(previous._graph):
             if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
                 self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
+                self._own_motions[stage.index] = previous._own_motions[previous_stage.index]
 
         # Events would join two objects that have the same id before and after a reload.
         for stage, tracker in trackers_in(self._graph):
@@ -204,12 +211,33 @@ class Tracking:
         view_motion = self._view_motions.get(stage.index)
         if view_motion is None:
             return context
-        if view_motion.moves(tracks.boxes, frame.info):
+
+        info = frame.info
+        if view_motion.moves(tracks.boxes, info):
             is_pan: bool | None = view_motion.is_pan
-            self._keep(VIEW_MOVES_KEY, frame.info, view_motion.is_pan)
+            self._keep(VIEW_MOVES_KEY, info, view_motion.is_pan)
+            view_speed = self._keep_view_speed(view_motion.speed, info)
         else:
-            is_pan = self._stored(VIEW_MOVES_KEY, frame.info)
+            is_pan = self._stored(VIEW_MOVES_KEY, info)
+            view_speed = 0.0 if is_pan is None else self._stored_view_speed(info)
+
+        if motions := self._own_motions[stage.index].step(tracks, info, view_speed):
+            context = context._replace(motions=motions)
         return context if is_pan is None else context._replace(view_moves=True, is_pan=is_pan)
+
+    def _keep_view_speed(self, speed: float, info: FrameInfo) -> float:
+        """Stores *speed*, and returns it as a recount will read it."""
+        level = speed_level(speed)
+        if level is None:
+            return math.inf
+        self._keep(f"{VIEW_SPEED_KEY} {level}", info, True)
+        return SPEED_LEVELS[level]
+
+    def _stored_view_speed(self, info: FrameInfo) -> float:
+        for level in reversed(range(len(SPEED_LEVELS))):
+            if self._stored(f"{VIEW_SPEED_KEY} {level}", info):
+                return SPEED_LEVELS[level]
+        return math.inf
 
     def _is_searching(self, frame: TrackedFrame) -> bool:
         """Returns whether *frame* is part of a search of the whole view."""

@@ -28,7 +28,7 @@ from edgesdk.models import ModelRegistry
 from edgesdk.models.corrections.false_objects import FalseObject, colour_grid, tolerance_of
 from edgesdk.models.score_head import Corrections, ScoreHead
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, heads_file, write_heads
-from edgesdk.runtime.pipeline.tracking import VIEW_MOVES_KEY
+from edgesdk.runtime.pipeline.tracking import VIEW_MOVES_KEY, VIEW_SPEED_KEY
 from tests.history.corrections.yard import PERSON, POSTER, POSTER_BOX, START, Yard, image_of
 from tests.history.scenes import SIZE, record
 from tests.history.stored import HOUR, SECOND
@@ -148,12 +148,17 @@ def test_an_operator_on_pixels_gets_the_video(folder):
     assert totals(folder, "--recompute") == {"gate": 2}
 
 
-def test_a_moving_view_suspends_counting_as_it_did_live(folder):
+@pytest.mark.parametrize(
+    ("keys", "crossings"),
+    [([VIEW_MOVES_KEY], 1), ([VIEW_MOVES_KEY, f"{VIEW_SPEED_KEY} 0"], 2)],
+    ids=["unknown speed", "drift"],
+)
+def test_a_moving_view_limits_counting_as_it_did_live(folder, keys, crossings):
     times_ns = range(START + 60 * SECOND, START + 64 * SECOND, SECOND // 10)
-    moves = [KeptValue("yard", at, 1, at // 10**8, VIEW_MOVES_KEY, True) for at in times_ns]
+    moves = [KeptValue("yard", at, 1, at // 10**8, key, True) for at in times_ns for key in keys]
     write_values(next(folder.rglob("yard.jsonl")).parent, moves)
     total = counters(folder, "--recompute")["gate"]["total"]
-    assert total["in"] + total["out"] == 1
+    assert total["in"] + total["out"] == crossings
     assert "unreliable" in total["marks"]
 
 

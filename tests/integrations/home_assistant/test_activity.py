@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import cv2
+import numpy as np
 import pytest
 
 import edgesdk as edge
@@ -45,12 +46,12 @@ def watched(tmp_path):
     """Runs applications on a script, and returns an activity with a mock clock, and whether the
     zone was occupied after each result."""
 
-    def run(script, *apps, seconds_per_frame=0.1):
+    def run(script, *apps, seconds_per_frame=0.1, images=None):
         clock, occupied = SimpleNamespace(now=0.0), []
         activity = ActivityTracker(lambda camera: False, lambda: clock.now)
         detector, video = ScriptedDetector(script), tmp_path / "door.avi"
         writer = cv2.VideoWriter(str(video), cv2.VideoWriter.fourcc(*"MJPG"), 10, (320, 240))
-        for frame in detector.frames(320, 240):
+        for frame in images or detector.frames(320, 240):
             writer.write(frame)
         writer.release()
 
@@ -87,6 +88,18 @@ def test_each_object_has_one_event_of_each_type(watched, apps):
         ("entered", "person", "porch"),
     ]
     assert events_of(run) == []
+
+
+def test_a_slow_pan_reports_a_walker_but_not_the_parked_car_that_it_shows(watched):
+    world = cv2.resize(np.random.default_rng(1).integers(0, 160, (40, 70, 3), np.uint8), (420, 240))
+    offsets = [0] * 12 + [*range(30)]
+    script = [[] for _ in offsets]
+    for step in range(20):
+        walker = "person", (250 - 10 * step, 40, 290 - 10 * step, 140)
+        script[22 + step] = [walker, ("car", (60 - step, 170, 160 - step, 230))]
+
+    run = watched(script, porch, images=[world[:, offset : offset + 320] for offset in offsets])
+    assert events_of(run, "event_type", "class") == [("appeared", "person"), ("entered", "person")]
 
 
 def test_a_rider_enters_and_crosses_with_the_bicycle_so_that_no_alarm_is_lost(watched):

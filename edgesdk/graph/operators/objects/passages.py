@@ -12,7 +12,7 @@ import numpy as np
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import BORDER_PIXELS, Points, anchor_of, meets, within_frame
 from edgesdk.graph.operators.state import TrackMemory
-from edgesdk.graph.operators.track_context import Box, ObjectEstimate, TrackContext
+from edgesdk.graph.operators.track_context import Box, ObjectEstimate, TrackContext, TrackMotion
 
 # Shares of the box's shorter side.
 _MIN_STEP = 0.15
@@ -51,7 +51,7 @@ class Passages:
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
             path = sighting.entry
-            if context.view_moves:
+            if context.motion_of(estimate.track) is TrackMotion.CARRIED:
                 path.clear()
             elif (first_box := context.earlier_box(estimate)) is not None:
                 path.append(self._waypoint(first_box, 0, info))
