@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -79,6 +80,7 @@ def start_node(
             Config() if config is None else config,
             folder=folder,
             buffer_results=buffer_results,
+            cancel=cancel,
             out=None if out is None else Path(out),
             apps=apps,
             cameras=cameras,
@@ -118,8 +120,11 @@ class RunningNode:
         *,
         folder: Path | None = None,
         buffer_results: bool = True,
+        cancel: threading.Event | None = None,
         **options: Any,
     ) -> None:
+        self._cancel = cancel or threading.Event()
+        self._is_fixed_job = not options.get("standing", True)
         self._stopping = threading.Event()
         self._stopped = threading.Event()
         self._may_have_ended = threading.Condition()
@@ -189,7 +194,7 @@ class RunningNode:
                 self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
 
         if not self._stopping.is_set():
-            self.agent.is_job = True  # the program has waited for the end of its cameras
+            self.agent.has_finished = True  # the program has waited for the end of its cameras
         return True
 
     def reload(self, config: str | Path | Config | None = None) -> Changes:
@@ -214,6 +219,12 @@ class RunningNode:
         """
         if not self.node.owner.is_current:
             return
+
+        # A run on live cameras has finished only if neither a signal nor an exception has ended it.
+        is_interrupted = self._cancel.is_set() or sys.exc_info()[0] is not None
+        if self._is_fixed_job and not is_interrupted:
+            self.agent.has_finished = True
+
         self._stopping.set()
         try:
             self._services.close()

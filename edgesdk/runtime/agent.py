@@ -70,7 +70,7 @@ class Agent:
 
     Attributes:
         lease: Renewed by the manager that started this node, if any.
-        is_job: Whether the node was started for work that ends, so that its stop is no loss.
+        has_finished: Set by the program that runs this node, once its work has come to its end.
     """
 
     def __init__(
@@ -100,7 +100,9 @@ class Agent:
         self._states: States = {}
         self.lease = ManagerLease()
         self.is_managed = False  # whether it has ever had an assignment
-        self.is_job = not standing or bool(apps or cameras) or frames is not None
+        self.has_finished = False
+        self._has_callers_work = not standing or bool(apps or cameras)
+        self._has_frame_limit = frames is not None
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         cluster_member = member(self, self._own)
         frame_history = history(self._own)
@@ -264,8 +266,20 @@ class Agent:
         }
 
     @property
+    def is_job(self) -> bool:
+        """Returns whether the node's work ends by itself, so that its stop is no loss.
+
+        A program on live cameras may be a permanent service, so it is no job until it has finished.
+        """
+        if self.has_finished or self._has_frame_limit:
+            return True
+        sources = self.node.spec.sources.values()
+        is_endless = not sources or any(source.live or source.loop for source in sources)
+        return self._has_callers_work and not is_endless
+
+    @property
     def file_config(self) -> Config:
-        """Returns the configuration as it was loaded, without the caller's *cameras*."""
+        """Returns the configuration as it was loaded, without the cameras that the caller added."""
         return self._own
 
     @property

@@ -2,7 +2,8 @@
 
 # ruff: noqa: F811 - pytest finds the imported fixtures by their names
 
-from contextlib import closing
+import threading
+from contextlib import closing, suppress
 
 import pytest
 from typer.testing import CliRunner
@@ -100,6 +101,26 @@ def test_a_finished_job_leaves_its_node_as_the_agent_had_left_it(nodes):
     assert absent(nodes, "a") == {"b": True, "c": False, "d": False}
     (lost,) = presence(nodes, "a").absent_nodes(["b"])
     assert [camera.name for camera in lost.cameras] == ["yard"]
+
+
+def test_a_service_on_live_cameras_is_missed_unless_it_has_finished(nodes):
+    start(nodes, a="")
+    cameras = {"till": nodes.camera.url}
+    for name in ("closed", "signalled", "raising", "finished"):
+        nodes.write(name, "")
+        file = nodes.folder / f"{name}.toml"
+        signal = threading.Event()
+        options = {"standing": name == "closed", "cancel": signal}
+        with suppress(KeyError), start_node(file, cameras=cameras, **options):
+            wait_for(lambda name=name: name in presence(nodes, "a")._profiles, "it", skip_s=1)
+            if name == "signalled":
+                signal.set()
+            if name == "raising":
+                raise KeyError(name)
+        wait_for(lambda: not presence(nodes, "a")._joined_s, "its leaving")
+
+    expected = {"closed": True, "signalled": True, "raising": True, "finished": False}
+    assert absent(nodes, "a") == expected
 
 
 def test_a_job_may_end_while_its_peer_is_off(nodes):
