@@ -297,12 +297,13 @@ class ReleaseInstaller:
         self._waiting[app] = trial
         self._lock.release()
         try:
+            first_totals = totals_of(node, app)
             while self._waiting.get(app) is trial:
                 was_building = bool(unbuilt_models(node, app))
-                earlier_totals = totals_of(node, app)
                 verified = watch_first_frames(node, app, watch_s, self._stopping)
 
-                is_idle = totals_of(node, app) == earlier_totals
+                # Behind a motion gate or at a low rate, a pause between frames must not end it.
+                is_idle = totals_of(node, app) == first_totals
                 has_stand_in = verified and bool(unbuilt_models(node, app))
                 if not was_building or is_idle or has_stand_in:
                     return verified

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from edgesdk import deployment
-from edgesdk.deployment import service
+from edgesdk.deployment import installer, service
 from tests.deployment.test_rollout import site, states  # noqa: F401
 from tests.runtime.models.test_builds import card_for, compiler  # noqa: F401
 from tests.waiting import PATIENCE, wait_for
@@ -76,6 +76,18 @@ def test_a_fault_that_shows_after_the_build_stops_the_rollout(
     assert states(report) == ["failed", "not attempted", "offline"]
     assert detail in report.nodes[0].detail
     assert not site.nodes["a"].node.spec.placements
+
+
+def test_a_pause_between_frames_does_not_end_the_wait(site, compiler, card_for, pool, monkeypatch):
+    site.start("a")
+    future = start_waiting(pool, site, card_for("compiler"), "boxs")
+    totals = installer.totals_of(site.nodes["a"].node, "cells")
+    readings = []
+    with monkeypatch.context() as pause:
+        pause.setattr(installer, "totals_of", lambda *_: readings.append(totals) or totals)
+        wait_for(lambda: len(readings) > 3 or future.done(), "several watches without a frame")
+    compiler.may_finish.set()
+    assert states(future.result(PATIENCE))[0] == "failed"
 
 
 def test_a_later_version_takes_the_build_over(site, compiler, card_for, pool):
