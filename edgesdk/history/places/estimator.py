@@ -106,7 +106,11 @@ class OccupancyEstimator:
     def _read_versions(self) -> None:
         versions: dict[str, list[tuple[int, PlaceDefinition]]] = defaultdict(list)
         starts_us: dict[str, int] = defaultdict(int)
+        created_us: dict[str, int] = defaultdict(int)
         for name, until_us, text in self.store.former_definitions():
+            if not text:
+                created_us[name] = until_us
+                continue
             versions[name].append((starts_us[name], _DEFINITION.decode(text)))
             starts_us[name] = until_us
         for name, definition in self.definitions.items():
@@ -119,7 +123,7 @@ class OccupancyEstimator:
                 counters += definition.counters
                 if definition.place.doors:
                     self._with_doors[name] = definition
-        self._listings = {name: listings_of(versions[name]) for name in versions}
+        self._listings = {name: listings_of(versions[name], created_us[name]) for name in versions}
         self.counters = list(dict.fromkeys(counters))
 
     def expire(self, oldest_us: int) -> None:

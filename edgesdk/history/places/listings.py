@@ -55,9 +55,10 @@ class Listing:
 CountedPart = tuple[Listing, CounterHistory]
 
 
-def listings_of(versions: Iterable[tuple[int, PlaceDefinition]]) -> list[Listing]:
+def listings_of(versions: Iterable[tuple[int, PlaceDefinition]], created_us: int) -> list[Listing]:
     """Returns the listings of a place's *versions*, each of which comes with its start.
 
+    The first one starts at 0. It was defined at *created_us*, which is 0 if that is unknown.
     Where two listings of a door were analysed at once, the earlier one in the result counts.
     """
     listings: list[Listing] = []
@@ -83,6 +84,8 @@ def listings_of(versions: Iterable[tuple[int, PlaceDefinition]]) -> list[Listing
             if replaced and not replaced.counter.node and _is_same(replaced.counter, counter):
                 # The door may have mixed several nodes' cameras, of which one is now chosen.
                 listings.insert(listings.index(replaced), replace(replaced, counter=counter))
+            if replaced:
+                _correct_new_door(listings, listing, created_us)
             listings.append(listing)
 
         entries: list[DoorConfig | PlaceZoneConfig] = [*place.doors, *place.zones]
@@ -100,6 +103,16 @@ def _end_listings(listings: Iterable[Listing], kept: Sequence[PlaceCounter], tim
             is_undone = all(counter in listing.previous for counter in kept)
             if is_undone and time_us - listing.added_us < _UNDO_US:
                 listing.since_us = listing.added_us
+
+
+def _correct_new_door(listings: list[Listing], successor: Listing, created_us: int) -> None:
+    """Takes a door that is replaced within a day for a mistake. Its *successor* then comes first
+    for the time before the place had that door."""
+    first = next(listing for listing in listings if listing.door == successor.door)
+    listed_us = max(first.added_us, created_us)
+    if successor.added_us - listed_us < _UNDO_US:
+        earlier_part = replace(successor, added_us=listed_us, until_us=listed_us)
+        listings.insert(listings.index(first), earlier_part)
 
 
 def _predecessors(

@@ -122,7 +122,8 @@ class PlaceStore:
         return dict(self._run("SELECT place, definition FROM places"))
 
     def former_definitions(self) -> list[tuple[str, int, str]]:
-        """Returns the place, the end and the text of each, the oldest first."""
+        """Returns the place, the end and the text of each, the oldest first. An empty text ends
+        when the place was created."""
         query = "SELECT place, until_us, definition FROM former_definitions ORDER BY rowid"
         return self._run(query)
 
@@ -137,6 +138,10 @@ class PlaceStore:
                 "INSERT INTO former_definitions VALUES (?, ?, ?)", place, until_us, definition
             )
             self._run("DELETE FROM places WHERE place = ?", place)
+
+        known = {*stored, *(place for place, _, _ in self.former_definitions())}
+        for place in definitions.keys() - known:
+            self._run("INSERT INTO former_definitions VALUES (?, ?, '')", place, now_us)
 
         ((first_us,),) = self._run("SELECT coalesce(min(hour_us), 0) FROM hours")
         for place, definition in definitions.items() - stored.items():

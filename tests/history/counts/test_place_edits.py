@@ -90,6 +90,25 @@ def test_each_period_keeps_its_doors(site, tmp_path, versions, visitors):
     assert edit(site, text, "13:00").visitors_today == visitors
 
 
+@pytest.mark.parametrize(
+    ("versions", "visitors"),
+    [
+        (["back", "front"], 1 + 1),
+        (["back", "front:typo", "front"], 1 + 1),
+        (["front", "back", "front"], 1),
+        (["back", "back:renamed"], 3 + 1),
+    ],
+)
+def test_a_new_door_that_is_corrected_leaves_the_time_before_the_place(
+    site, tmp_path, versions, visitors
+):
+    enter(tmp_path / "a/front", "09:00", "10:30", "09:05")
+    enter(tmp_path / "a/back", "09:00", "10:30", "09:10", "09:20", "09:30", "10:05")
+    for index, doors in enumerate(versions):
+        status = edit(site, place(doors), f"10:{index}0", "a")
+    assert status.visitors_today == visitors
+
+
 def test_a_replaced_board_leaves_its_visitors_until_they_expire(site, tmp_path):
     enter(tmp_path / "a/front", "09:00", "09:10", "09:01", "09:02")
     enter(tmp_path / "b/front", "09:10:10", "09:30", "09:12", "09:25")
