@@ -53,11 +53,13 @@ class MeasuredCosts(NamedTuple):
 
 
 class _Relief(NamedTuple):
-    """Holds when a spare volunteers for a camera whose *owner* has *faults*."""
+    """Holds when a spare volunteers for a camera whose *owner* has *faults*. It *was_in_vain* if
+    the spare has taken the camera, and has then done no better."""
 
     owner: str
     faults: int
     due_ns: int
+    was_in_vain: bool = False
 
 
 @dataclass(slots=True)
@@ -424,15 +426,22 @@ class Coordinator:
             self._rests_until_ns[camera] = now_ns + _REST_NS
 
     def _run_as_spare(self, camera: str, owners: Mapping[str, PeerClaim], now_ns: int) -> None:
-        """Returns *camera* to its listed nodes, unless it has come from an owner with a fault."""
+        """Returns *camera* to its listed nodes, unless this spare has cured an owner's fault."""
         for node, claim in owners.items():
             if node in self.cameras[camera] and claim.successor != self.node:
                 self._drop_role(camera)
                 return
 
         self._last_run_here.add(camera)
+        faults = self._faults[camera].present
+        relief = self._reliefs.get(camera)
+        if relief is not None and faults >= relief.faults:
+            self._reliefs[camera] = relief._replace(was_in_vain=True)
+            self._rests_until_ns.pop(camera, None)
+
         # A node forgets its failures at each reload, so a weak one would keep getting it back.
-        if camera not in self._reliefs:
+        # But a fault of the whole site leaves all cameras on the last spares, and they must return.
+        if relief is None or (relief.was_in_vain and faults < relief.faults):
             self._offer_to_listed(camera, now_ns)
 
     def _volunteer(self, camera: str, owners: Mapping[str, PeerClaim], now_ns: int) -> None:

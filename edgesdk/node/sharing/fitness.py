@@ -113,6 +113,9 @@ class CameraFaults:
     def is_fitter_than(self, faults: int, now_ns: int, retry_ns: int) -> bool:
         """Returns whether this node would do better than an owner with *faults*. Its own past
         failure in the same respect counts for *retry_ns*."""
+        if faults < Fault.RECORDING and now_ns - self.present_ns < _MINOR_FAULT_NS:
+            return False  # an outage may have ended, which the owner has yet to notice
+
         past = self.past
         if now_ns - self.past_ns > retry_ns:
             past &= ~faults

@@ -180,6 +180,36 @@ def test_a_broken_application_visits_each_node_once_and_then_finds_a_repaired_sp
     assert site.owners("door") == ["d"]
 
 
+def test_a_spare_that_reconnects_to_the_broker_first_takes_no_camera(site):
+    site.known_faults = dict.fromkeys(site.nodes, Fault.HOME_ASSISTANT)
+    site.run(60)
+    del site.known_faults["d"]
+    site.run(30)
+    site.known_faults.clear()
+    site.run(60)
+    assert site.handovers == 0
+
+
+def test_a_camera_returns_to_its_list_once_its_broken_application_is_repaired(site):
+    site.failing = {(node, "door") for node in site.nodes}
+    site.run(180)
+    assert site.owners("door")[0] in "defg"
+    site.failing.clear()
+    assert site.run(20, "door") < 1
+    assert site.owners("door")[0] in "abc"
+    assert not spares_with_roles(site)
+
+
+def test_the_only_spare_with_a_broker_keeps_its_camera_through_an_outage(site):
+    site.known_faults = dict.fromkeys("abcefg", Fault.HOME_ASSISTANT)
+    site.run(60)
+    site.known_faults["d"] = Fault.HOME_ASSISTANT
+    site.run(60)
+    del site.known_faults["d"]
+    site.run(20)
+    assert (site.owners("door"), site.handovers) == (["d"], 1)
+
+
 def test_a_spare_that_cannot_reach_the_camera_makes_way_for_the_next(site):
     site.known_faults = dict.fromkeys("abcfg", Fault.RECORDING)
     site.unreachable = {("d", "door")}
