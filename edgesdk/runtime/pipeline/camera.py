@@ -534,10 +534,11 @@ class CameraFeed:
 
         for frame in frames:
             was_reported_elsewhere = 0 < frame.properties.capture_mono_ns <= self.lease.after_ns
-            if is_suspended or was_reported_elsewhere:
+            entered_ns = time.monotonic_ns()  # the node may have been frozen since now_ns
+            if is_suspended or was_reported_elsewhere or entered_ns >= self.lease.until_ns:
                 self._advance_to(frame, self._tag_of(frame))
             else:
-                self._process(frame)
+                self._process(frame, entered_ns)
 
         is_pipeline_full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
         self._has_more_frames = room > 0 and len(frames) == room and not is_pipeline_full
@@ -586,7 +587,7 @@ class CameraFeed:
             epoch=frame.epoch,
         )
 
-    def _process(self, frame: Frame) -> None:
+    def _process(self, frame: Frame, now_ns: int) -> None:
         """Counts *frame* and the gap before it, and passes it to the pipeline."""
         tag = self._tag_of(frame)
         self._count_gap(frame, tag)
@@ -598,7 +599,6 @@ class CameraFeed:
         self.frames += 1
         self.analysed_until_ns = frame.properties.capture_mono_ns
         info = self._frame_info(frame, tag)
-        now_ns = time.monotonic_ns()
 
         is_from_substream = bool(tag.full_width)
         lease = self._held_frames.keep(frame, copy=is_from_substream)

@@ -303,3 +303,28 @@ def test_a_frame_that_a_freeze_catches_at_the_gate_keeps_them_too(yard, monkeypa
     monkeypatch.setattr(graph, "select", select_after_thawing)
     yard.show()
     assert store.get(name) == successors
+
+
+def test_a_frame_is_not_analysed_if_the_lease_ends_while_it_is_read(yard, monkeypatch):
+    yard.start()
+    yard.show()
+    feed = yard.node.feeds["door"]
+    acknowledge = feed._acknowledge
+    check_status = feed._check_status
+    steps = []
+
+    def acknowledge_and_freeze(sequence):
+        acknowledge(sequence)
+        feed.lease.until_ns = time.monotonic_ns()
+        steps.append("read")
+
+    def end_poll(*arguments, **options):
+        check_status(*arguments, **options)
+        steps.append("ended")
+
+    frames = feed.frames
+    monkeypatch.setattr(feed, "_acknowledge", acknowledge_and_freeze)
+    monkeypatch.setattr(feed, "_check_status", end_poll)
+    yard.show_unseen()
+    wait_for(lambda: "read" in steps and steps[-1] == "ended")
+    assert feed.frames == frames
