@@ -86,14 +86,21 @@ def take_over(file: Path, *, is_partial: bool = False) -> Takeover:
 
 def _adopt_lists(config: Config, node: str, index: CameraIndex | None) -> None:
     """Lets invitations go on choosing the lists that have spares in *index*."""
+    cameras = {} if index is None else index.cameras
     machines = [node]
     lists = {}
-    for name, camera in () if index is None else index.cameras.items():
+    for name, camera in cameras.items():
         if camera.spares:
             machines += [holder for holder in camera.holders if holder not in machines]
             lists[name] = list(camera.nodes)
+
+    # Only a namesake keeps an invited machine from being a node or a spare of a chosen list.
+    namesakes = {}
+    for machine in machines:
+        namesakes[machine] = [name for name in lists if machine not in cameras[name].holders]
+
     if lists:
-        save_chosen(config, ChosenLists(machines=machines, lists=lists))
+        save_chosen(config, ChosenLists(machines=machines, lists=lists, namesakes=namesakes))
     else:  # full lists are recognised without a record
         chosen_file(config).unlink(missing_ok=True)
 

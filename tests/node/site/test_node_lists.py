@@ -1,6 +1,7 @@
 """Invitations list three nodes per camera, and leave the owner's lists alone."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,8 +9,10 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.config import load_config
 from edgesdk.config.editing import set_values
 from edgesdk.errors import ConfigError
+from edgesdk.node.site.entries import IndexedCamera
 from edgesdk.node.site.node_lists import chosen_file, even_lists, spares_of
 from edgesdk.node.site.setup import cameras_to_share, share_cameras, unlist_nodes
+from edgesdk.node.site.takeover import _adopt_lists
 
 
 @pytest.mark.parametrize("camera_count", [1, 2, 8, 33])
@@ -147,6 +150,22 @@ def test_machines_with_a_namesake_share_the_other_cameras(tmp_path):
     site.invite("cde", ["door"])
     assert site.holders("door") == ("ab", "")
     assert sorted("".join(site.holders("yard"))) == list("abcde")
+
+
+def test_a_takeover_keeps_a_namesake_off_the_camera(tmp_path):
+    site = Site(tmp_path, "a", door="", yard="")
+    site.invite("bcd")
+    site.invite("e", ["door"])
+    config = load_config(site.file)
+    cameras = {}
+    for name, spares in spares_of(config).items():
+        cameras[name] = IndexedCamera(config.cameras[name].nodes, "", spares=spares)
+
+    chosen_file(config).unlink()
+    _adopt_lists(config, "a", SimpleNamespace(cameras=cameras))
+    site.invite("f")
+    assert sorted("".join(site.holders("door"))) == list("abcdf")
+    assert sorted("".join(site.holders("yard"))) == list("abcdef")
 
 
 def test_a_newer_record_is_not_replaced(tmp_path):
