@@ -41,7 +41,7 @@ def merge_entries(
     address available, and returns its local address.
     """
     index = revision.signed.index()
-    merger = _Merger(own, index, install, warns_of_edits)
+    merger = _Merger(own, node, index, install, warns_of_edits)
     # An application that several cameras use gets the settings of the last one.
     for name in sorted(index.cameras, key=lambda name: name not in revision.held_back):
         indexed = index.cameras[name]
@@ -89,7 +89,12 @@ def _add_entry(merger: _Merger, name: str, revision: SharedRevision) -> None:
 
 class _Merger:
     def __init__(
-        self, own: Config, index: CameraIndex, install: Callable[[str], str], warns_of_edits: bool
+        self,
+        own: Config,
+        node: str,
+        index: CameraIndex,
+        install: Callable[[str], str],
+        warns_of_edits: bool,
     ) -> None:
         self.cameras = dict(own.cameras)
         self.apps = dict(own.apps)
@@ -99,6 +104,7 @@ class _Merger:
         self.faults: dict[str, int] = {}
         self._warns_of_edits = warns_of_edits
         self._own = own
+        self._node = node
         self.index = index
         self._install = install
         self._merged_apps: set[str] = set()
@@ -108,8 +114,9 @@ class _Merger:
         local = self._own.cameras.get(name)
         if local is not None and not local.nodes and local.uri != entry.camera.uri:
             raise ConfigError(
-                "this node's file has another camera of that name; delete the camera's nodes key "
-                f"on {self.index.editor} if each machine has its own, or else rename one"
+                "this node's file has another camera of that name; delete it here if it is the "
+                f"same camera, delete the camera's nodes key on {self.index.editor} if each "
+                "machine has its own, or else rename one"
             )
         apps = {app: self._application(app, shared) for app, shared in entry.apps.items()}
 
@@ -208,9 +215,14 @@ class _Merger:
         self.rules[name] = replace(rule, cameras=(*(earlier_cameras or ()), camera))
 
     def _local_cameras(self, app: ApplicationConfig) -> tuple[str, ...]:
-        """Returns the cameras of the node's own *app* that the editor does not share."""
+        """Returns the cameras of the node's own *app* that are not the editor's."""
         cameras = self._own.cameras if app.cameras is None else app.cameras
-        return tuple(camera for camera in cameras if camera not in self.index.cameras)
+        return tuple(c for c in cameras if c not in self.index.cameras or self._is_namesake(c))
+
+    def _is_namesake(self, camera: str) -> bool:
+        """Returns whether this node has its own *camera*, and no part in the editor's."""
+        is_own = camera in self._own.cameras and not self._own.cameras[camera].nodes
+        return is_own and self._node not in self.index.cameras[camera].holders
 
     def _warn_of_local_edit(self, table: str, key: str = "") -> None:
         if not self._warns_of_edits:

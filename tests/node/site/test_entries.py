@@ -91,6 +91,14 @@ def test_a_nodes_own_camera_or_application_of_the_same_name_is_kept(merged, own)
     assert warning.endswith("rename one")
 
 
+def test_a_namesake_keeps_the_application_that_it_has_in_common_with_a_shared_camera(merged):
+    watch = WATCH.replace('["door"]', '["door", "yard"]')
+    shared = DOOR.replace('"b"', '"c"') + DOOR.replace("door", "yard") + watch
+    config, warnings, _ = merged(shared, 'cameras.door.uri = "rtsp://other/main"\n' + WATCH)
+    assert config.apps["door"].cameras == ("door", "yard")
+    assert not warnings
+
+
 def test_an_equal_application_runs_on_own_and_shared_cameras(merged):
     own = 'cameras.yard.uri = "synthetic:"\n' + WATCH.replace('["door"]', '["yard"]')
     config, warnings, _ = merged(DOOR + WATCH, own)
