@@ -64,6 +64,16 @@ def test_a_parked_car_that_appears_as_the_view_stops_does_not_enter():
     assert counts([None] * 4 + [900] * 10, [DRIFT] * 6 + [0] * 8) == (0, 0)
 
 
+def test_a_walker_who_appears_as_the_view_stops_enters():
+    lefts = [None] * 4 + [*range(700, 900, 20)]
+    assert counts(lefts, [SPEED_LEVELS[-1]] * 6 + [0] * 8) == (0, 1)
+
+
+def test_a_box_that_jumps_across_the_line_and_back_is_carried():
+    lefts = [520] * 10 + [570, 570, 520, 520] * 3
+    assert counts(lefts, [SPEED_LEVELS[0]] * len(lefts)) == (0, 0)
+
+
 def test_the_stored_levels_keep_their_speeds():
-    assert SPEED_LEVELS[::4] == pytest.approx([0.0125, 0.05, 0.2])
-    assert [speed_level(speed) for speed in (0, 0.052, 0.6, math.inf)] == [0, 4, None, None]
+    assert SPEED_LEVELS[::2] == pytest.approx([0.0125, 0.025, 0.05])
+    assert [speed_level(speed) for speed in (0, 0.048, 0.06, math.inf)] == [0, 4, None, None]

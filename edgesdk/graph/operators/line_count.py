@@ -12,7 +12,6 @@ import msgspec
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.geometry import Points, anchor_of, is_cut_off
-from edgesdk.graph.operators.objects.companions import Companions
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -137,7 +136,7 @@ class LineCount:
     that jitters on the line or flickers across it never counts. A fast object may be seen only once
     on a side, so a steady step there is enough: see ``USUAL_CONFIRM``. The path from the last
     position on one side to the first on the other must meet the line between its ends; an end at
-    the frame's border cannot be bypassed. A person whom a companion hides crosses after them.
+    the frame's border cannot be bypassed.
 
     ``crossings`` has the track, class and direction of each crossing in this frame, and ``crossed``
     only the ids.
@@ -153,7 +152,6 @@ class LineCount:
         self._anchor = anchor
         self._confirm = confirm
         self._memory: TrackMemory[_Path] = TrackMemory(_Path)
-        self._companions = Companions()
 
     def export_state(self) -> dict[str, Any]:
         tracks = [
@@ -201,7 +199,6 @@ class LineCount:
 
         crossers = []
         objects = context.objects_to_count(tracks, self._memory)
-        objects += self._hidden_followers(objects, info, context)
         ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
@@ -231,20 +228,6 @@ class LineCount:
                     {"track_id": counted.track, "label": counted.label, "direction": direction}
                 )
         return crossings
-
-    def _hidden_followers(
-        self, objects: list[ObjectEstimate], info: FrameInfo, context: TrackContext
-    ) -> list[ObjectEstimate]:
-        """Returns the hidden people whose companion has crossed the line before them."""
-        followers = []
-        for person, track in self._companions.hidden_people(objects, info.capture_mono_ns, context):
-            if person.track not in self._memory or track not in self._memory:
-                continue
-            companion = self._memory[track]
-            is_behind = self._memory[person.track].sides.side == -companion.sides.side
-            if companion.has_crossed and is_behind:
-                followers.append(person)
-        return followers
 
     def _uncounted_vehicle(
         self, rider: ObjectEstimate, objects: list[ObjectEstimate]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
@@ -16,8 +15,11 @@ from edgesdk.graph.operators.track_context import Box, TrackMotion
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 
-SPEED_LEVELS = tuple(0.0125 * 2 ** (level / 2) for level in range(12))
-"""The speeds of a view, in frame widths per second. Their indices are a stored format."""
+SPEED_LEVELS = tuple(0.0125 * 2 ** (level / 2) for level in range(5))
+"""The speeds of a view, in frame widths per second. Their indices are a stored format.
+
+A faster view has no level: over bricks or a fence, its speed would be taken for a lower one.
+"""
 
 _OUTRUNNING_RATIO = 3.0
 _MIN_SIGHTINGS = 3
@@ -29,7 +31,7 @@ _MEMORY_NS = 3 * SECOND
 
 class _Frame(NamedTuple):
     captured_ns: int
-    view_speed: float  # in pixels per second
+    view_speed: float
     track_ids: NDArray[Any]
     boxes: NDArray[Any]
 
@@ -70,7 +72,9 @@ class OwnMotion:
                 if view_speed or track in self._unknown_ids:
                     paths[track].append(_Sighting(frame.captured_ns, box))
 
-        motions = {track: self._motion_of(_latest_part(path)) for track, path in paths.items()}
+        motions = {
+            track: self._motion_of(_latest_part(path), info.width) for track, path in paths.items()
+        }
         self._unknown_ids = {track for track in motions if motions[track] is TrackMotion.UNKNOWN}
         return motions
 
@@ -81,22 +85,26 @@ class OwnMotion:
             frames.clear()
 
         assert tracks.track_ids is not None
-        frames.append(_Frame(now_ns, view_speed * info.width, tracks.track_ids, tracks.boxes))
+        frames.append(_Frame(now_ns, view_speed, tracks.track_ids, tracks.boxes))
         while len(frames) > _MIN_SIGHTINGS and now_ns - frames[0].captured_ns > _MEMORY_NS:
             frames.popleft()
 
-    def _motion_of(self, path: Sequence[_Sighting]) -> TrackMotion:
+    def _motion_of(self, path: Sequence[_Sighting], frame_width: int) -> TrackMotion:
         start_ns = path[0].captured_ns
         view_speed = max(each.view_speed for each in self._frames if each.captured_ns >= start_ns)
+        if not self._frames[-1].view_speed:  # the view counts as moving for a while after its stop
+            view_speed = SPEED_LEVELS[0]
         if view_speed == math.inf:
             return TrackMotion.CARRIED
         if len(path) < _MIN_SIGHTINGS or path[-1].captured_ns - start_ns < _MIN_PATH_NS:
             return TrackMotion.UNKNOWN
 
-        # Both halves must be fast, unlike one jolt of the view or one jump to a neighbour's box.
-        for earlier, later in pairwise((path[0], path[len(path) // 2], path[-1])):
+        # Both halves and the whole must be fast, unlike a jolt of the view, or a jump to a
+        # neighbour's box and back.
+        middle = path[len(path) // 2]
+        for earlier, later in ((path[0], middle), (middle, path[-1]), (path[0], path[-1])):
             seconds = (later.captured_ns - earlier.captured_ns) / SECOND
-            distance = math.dist(centre_of(earlier.box), centre_of(later.box))
+            distance = math.dist(centre_of(earlier.box), centre_of(later.box)) / frame_width
             if distance <= _OUTRUNNING_RATIO * view_speed * seconds:
                 return TrackMotion.CARRIED
         return TrackMotion.OWN
