@@ -19,6 +19,7 @@ from edgesdk.history.video.overlay import Overlay
 from edgesdk.node.cluster_view import ClusterActivity
 from edgesdk.node.diagnostics.camera_process import CameraDiagnosis
 from edgesdk.node.peer_cameras import PeerCameraList
+from edgesdk.support.problems import NodeProblem
 from edgesdk.support.records import CameraFrames, SinkStats
 from edgesdk.support.snapshot import ApplicationHealth, CameraView, DeviceView, PoolDocument
 
@@ -57,6 +58,7 @@ class NodeStatus(NodeIdentity):
     sinks: dict[str, SinkStats]
     publish_error: str
     warnings: list[str]
+    problems: list[NodeProblem]
     past: bool
     account: str | None
 

@@ -137,16 +137,16 @@ def read_pool(address: str | None = None) -> tuple[PoolDocument, RenderableType]
     if membership is not None:
         if status.pool is None and not membership.valid and address is None:
             parts = [Text(f"{status.node} is not connected to the pool")]
-        parts[:0] = [
-            Text(f"Warning: {warning}", style="bold yellow") for warning in membership.warnings
-        ]
         parts += clients_table({status.node: membership.clients})
         if membership.valid:
             until = time.strftime("%Y-%m-%d", time.gmtime(membership.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
 
-    warnings = (*status.fallbacks, *status.slow_analyses)
-    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in warnings]
+    warnings = status.problems
+    if warnings is None:  # the node has release 0.9 or an earlier one
+        of_membership = () if membership is None else membership.warnings
+        warnings = (*status.fallbacks, *status.slow_analyses, *of_membership)
+    parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in warnings]
     return status, Group(*parts)
 
 

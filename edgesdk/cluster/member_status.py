@@ -19,6 +19,7 @@ from edgesdk.cluster.status import (
     stream_statuses,
 )
 from edgesdk.inference.host import helpers
+from edgesdk.support.problems import Outlet
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -33,7 +34,8 @@ def member_status(member: Member, link_bps: float) -> MemberStatus:
     assert node is not None
     counters = member.transport.counters()
     transport_refusals = sum(counters.get(name, 0) for name in _REFUSAL_COUNTERS)
-    streams = stream_statuses(node.snapshot())
+    snapshot = node.snapshot()
+    streams = stream_statuses(snapshot)
     now = time.monotonic_ns()
     emulated = node.config.emulated
     workers = [] if node.supervisor is None else list(map(node.supervisor.status, node.feeds))
@@ -62,10 +64,9 @@ def member_status(member: Member, link_bps: float) -> MemberStatus:
         programs=node.config.node.programs,
         health=node.health(),
         warnings=[
-            *(f"not ready: {reason}" for reason in member.not_ready()),
-            *member.certificates.view().warnings,
-            *node.host.sharing_warnings(),
-            *node.fallback_warnings(),
+            "not ready: " * (problem.kind == "not_ready") + problem.text
+            for problem in snapshot.problems(Outlet.CLUSTER_STATUS)
+            if node.ready or problem.kind != "not_ready"
         ],
         loading=member.model_placer.loading(),
         groups=GroupCounts(

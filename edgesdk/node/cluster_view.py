@@ -16,14 +16,15 @@ from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity,
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
 from edgesdk.node.diagnostics.site_summary import summarise_site
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.background import BackgroundLoop, failing_loops
+from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.problems import Outlet
 from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import HistogramView, NodeSnapshot
+    from edgesdk.support.snapshot import HistogramView
     from edgesdk.support.web.views import PeerCameraView
 
 # A collected view is reused this long, so the number of open pages does not affect the peers' load.
@@ -148,6 +149,7 @@ class ClusterOverview(NodeService):
 
         box = node.inference.box()
         listed = node.host.listed_nodes()
+        shown = snapshot.problems(Outlet.CLUSTER_PAGE)
         return msgspec.structs.replace(
             activity,
             node=self._name,
@@ -155,22 +157,9 @@ class ClusterOverview(NodeService):
             device=", ".join(box.devices) + " (emulated)" * box.emulated,
             load=round(box.load, 2),
             free_bytes=self._free_bytes(),
-            problems=self._own_problems(snapshot),
+            problems=[problem.text for problem in shown if problem.scope in ("node", "pool")],
             listed_problems={name: view.problems for name, view in listed.items() if view.problems},
         )
-
-    def _own_problems(self, snapshot: NodeSnapshot) -> list[str]:
-        problems = [*snapshot.not_ready, *snapshot.disk_problems]
-        if self._member is not None:
-            problems += self._member.certificates.view().warnings
-        if snapshot.pool is not None and snapshot.pool.blind:
-            problems.append(f"detection is unavailable: {snapshot.pool.blind}")
-        for name, device in snapshot.devices.items():
-            if device.lost:
-                problems.append(f"device {name} is lost: {device.lost}")
-        for task, error in sorted(failing_loops().items()):
-            problems.append(f"background task {task!r} keeps failing: {error}")
-        return problems
 
     def _collect(self) -> ClusterActivity:
         nodes = [self._own_activity()]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.integrations.notifications.coverage import rule_warnings
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.problems import NodeProblem, OpenProblems
 
 if TYPE_CHECKING:
     from edgesdk.config import CameraConfig, Config
@@ -72,19 +73,19 @@ class ConfigWarnings(NodeService):
         self._lock = threading.Lock()
         self._is_started = False
         self._checked: tuple[object, object] = None, None  # a plan and its specification
-        self._warnings: list[str] = []
+        self._problems = OpenProblems(log)
 
     def start(self) -> None:
         self._is_started = True
-        self.current()
+        self.problems()
 
     def reload(self) -> None:
-        self.current()
+        self.problems()
 
     def close(self) -> None:
         """Does nothing: it holds no resources."""
 
-    def current(self) -> list[str]:
+    def problems(self) -> Sequence[NodeProblem]:
         """Returns the warnings, also after a deployment or an assignment. Any thread."""
         node = self._node
         with self._lock:
@@ -94,9 +95,6 @@ class ConfigWarnings(NodeService):
             if self._is_started and plan is not None and not is_checked:
                 own_rules = self._source.own_rules
                 warnings = config_warnings(spec.config, spec.cameras, own_rules, [plan])
-                for warning in warnings:
-                    if warning not in self._warnings:
-                        log.warning("%s", warning)
+                self._problems.update(NodeProblem("configuration", "", text) for text in warnings)
                 self._checked = plan, spec
-                self._warnings = warnings
-            return self._warnings
+            return self._problems.current

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.errors import EdgeError
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.problems import NodeProblem
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -130,8 +131,9 @@ class NotificationService(NodeService):
     def notifier(self) -> Notifier | None:
         return self._notifier
 
-    def warnings(self) -> list[str]:
-        return [] if self._notifier is None else self._notifier.warnings()
+    def problems(self) -> list[NodeProblem]:
+        warnings = [] if self._notifier is None else self._notifier.warnings()
+        return [NodeProblem("configuration", "", warning) for warning in warnings]
 
     def unsent_rules(self) -> Mapping[str, frozenset[str] | None]:
         return {} if self._notifier is None else self._notifier.unsent_rules()

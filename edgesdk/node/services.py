@@ -35,6 +35,7 @@ from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
+from edgesdk.support.problems import NodeProblem, texts_of
 from edgesdk.support.snapshot import (
     AbsentNode,
     ListedNodeView,
@@ -113,8 +114,6 @@ class NodeServices(NodeHost):
         self._home_assistant = HomeAssistantService(agent, self.source.site_id)
         self._problems = ProblemLog(state_directory(node.config.node))
         self._notifications = NotificationService(agent, self._problems, member)
-        self._config_warnings = ConfigWarnings(node, self.source)
-        self._idle_accelerators = IdleAccelerators(node)
         self._disks = DiskMonitor(node)
         overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
         editor = WatchEditor(agent, self.source, member)
@@ -146,7 +145,7 @@ class NodeServices(NodeHost):
             self.web,
             ConfigRefresher(agent, self.source),
             MemoryReleaser(),
-            self._idle_accelerators,
+            IdleAccelerators(node),
         ]
         notifier = self._notifications.notifier
         if member is not None:
@@ -156,7 +155,7 @@ class NodeServices(NodeHost):
             services.append(self._presence)
         if agent.standing:  # a trial run may use only a part of the file
             self._places = PlaceService(node, member, self._presence, notifier)
-            services += [self._config_warnings, self._places]
+            services += [ConfigWarnings(node, self.source), self._places]
         if member is not None:
             services += self._create_sharing(member)  # last, so that it hands over first
         return services
@@ -239,7 +238,8 @@ class NodeServices(NodeHost):
         if self._member is not None:
             view = self._member.view()
             absent = tuple(self.absent_nodes(self._member.peer_requests.offline()))
-            return replace(view, warnings=(*view.warnings, *self.sharing_warnings()), absent=absent)
+            of_sharing = () if self._sharing is None else texts_of(self._sharing.problems())
+            return replace(view, warnings=(*view.warnings, *of_sharing), absent=absent)
         return MembershipView(warnings=(self._without_cluster,)) if self._without_cluster else None
 
     def shared_cameras(self) -> Mapping[str, SharedCameraView]:
@@ -260,19 +260,15 @@ class NodeServices(NodeHost):
     def places(self) -> PlaceService | None:
         return self._places
 
-    def sharing_warnings(self) -> tuple[str, ...]:
-        return () if self._sharing is None else self._sharing.warnings
-
-    def warnings(self) -> tuple[str, ...]:
-        return (
-            *self._config_warnings.current(),
-            *self._idle_accelerators.current(),
-            *self._notifications.warnings(),
-            *(() if self._places is None else self._places.warnings()),
-        )
-
-    def disk_problems(self) -> tuple[str, ...]:
-        return self._disks.problems()
+    def problems(self) -> list[NodeProblem]:
+        problems: list[NodeProblem] = []
+        if self._member is not None:
+            problems += self._member.certificates.problems
+        elif self._without_cluster:
+            problems.append(NodeProblem("cluster", "", self._without_cluster))
+        for service in self._services:
+            problems += service.problems()
+        return problems
 
     def publish_error(self) -> str:
         return self._home_assistant.problem()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
+from edgesdk.capture.status import NEXT_TRY
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.loader import DeployedConfig
 from edgesdk.runtime.pipeline.camera import CameraFeed
+from edgesdk.support.background import failing_loops
+from edgesdk.support.problems import NodeProblem, texts_of
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -42,6 +45,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.node_spec import NodeSpec
     from edgesdk.runtime.pipeline_manager import PipelineManager
     from edgesdk.runtime.service import NodeHost
+
+_QUIET_STATES = ("streaming", "standby", "ended")
 
 
 class StatusSources(NamedTuple):
@@ -81,13 +86,15 @@ def take_snapshot(
         queues[f"open/{camera}"] = feed.pipeline.open_tasks
 
     latency = {key: stream.latency.view() for key, stream in node.pipelines.result_streams.items()}
+    cameras = {camera: _camera_view(node, camera) for camera in node.spec.cameras}
+    problems = (*node.host.problems(), *_runtime_problems(node, cameras))
     return NodeSnapshot(
         name=name,
         version=__version__,
         seconds=node.seconds,
         ready=has_started and not not_ready,
         not_ready=not_ready,
-        cameras={camera: _camera_view(node, camera) for camera in node.spec.cameras},
+        cameras=cameras,
         applications=_applications(node),
         latency=latency,
         operators=[
@@ -110,13 +117,30 @@ def take_snapshot(
         pool=node.host.pool(),
         health=health,
         membership=node.host.membership(),
-        warnings=node.host.warnings(),
-        node_problems=tuple(
-            problem for listed in node.host.listed_nodes().values() for problem in listed.problems
-        ),
+        warnings=texts_of(problems, "configuration", "place"),
+        node_problems=texts_of(problems, "listed_node"),
         fallbacks=node.fallbacks,
-        disk_problems=node.host.disk_problems(),
+        disk_problems=texts_of(problems, "disk"),
+        reported=problems,
     )
+
+
+def _runtime_problems(
+    node: StatusSources, cameras: Mapping[str, CameraView]
+) -> Iterator[NodeProblem]:
+    analysed = {camera for _, camera in node.spec.pairs}
+    for name, view in cameras.items():
+        is_recorded = node.spec.cameras[name].keep and node.spec.config.history is not None
+        if view.state not in _QUIET_STATES and (name in analysed or is_recorded):
+            reason = (view.reason or "").partition(NEXT_TRY)[0]
+            yield NodeProblem(
+                "camera", name, f"camera {name} is {view.state}: {reason}".rstrip(": ")
+            )
+
+    for task, error in sorted(failing_loops().items()):
+        yield NodeProblem("task", task, f"background task {task!r} keeps failing: {error}")
+    for warning in node.fallbacks:
+        yield NodeProblem("fallback", "", warning)
 
 
 def summarise(node: StatusSources) -> RunSummary:

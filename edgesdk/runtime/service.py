@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.history.places.report import PlaceReport, PlaceStatus
     from edgesdk.sinks import Sink
+    from edgesdk.support.problems import NodeProblem
     from edgesdk.support.snapshot import (
         AbsentNode,
         ListedNodeView,
@@ -46,6 +47,10 @@ class NodeService(ABC):
     def verbs(self) -> Mapping[str, Verb]:
         """Returns the requests that it answers for the cluster."""
         return {}
+
+    def problems(self) -> Iterable[NodeProblem]:
+        """Returns what needs the owner at present. Is called on any thread, and must not block."""
+        return ()
 
     def peer_joined(self, peer: Peer) -> None:  # noqa: B027
         """Is called on the transport's thread for each peer that connects. Must not block."""
@@ -134,16 +139,8 @@ class NodeHost:
         """Returns what computes the occupancy of places, unless this is a trial run."""
         return None
 
-    def sharing_warnings(self) -> tuple[str, ...]:
-        """Returns a warning for each shared camera that nobody runs, or whose entry is unusable."""
-        return ()
-
-    def warnings(self) -> tuple[str, ...]:
-        """Returns a warning, with its remedy, for each setting that does not have its effect."""
-        return ()
-
-    def disk_problems(self) -> tuple[str, ...]:
-        """Returns why the history or the node's state cannot be written, with the remedy."""
+    def problems(self) -> Sequence[NodeProblem]:
+        """Returns the problems of the services, and of the node's membership."""
         return ()
 
     def publish_error(self) -> str:

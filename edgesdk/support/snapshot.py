@@ -7,11 +7,12 @@ and ``unheard`` (Home Assistant receives nothing).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
 
+from edgesdk.support.problems import KINDS, NodeProblem, Outlet, texts_of
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -307,7 +308,8 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
-    is none. *fallbacks* and *slow_analyses* are as in :class:`NodeSnapshot`.
+    is none. *fallbacks* and *slow_analyses* are as in :class:`NodeSnapshot`. *problems* has the
+    texts that ``edgesdk top`` shows; it is null up to release 0.9.
     """
 
     schema: Literal[1] = 1
@@ -316,6 +318,7 @@ class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     membership: MembershipView | None = None
     fallbacks: tuple[str, ...] = ()
     slow_analyses: tuple[str, ...] = ()
+    problems: tuple[str, ...] | None = None
 
 
 ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]
@@ -370,6 +373,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
             fire, and rule whose last image was dropped.
         node_problems: What the nodes of shared cameras cannot do for them, each with its remedy.
         disk_problems: Why the history or the node's state cannot be written, with the remedy.
+        reported: The problems that its other fields do not imply; see :meth:`problems`.
     """
 
     name: str
@@ -395,6 +399,30 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     node_problems: tuple[str, ...] = ()
     disk_problems: tuple[str, ...] = ()
+    reported: tuple[NodeProblem, ...] = ()
+
+    def problems(self, outlet: Outlet | None = None) -> list[NodeProblem]:
+        """Returns the node's problems, the gravest first, or only those that *outlet* shows."""
+        problems = [*self._implied_problems(), *self.reported]
+        problems.sort(key=lambda problem: list(KINDS).index(problem.kind))
+        return [problem for problem in problems if outlet is None or problem.reaches(outlet)]
+
+    def _implied_problems(self) -> Iterator[NodeProblem]:
+        for reason in self.not_ready:
+            yield NodeProblem("not_ready", "", reason)
+        if self.pool is not None and self.pool.blind:
+            yield NodeProblem("pool", "", f"detection is unavailable: {self.pool.blind}")
+        for app, health in self.health.items():
+            if health.state != "running":
+                yield NodeProblem("application", app, f"application {app} is {health}")
+        for name, device in self.devices.items():
+            if device.lost:
+                yield NodeProblem("device", name, f"device {name} is lost: {device.lost}")
+
+        for app, summary in self.applications.items():
+            for camera, frames in summary.cameras.items():
+                if frames.slow is not None:
+                    yield NodeProblem("slow", camera, frames.slow.describe(app, camera))
 
     def frames_of(self, camera: str) -> dict[str, CameraFrames]:
         """Returns the counts and outputs of each application that has run on *camera*."""
@@ -404,9 +432,4 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     def slow_analyses(self) -> tuple[str, ...]:
         """Returns a warning, with its cause and remedy, for each application and camera that is
         analysed at well under its configured rate."""
-        warnings = []
-        for app, summary in self.applications.items():
-            for camera, camera_frames in summary.cameras.items():
-                if camera_frames.slow is not None:
-                    warnings.append(camera_frames.slow.describe(app, camera))
-        return tuple(warnings)
+        return texts_of(self.problems(), "slow")

@@ -173,7 +173,7 @@ def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_monitor, "_HANG_S", 0.1)
     monkeypatch.setattr(disk_monitor, "check_writable", lambda file: responds.wait())
     with start(tmp_path / "disk") as node:
-        (problem,) = wait_for(node.node.host.disk_problems)
+        (problem,) = wait_for(lambda: node.node.snapshot().disk_problems)
         responds.set()
     assert "does not respond" in problem
 

@@ -29,6 +29,7 @@ from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
 from edgesdk.errors import BundleError, EdgeError, PeerError
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.backoff import Backoff
+from edgesdk.support.problems import Kind, NodeProblem
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class CertificateKeeper:
         self._expiring_s: dict[int, float] = {}  # since when a peer's certificate is due, by serial
         self._skew_warning = ""
         self._logged: set[str] = set()
+        self.problems: tuple[NodeProblem, ...] = ()  # those of the view
         self._loop = BackgroundLoop("certificate renewal", lambda: self.poll(_now()), _PERIOD_S)
         self._view = self._inspect(_now())
 
@@ -323,11 +325,15 @@ class CertificateKeeper:
     def _inspect(self, now: datetime) -> MembershipView:
         own = self._credentials
         transport = self._transport
+        warnings = dict(self._warnings(now))
+        self.problems = tuple(
+            NodeProblem(_kind_of(key), "", text) for key, text in warnings.items()
+        )
         return MembershipView(
             expires=own.expires.timestamp(),
             valid=not own.problem(now),
             duplicate=bool(transport and transport.duplicates(time.monotonic_ns())),
-            warnings=tuple(dict(self._warnings(now)).values()),
+            warnings=tuple(warnings.values()),
         )
 
     def _warnings(self, now: datetime) -> Iterator[tuple[str, str]]:
@@ -410,6 +416,11 @@ class CertificateKeeper:
         return (
             f"stop edgesdk, run {command}, then the edgesdk join command that edgesdk invite prints"
         )
+
+
+def _kind_of(key: str) -> Kind:
+    """Returns the kind of the warning with that *key*."""
+    return "certificate" if key == "expired" or key.startswith("expires ") else "cluster"
 
 
 def _now() -> datetime:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.integrations.home_assistant.outputs import Quantity, output_name
 from edgesdk.integrations.object_events import EVENT_TYPES
 from edgesdk.integrations.problems import StreamName, camera_problems, stream_problem
+from edgesdk.support.problems import Outlet
 
 if TYPE_CHECKING:
     from edgesdk.history.places.report import PlaceStatus
@@ -331,10 +332,12 @@ def _alarms(
         of_shared += [problem for problem in node_problems if problem not in of_shared]
         if name in cameras:
             cameras[name] = cameras[name] or "; ".join(node_problems)
+    shown = now.problems(Outlet.HOME_ASSISTANT)
+    of_node = [problem.text for problem in shown if problem.scope == "node"]
     all_streams_fail = bool(problems) and all(problems.values())
     return {
         "blind": "; ".join(of_pool + of_cameras if all_streams_fail else of_pool),
-        "problem": "; ".join([*of_pool, *of_cameras, *of_shared, *now.disk_problems]),
+        "problem": "; ".join([*of_pool, *of_cameras, *of_shared, *of_node]),
         "cameras": cameras,
     }
 

@@ -33,12 +33,13 @@ from edgesdk.integrations.notifications.rules import (
 )
 from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
 from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
-from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
+from edgesdk.runtime.accounting.problem_log import MAX_SUBJECT_LENGTH, NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
 from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox
-from edgesdk.support.background import BackgroundLoop, failing_loops, loop_time_ns
+from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.log import ThrottledLogger
+from edgesdk.support.problems import NodeProblem, Outlet
 from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import SECOND
 
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from edgesdk.graph.frames import FrameView
     from edgesdk.runtime import Node
     from edgesdk.runtime.delivery.results import FrameResult, ResultOrigin
+    from edgesdk.support.snapshot import NodeSnapshot
 
 log = logging.getLogger(__name__)
 _seldom = ThrottledLogger(log)
@@ -56,9 +58,9 @@ _CLOSE_S = 0.2
 _MAX_UNENCODED = 64
 # In place of a camera's name, which has no colon.
 _POOL = ""
-_TASKS = ":tasks"
-_DISKS = ":disks"
-_OWN_SUBJECTS = (_TASKS, _DISKS)
+_OWN_PREFIX = ":"
+# All problems of these kinds are one alarm.
+_JOINT_SUBJECTS = {"task": ":tasks", "disk": ":disks"}
 
 
 class _Destination(NamedTuple):
@@ -320,10 +322,8 @@ class Notifier:
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
-        reasons = self._reasons() | self._node_reasons()
-        reasons[_DISKS] = "\n".join(self._node.host.disk_problems())
-        if not reasons[_DISKS]:  # or the tasks that write would repeat that problem
-            reasons[_TASKS] = _task_problems()
+        snapshot = self._node.snapshot()
+        reasons = self._reasons(snapshot) | self._node_reasons() | self._own_reasons(snapshot)
 
         pipelines = self._node.pipeline_manager
         repeating = [name for name, feed in pipelines.feeds.items() if feed.status.is_repeating]
@@ -331,7 +331,7 @@ class Notifier:
             rules, reasons, loop_time_ns(), now, self._cameras_of, repeating
         )
         for change in changes:
-            is_own = change.subject in _OWN_SUBJECTS
+            is_own = change.subject.startswith(_OWN_PREFIX)
             subject = NODE_PREFIX + self._node.name if is_own else change.subject
             is_node = subject.startswith(NODE_PREFIX)
             message = f"Problem at {now:%H:%M}: {change.reason}"
@@ -348,12 +348,26 @@ class Notifier:
         self._notified.save()
 
     def _cameras_of(self, subject: str) -> Sequence[str]:
-        if subject in _OWN_SUBJECTS:
+        if subject.startswith(_OWN_PREFIX):
             return [_POOL, *self._node.spec.cameras]
         if not subject.startswith(NODE_PREFIX):
             return [subject]
         view = self._node.host.listed_nodes().get(subject.removeprefix(NODE_PREFIX))
         return () if view is None else view.cameras
+
+    def _own_reasons(self, snapshot: NodeSnapshot) -> dict[str, str]:
+        """Returns the problems of this node itself, and an empty text for each that has ended."""
+        texts: dict[str, list[str]] = {}
+        for entry in self._notified.entries():
+            if entry.subject.startswith(_OWN_PREFIX):
+                texts[entry.subject] = []
+        for problem in snapshot.problems(Outlet.ALARM):
+            if problem.scope == "node":
+                texts.setdefault(_alarm_subject(problem), []).append(problem.text)
+
+        if snapshot.disk_problems:  # or the tasks that write would repeat that problem
+            texts.pop(_JOINT_SUBJECTS["task"], None)
+        return {subject: "\n".join(lines) for subject, lines in texts.items()}
 
     def _node_reasons(self) -> dict[str, str]:
         """Returns the problems of the listed nodes that this node reports on."""
@@ -374,10 +388,9 @@ class Notifier:
                     reasons[entry.subject] = ""
         return reasons
 
-    def _reasons(self) -> dict[str, str]:
+    def _reasons(self, now: NodeSnapshot) -> dict[str, str]:
         """Returns the problem of each camera that this node reports on, and that of its pool."""
         node = self._node
-        now = node.snapshot()
         spec = node.spec
         has_history = spec.config.history is not None
         recorded = [name for name, camera in spec.cameras.items() if has_history and camera.keep]
@@ -397,6 +410,7 @@ class Notifier:
         return problems
 
 
-def _task_problems() -> str:
-    failures = sorted(failing_loops().items())
-    return ". ".join(f"background task {task!r} keeps failing: {error}" for task, error in failures)
+def _alarm_subject(problem: NodeProblem) -> str:
+    """Returns the subject under which the log of notified problems has a node's own *problem*."""
+    subject = _JOINT_SUBJECTS.get(problem.kind) or f"{_OWN_PREFIX}{problem.kind}:{problem.subject}"
+    return subject[:MAX_SUBJECT_LENGTH]

@@ -15,6 +15,7 @@ from edgesdk.config import state_directory
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import check_writable, is_disk_fault, is_disk_full
+from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.stores import FOLDER_MARK
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class DiskMonitor(NodeService):
     def __init__(self, node: Node) -> None:
         self._node = node
         self.free_bytes: int | None = None  # on the history's disk, or else on that of the state
-        self._problems: tuple[str, ...] = ()
+        self._problems = OpenProblems(log, logging.ERROR)
         self._open_check: tuple[str, float] | None = None  # its subject, and when it began
         self._mount_points: set[Path] = set()  # that have ever been above a checked file
         self._loop = BackgroundLoop("disk monitor", self._check, _CHECK_S)
@@ -47,14 +48,13 @@ class DiskMonitor(NodeService):
     def close(self) -> None:
         self._loop.stop()
 
-    def problems(self) -> tuple[str, ...]:
-        """Returns a description of each fault, with its remedy. Never waits."""
+    def problems(self) -> tuple[NodeProblem, ...]:
         open_check = self._open_check
         if open_check is not None:
             subject, start_s = open_check
             if time.monotonic() - start_s > _HANG_S:
                 return (_describe(subject, "the disk does not respond"),)
-        return self._problems
+        return self._problems.current
 
     def _check(self) -> None:
         problems = []
@@ -71,12 +71,9 @@ class DiskMonitor(NodeService):
             if fault := self._fault_of(subject, journal.path):
                 problems.append(_describe(subject, fault))
 
-        for problem in problems:
-            if problem not in self._problems:
-                log.error("%s", problem)
-        if self._problems and not problems:
+        if self._problems.current and not problems:
             log.warning("the node's disks can be written again")
-        self._problems = tuple(problems)
+        self._problems.update(problems)
 
         folder = state_directory(self._node.config.node) if history is None else history.root
         self._open_check = str(folder), time.monotonic()
@@ -110,8 +107,9 @@ def _check_disk_of(file: Path) -> None:
         tempfile.TemporaryFile(dir=nearest_folder).close()
 
 
-def _describe(subject: str, fault: str) -> str:
-    return (
+def _describe(subject: str, fault: str) -> NodeProblem:
+    text = (
         f"{subject} cannot be written ({fault}), so new counts may be lost; check that its "
         "disk is mounted, has room and works"
     )
+    return NodeProblem("disk", subject, text)

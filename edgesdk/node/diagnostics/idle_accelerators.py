@@ -14,6 +14,7 @@ from edgesdk.inference.attached import AttachedAccelerator, attached_accelerator
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.requirements import Requirements, has_variant_for, parse_requirements
 from edgesdk.runtime.service import NodeService
+from edgesdk.support.problems import NodeProblem
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
@@ -92,11 +93,12 @@ class IdleAccelerators(NodeService):
     def close(self) -> None:
         """Does nothing: it holds no resources."""
 
-    def current(self) -> list[str]:
+    def problems(self) -> list[NodeProblem]:
         """Returns the warnings for the models that the node has now. Any thread."""
         builds = self._node.model_manager.builds.in_progress()
         build_warnings = [f"this node is {build}" for build in builds if build.is_announced]
-        return build_warnings + self._idle_warnings()
+        warnings = build_warnings + self._idle_warnings()
+        return [NodeProblem("configuration", "", warning) for warning in warnings]
 
     def _idle_warnings(self) -> list[str]:
         manager = self._node.model_manager

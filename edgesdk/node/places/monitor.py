@@ -23,6 +23,7 @@ from edgesdk.integrations.notifications.message import local_time
 from edgesdk.node.places.limits import LimitWatch
 from edgesdk.node.places.sender import CounterSender
 from edgesdk.support.background import BackgroundLoop, loop_time, loop_time_ns
+from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.time_units import DAY, MICROSECOND
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class PlaceMonitor:
         presence: SitePresence | None,
         notifier: Callable[[], Notifier | None],
     ) -> None:
-        self.warnings: list[str] = []
+        self.problems = OpenProblems(log)
         self._node = node
         self._member = member
         self._presence = presence
@@ -149,13 +150,11 @@ class PlaceMonitor:
         if self._member is not None and loop_time() < self._met_s:
             return
 
-        warnings = []
+        problems = []
         for status in statuses:
-            warnings += [f"places.{status.name}: {fault}" for fault in status.faults]
-        for warning in warnings:
-            if warning not in self.warnings:
-                log.warning("%s", warning)
-        self.warnings = warnings
+            for fault in status.faults:
+                problems.append(NodeProblem("place", status.name, f"places.{status.name}: {fault}"))
+        self.problems.update(problems)
 
     def _expire(self) -> None:
         hour = _now_us() // HOUR_US

@@ -19,6 +19,7 @@ from edgesdk.errors import EdgeError, HistoryError, UsageError
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.problems import NodeProblem
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -107,10 +108,10 @@ class PlaceService(NodeService):
         if self._monitor is not None and self._monitor.estimator.disconnect(peer.node_id):
             self._subscribe()
 
-    def warnings(self) -> list[str]:
+    def problems(self) -> Sequence[NodeProblem]:
         if self._failure:
-            return [self._failure]
-        return [] if self._monitor is None else self._monitor.warnings
+            return [NodeProblem("place", "", self._failure)]
+        return () if self._monitor is None else self._monitor.problems.current
 
     def last_statuses(self) -> Mapping[str, PlaceStatus]:
         return {} if self._monitor is None else self._monitor.last_statuses()

@@ -14,6 +14,7 @@ from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, Coordinator
 from edgesdk.node.sharing.node_problems import Absence, NodeProblems
 from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.node.sharing.split_site import SplitSite
+from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.snapshot import ListedNodeView, SharedCameraView
 
 if TYPE_CHECKING:
@@ -34,10 +35,10 @@ class SharingReports:
         self.owner_log = OwnerLog(state)
         self.cameras: Mapping[str, SharedCameraView] = {}
         self.nodes: Mapping[str, ListedNodeView] = {}
-        self.warnings: tuple[str, ...] = ()
+        self.problems = OpenProblems(log)
         self._member = member
         self._judged_ns = 0
-        self._problems = NodeProblems()
+        self._node_problems = NodeProblems()
         self._split_site = SplitSite(member, state)
 
     def update(
@@ -53,11 +54,17 @@ class SharingReports:
             return  # the problems of nodes must last much longer than this
         self._judged_ns = now_ns
 
-        problems = {camera: view.problem for camera, view in views.items() if view.problem}
-        problems |= coordinator.others_without_owner(now_ns)
-        warnings = [f"camera {camera}: {problem}" for camera, problem in problems.items()]
+        problems = []
+        for camera, view in views.items():
+            if view.problem:
+                problems.append(NodeProblem("no_owner", camera, f"camera {camera}: {view.problem}"))
+        for camera, reason in coordinator.others_without_owner(now_ns).items():
+            problems.append(NodeProblem("sharing", camera, f"camera {camera}: {reason}"))
+
         absence = partial(self._absence, coordinator, too_old)
-        nodes = {} if is_revoked else self._problems.update(coordinator, views, absence, now_ns)
+        nodes = (
+            {} if is_revoked else self._node_problems.update(coordinator, views, absence, now_ns)
+        )
         for name, problem in self._split_site.warnings(nodes).items():
             cameras = nodes[name].cameras if name in nodes else tuple(sorted(views))
             is_reporter = bool(cameras) and views[cameras[0]].is_reporter
@@ -66,13 +73,10 @@ class SharingReports:
             )
         self.nodes = nodes
 
-        for node in self.nodes.values():
-            warnings += node.problems
-        for warning in warnings:
-            if warning not in self.warnings:
-                log.warning("%s", warning)
+        for name, node in self.nodes.items():
+            problems += [NodeProblem("listed_node", name, text) for text in node.problems]
         self.cameras = views
-        self.warnings = tuple(warnings)
+        self.problems.update(problems)
 
     def _note_owners(
         self, coordinator: Coordinator, views: Mapping[str, SharedCameraView], now_ns: int

@@ -37,6 +37,7 @@ from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemEntry, Pr
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time_ns
+from edgesdk.support.problems import NodeProblem
 from edgesdk.support.time_units import SECOND
 from edgesdk.support.verbs import Verb, read_body
 
@@ -109,9 +110,9 @@ class CameraSharing(NodeService):
         edits.on_revision = self._loop.wake
         member.message_handlers[CLAIMS_KIND] = self._receive
 
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        return *self.reports.warnings, *self._edits.warnings
+    def problems(self) -> list[NodeProblem]:
+        of_entries = [NodeProblem("sharing", "", warning) for warning in self._edits.warnings]
+        return [*self.reports.problems.current, *of_entries]
 
     def start(self) -> None:
         self._node.dispatcher.listeners.append(self._notice_new_cameras)
@@ -215,7 +216,9 @@ class CameraSharing(NodeService):
 
     def _step_interval_s(self) -> float | None:
         if not self._coordinator.cameras:
-            return _IDLE_STEP_S if self._edits.has_entries or self.reports.warnings else None
+            return (
+                _IDLE_STEP_S if self._edits.has_entries or self.reports.problems.current else None
+            )
         states = {role.state for role in list(self._coordinator.roles.values())}
         return _OPENING_STEP_S if ClaimState.OPENING in states else _STEP_S
 

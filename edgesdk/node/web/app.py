@@ -16,6 +16,7 @@ from edgesdk.node.web.monitoring import monitoring_routes
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.node.web.preview_routes import preview_routes
 from edgesdk.node.web.routing import application, json_response, page_routes
+from edgesdk.support.problems import Outlet, texts_of
 from edgesdk.support.snapshot import PoolDocument
 from edgesdk.support.web.guard import HostGuard
 from edgesdk.support.web.views import ClusterView, HistoryView, NodeView, WatchEditing
@@ -55,7 +56,8 @@ def node_routes(
         """Returns the state of each camera with its frame counts per application, and the state of
         the node's applications (``health``), inference devices and sinks. ``account`` names the
         client's account if it has signed in, and ``publish_error`` why Home Assistant is
-        unreachable. ``warnings`` names the settings that have no effect. A camera that is shared by
+        unreachable. ``warnings`` names the settings that have no effect, and ``problems`` has all
+        that the page Live shows. A camera that is shared by
         ``nodes`` names its ``owner``.
         """
         snapshot = view.snapshot()
@@ -76,6 +78,7 @@ def node_routes(
                 "sinks": snapshot.sinks,
                 "publish_error": snapshot.publish_error,
                 "warnings": (*snapshot.disk_problems, *snapshot.warnings),
+                "problems": snapshot.problems(Outlet.LIVE_PAGE),
                 "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
             }
@@ -92,6 +95,7 @@ def node_routes(
             membership=snapshot.membership,
             fallbacks=snapshot.fallbacks,
             slow_analyses=snapshot.slow_analyses(),
+            problems=texts_of(snapshot.problems(Outlet.TOP)),
         )
         return json_response(status)
 

@@ -12,7 +12,7 @@ from starlette.types import ASGIApp
 from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.metrics import make_registry
 from edgesdk.node.web.routing import application, json_response
-from edgesdk.support.background import failing_loops
+from edgesdk.support.problems import Outlet, texts_of
 from edgesdk.support.web.views import NodeView
 
 
@@ -46,34 +46,18 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         it has other work that it can do.
         """
         snapshot = view.snapshot()
-        not_ready = list(snapshot.not_ready)
-        blind = snapshot.pool.blind if snapshot.pool is not None else ""
-        if blind:
-            not_ready.append(f"detection is unavailable: {blind}")
-
-        degraded = [
-            f"application {app} is {app_health}"
-            for app, app_health in snapshot.health.items()
-            if app_health.state != "running"
-        ]
-        for name, camera in snapshot.cameras.items():
-            if camera.nodes and not camera.owner and camera.reason:
-                degraded.append(f"camera {name}: {camera.reason}")
-
+        problems = snapshot.problems()
+        not_ready = list(texts_of(problems, "not_ready", "pool"))
         is_down = (
             bool(snapshot.health)
             and snapshot.pool is None
             and all(app_health.is_faulty for app_health in snapshot.health.values())
         )
         if is_down:
-            not_ready += degraded
-        degraded += snapshot.slow_analyses()
-        degraded += snapshot.node_problems
-        degraded += snapshot.disk_problems
-        for task, error in sorted(failing_loops().items()):
-            degraded.append(f"background task {task!r} keeps failing: {error}")
+            not_ready += texts_of(problems, "application", "no_owner")
 
-        is_ready = snapshot.ready and not blind and not is_down
+        is_ready = snapshot.ready and not not_ready
+        degraded = texts_of(snapshot.problems(Outlet.READYZ))
         document = {"schema": 1, "ready": is_ready, "not_ready": not_ready, "degraded": degraded}
         return json_response(document, 200 if is_ready else 503)
 

@@ -23,10 +23,12 @@ NODE_PREFIX = "node:"
 LOSS_PREFIX = "lost:"
 """Precedes the name of a lost node. Such an entry's rule is a hash of the destination."""
 
+MAX_SUBJECT_LENGTH = 200
+
 _FORMAT = 1
 _MAX_ENTRIES = 4096
 
-_Text = Annotated[str, Meta(max_length=200)]
+_Text = Annotated[str, Meta(max_length=MAX_SUBJECT_LENGTH)]
 
 
 class ProblemEntry(NamedTuple):

@@ -134,19 +134,15 @@ function showCameras() {
   if (images.has(wanted)) open(wanted, newest);
   if (cards.has(wanted)) wanted = "";
   document.getElementById("none").hidden = cards.size > 0 || ownStatus.hasPool;
-  showProblems(ownStatus.devices, ownStatus.health);
+  showProblems(ownStatus.problems ?? []);
 }
 
-function showProblems(devices, health) {
-  const problems = [
-    ...peerProblems(),
-    ...Object.entries(devices)
-      .filter(([, device]) => device.lost)
-      .map(([name, device]) => `Device ${name} is lost: ${device.lost}`),
-    ...Object.entries(health)
-      .filter(([, app]) => app.state !== "running")
-      .map(([name, app]) => [`Application ${name} is ${app.state}`, app.operator, app.error].filter(Boolean).join(": ")),
-  ];
+// These stand with the peers' problems, beside the cameras that they affect.
+const isBesideCameras = (problem) => ["device", "application"].includes(problem.kind);
+
+function showProblems(ownProblems) {
+  const texts = ownProblems.filter(isBesideCameras).map(({ text }) => text[0].toUpperCase() + text.slice(1));
+  const problems = [...peerProblems(), ...texts];
   const list = document.getElementById("lost");
   list.hidden = problems.length === 0;
   if (list.textContent === problems.join("")) return;
@@ -205,7 +201,7 @@ async function poll() {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     if (detection.membership) followPeerCameras(showCameras);
     show(now, detection.pool);
-    showWarnings([...(now.not_ready ?? []), ...(now.warnings ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
+    showWarnings((now.problems ?? []).filter((problem) => !isBesideCameras(problem)).map(({ text }) => text));
   } catch {
     ownStatus = null;
     const status = document.getElementById("status");

@@ -1,0 +1,106 @@
+"""Says which kinds of problems reach which outlets. The manual's table is generated from it."""
+
+from __future__ import annotations
+
+from enum import Flag, auto
+from typing import Literal, NamedTuple
+
+Kind = Literal[
+    "not_ready",
+    "pool",
+    "camera",
+    "application",
+    "no_owner",
+    "slow",
+    "listed_node",
+    "disk",
+    "certificate",
+    "device",
+    "task",
+    "place",
+    "cluster",
+    "sharing",
+    "configuration",
+    "fallback",
+]
+
+
+class Outlet(Flag):
+    """Names where problems are shown. The metrics count those of every kind."""
+
+    LOG = auto()
+    READYZ = auto()
+    ALARM = auto()
+    HOME_ASSISTANT = auto()
+    LIVE_PAGE = auto()
+    CLUSTER_PAGE = auto()
+    TOP = auto()
+    CLUSTER_STATUS = auto()
+
+
+class KindRule(NamedTuple):
+    """Describes a kind of problem.
+
+    Alarms, Home Assistant and the page Cluster attribute it to its *scope*, and show only the
+    gravest problem of a camera.
+    """
+
+    meaning: str
+    outlets: Outlet
+    scope: Literal["node", "camera", "peer", "pool"] = "node"
+
+
+_ADVICE = Outlet.LOG | Outlet.LIVE_PAGE
+_CLUSTER_ADVICE = _ADVICE | Outlet.TOP | Outlet.CLUSTER_STATUS
+_LOSS = Outlet.LOG | Outlet.ALARM | Outlet.HOME_ASSISTANT | Outlet.CLUSTER_PAGE
+
+KINDS: dict[Kind, KindRule] = {
+    "not_ready": KindRule(
+        "Neither the node nor a peer runs a model",
+        _ADVICE | Outlet.CLUSTER_PAGE | Outlet.CLUSTER_STATUS,
+    ),
+    "pool": KindRule("The detector pool cannot detect", _LOSS, "pool"),
+    "camera": KindRule("A camera delivers no frames", _LOSS, "camera"),
+    "application": KindRule(
+        "An application's own code fails or is slow",
+        _LOSS | Outlet.READYZ | Outlet.LIVE_PAGE,
+        "camera",
+    ),
+    "no_owner": KindRule(
+        "No node runs a shared camera", _LOSS | _CLUSTER_ADVICE | Outlet.READYZ, "camera"
+    ),
+    "slow": KindRule(
+        "A camera is analysed at well under its rate", _LOSS | Outlet.READYZ | Outlet.TOP, "camera"
+    ),
+    "listed_node": KindRule(
+        "A node could not take over a shared camera",
+        _LOSS | _CLUSTER_ADVICE | Outlet.READYZ,
+        "peer",
+    ),
+    "disk": KindRule(
+        "The history or the state cannot be written", _LOSS | Outlet.READYZ | Outlet.LIVE_PAGE
+    ),
+    "certificate": KindRule(
+        "The node's certificate has expired, or is not being renewed",
+        _CLUSTER_ADVICE | Outlet.CLUSTER_PAGE,
+    ),
+    "device": KindRule("An accelerator is lost", _ADVICE | Outlet.CLUSTER_PAGE),
+    "task": KindRule(
+        "A background task keeps failing",
+        Outlet.LOG | Outlet.READYZ | Outlet.ALARM | Outlet.CLUSTER_PAGE,
+    ),
+    "place": KindRule("A place cannot count with one of its doors or zones", _ADVICE),
+    "cluster": KindRule(
+        "Clocks differ, an identity is used twice or was removed, or a peer's certificate expires",
+        _CLUSTER_ADVICE | Outlet.CLUSTER_PAGE,
+    ),
+    "sharing": KindRule(
+        "A shared camera's entry is not applied, or nobody runs a camera of other nodes",
+        _CLUSTER_ADVICE,
+    ),
+    "configuration": KindRule(
+        "A setting has no effect, or an accelerator is idle or builds a model", _ADVICE
+    ),
+    "fallback": KindRule("A fallback model is in use", _CLUSTER_ADVICE),
+}
+"""The gravest first."""
