@@ -134,6 +134,7 @@ nav:
           - reference/python/edgesdk.testing.conformance.md
       - reference/http-api.md
       - reference/metrics.md
+      - reference/problems.md
       - reference/result-records.md
       - reference/model-cards.md
       - reference/c-library.md

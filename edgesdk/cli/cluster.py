@@ -415,7 +415,8 @@ def status(
             console.print(part)
         if len(cluster_status.members) > MAX_DETAILED_NODES and not details:
             for warning in warning_lines(cluster_status.members):
-                console.print(warning)
+                if warning.plain not in site.problems:
+                    console.print(warning)
             if cluster_status.expiring:
                 names = ", ".join(cluster_status.expiring)
                 console.print(f"the certificates of {names} expire within 90 days")

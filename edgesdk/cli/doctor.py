@@ -80,6 +80,7 @@ def doctor(
         raise typer.BadParameter("--peer requires --cluster BUNDLE")
 
     from edgesdk.node.diagnostics.builds import check_builds
+    from edgesdk.node.diagnostics.running_node import check_running_node
 
     needed_bytes = None
     place_checks = []
@@ -94,7 +95,9 @@ def doctor(
         place_checks = check_places(settings, checked.warnings)
 
     document = examine(conformance=report, needed_bytes=needed_bytes)
-    document["findings"] += place_checks + check_builds(config or Path("node.toml"))
+    config_file = config or Path("node.toml")
+    document["findings"] += place_checks + check_builds(config_file)
+    document["findings"] += check_running_node(config_file)
     if report:
         Path(REPORT).write_bytes(msgspec.json.format(encode(document), indent=1))
     if as_json:

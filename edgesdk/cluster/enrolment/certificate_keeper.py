@@ -29,7 +29,7 @@ from edgesdk.cluster.pki.renewal_policy import OnlineAuthority, is_due
 from edgesdk.errors import BundleError, EdgeError, PeerError
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.backoff import Backoff
-from edgesdk.support.problems import Kind, NodeProblem
+from edgesdk.support.problems import NodeProblem
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -326,9 +326,7 @@ class CertificateKeeper:
         own = self._credentials
         transport = self._transport
         warnings = dict(self._warnings(now))
-        self.problems = tuple(
-            NodeProblem(_kind_of(key), "", text) for key, text in warnings.items()
-        )
+        self.problems = tuple(_problem_of(key, text) for key, text in warnings.items())
         return MembershipView(
             expires=own.expires.timestamp(),
             valid=not own.problem(now),
@@ -418,9 +416,12 @@ class CertificateKeeper:
         )
 
 
-def _kind_of(key: str) -> Kind:
-    """Returns the kind of the warning with that *key*."""
-    return "certificate" if key == "expired" or key.startswith("expires ") else "cluster"
+def _problem_of(key: str, warning: str) -> NodeProblem:
+    """Returns the problem behind the *warning* with that *key*."""
+    cause, _, _ = key.partition(" ")
+    if cause in ("expired", "expires"):  # without its authority, no node of a site is renewed
+        return NodeProblem("certificate", "", warning, f"certificate {cause}")
+    return NodeProblem("cluster", "", warning)
 
 
 def _now() -> datetime:

@@ -6,8 +6,9 @@ import logging
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -21,25 +22,29 @@ from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detaile
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter, Unsent
 from edgesdk.integrations.notifications.message import Notification, event_message, local_time
+from edgesdk.integrations.notifications.own_alarms import OWN_PREFIX, OwnAlarm, name_of, own_alarms
 from edgesdk.integrations.notifications.place_alarms import PlaceAlarms
 from edgesdk.integrations.notifications.place_cooldowns import Alarm
 from edgesdk.integrations.notifications.relay import AskPeer, Relay
 from edgesdk.integrations.notifications.rules import (
     Cooldowns,
     EventDelay,
+    ProblemChange,
     ProblemWatch,
     Rules,
     is_within_hours,
+    problem_delay_ns,
 )
+from edgesdk.integrations.notifications.site_alarms import SiteAlarm, SiteAlarms, alarm_key
 from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
 from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
-from edgesdk.runtime.accounting.problem_log import MAX_SUBJECT_LENGTH, NODE_PREFIX, ProblemLog
+from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
 from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
 from edgesdk.sinks.outbox import Outbox
 from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.log import ThrottledLogger
-from edgesdk.support.problems import NodeProblem, Outlet
+from edgesdk.support.problems import Outlet
 from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import SECOND
 
@@ -56,11 +61,9 @@ _seldom = ThrottledLogger(log)
 _CHECK_S = 2.0
 _CLOSE_S = 0.2
 _MAX_UNENCODED = 64
+_SETTLING_S = 120.0  # after a start, a problem of a place or a device takes this long to show again
 # In place of a camera's name, which has no colon.
 _POOL = ""
-_OWN_PREFIX = ":"
-# All problems of these kinds are one alarm.
-_JOINT_SUBJECTS = {"task": ":tasks", "disk": ":disks"}
 
 
 class _Destination(NamedTuple):
@@ -98,6 +101,8 @@ class Notifier:
         self._cooldowns = Cooldowns()
         self._written_name = written_name
         self.place_alarms = PlaceAlarms(member)
+        self._cluster = "" if member is None else member.credentials.fingerprint
+        self.site_alarms = SiteAlarms(node.name if member is None else member.credentials.node_id)
         self._failures = FailureTracker()
         self._problems = ProblemWatch(notified)
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
@@ -286,6 +291,8 @@ class Notifier:
             self.send(*self._unencoded.popleft())
         if self._watches_problems and not self._loop.is_stopped:
             self._check_problems(self._node.config.notifications)
+        else:
+            self.site_alarms.announce(())
         self._save_backlog()
 
     def send_or_discard(self, notification: Notification) -> bool:
@@ -323,51 +330,76 @@ class Notifier:
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
         snapshot = self._node.snapshot()
-        reasons = self._reasons(snapshot) | self._node_reasons() | self._own_reasons(snapshot)
+        notified = [entry.subject for entry in self._notified.entries()]
+        own = own_alarms(snapshot.problems(Outlet.ALARM), notified)
+        reasons = self._reasons(snapshot) | self._node_reasons()
+        reasons |= {subject: alarm.reason for subject, alarm in own.items()}
 
-        pipelines = self._node.pipeline_manager
-        repeating = [name for name, feed in pipelines.feeds.items() if feed.status.is_repeating]
+        feeds = self._node.pipeline_manager.feeds
+        doubtful = [name for name, feed in feeds.items() if feed.status.is_repeating]
+        if snapshot.seconds < _SETTLING_S:
+            doubtful += filter(name_of, own)
+
+        shared = self._shared_alarms(rules, own, now)
+        left_to_peers = [key for key in shared if self.site_alarms.is_left_to_a_peer(shared[key])]
         changes = self._problems.update(
-            rules, reasons, loop_time_ns(), now, self._cameras_of, repeating
+            rules, reasons, loop_time_ns(), now, self._cameras_of, doubtful, left_to_peers
         )
         for change in changes:
-            is_own = change.subject.startswith(_OWN_PREFIX)
-            subject = NODE_PREFIX + self._node.name if is_own else change.subject
-            is_node = subject.startswith(NODE_PREFIX)
-            message = f"Problem at {now:%H:%M}: {change.reason}"
-            notification = Notification(
-                rule=change.rule,
-                node=self._node.name,
-                time=now,
-                event="problem" if change.reason else "resolved",
-                camera=None if is_node else subject or None,
-                title=self._title(subject),
-                message=message if change.reason else f"Working again at {now:%H:%M}",
-            )
-            self.send(notification)
+            alarm = shared.get((change.rule, change.subject))
+            peers = () if alarm is None else self.site_alarms.peers_with(alarm.key)
+            self.send(self._of_change(change, peers, now))
+
+        self.site_alarms.announce(self._shared_alarms(rules, own, now).values())
         self._notified.save()
 
+    def _shared_alarms(
+        self, rules: Rules, own: Mapping[str, OwnAlarm], now: datetime
+    ) -> dict[tuple[str, str], SiteAlarm]:
+        """Returns the alarms that this node can send for its peers too, by rule and subject."""
+        alarms = {}
+        unsent = self.unsent_rules()
+        for name, rule in rules.items():
+            if not rule.problems or name in unsent or not is_within_hours(rule, now):
+                continue
+            for subject, alarm in own.items():
+                if alarm.site_cause and any(map(rule.covers, self._cameras_of(subject))):
+                    key = alarm_key(self._cluster, rule.url, alarm.site_cause)
+                    is_sent = self._notified.is_open(name, subject)
+                    alarms[name, subject] = SiteAlarm(key, problem_delay_ns(rule) / SECOND, is_sent)
+        return alarms
+
+    def _of_change(
+        self, change: ProblemChange, peers: Collection[str], now: datetime
+    ) -> Notification:
+        """Returns the notification of a *change*. *peers* have the same problem."""
+        is_own = change.subject.startswith(OWN_PREFIX)
+        message = f"Working again at {now:%H:%M}"
+        if change.reason:
+            message = f"Problem at {now:%H:%M}: {change.reason}"
+            if peers:
+                message += f"\nThe same holds for {', '.join(peers)}."
+        elif is_own and name_of(change.subject):
+            message += f": {name_of(change.subject)}"
+
+        subject = NODE_PREFIX + self._node.name if is_own else change.subject
+        return Notification(
+            rule=change.rule,
+            node=self._node.name,
+            time=now,
+            event="problem" if change.reason else "resolved",
+            camera=None if subject.startswith(NODE_PREFIX) else subject or None,
+            title=self._title(subject),
+            message=message,
+        )
+
     def _cameras_of(self, subject: str) -> Sequence[str]:
-        if subject.startswith(_OWN_PREFIX):
+        if subject.startswith(OWN_PREFIX):
             return [_POOL, *self._node.spec.cameras]
         if not subject.startswith(NODE_PREFIX):
             return [subject]
         view = self._node.host.listed_nodes().get(subject.removeprefix(NODE_PREFIX))
         return () if view is None else view.cameras
-
-    def _own_reasons(self, snapshot: NodeSnapshot) -> dict[str, str]:
-        """Returns the problems of this node itself, and an empty text for each that has ended."""
-        texts: dict[str, list[str]] = {}
-        for entry in self._notified.entries():
-            if entry.subject.startswith(_OWN_PREFIX):
-                texts[entry.subject] = []
-        for problem in snapshot.problems(Outlet.ALARM):
-            if problem.scope == "node":
-                texts.setdefault(_alarm_subject(problem), []).append(problem.text)
-
-        if snapshot.disk_problems:  # or the tasks that write would repeat that problem
-            texts.pop(_JOINT_SUBJECTS["task"], None)
-        return {subject: "\n".join(lines) for subject, lines in texts.items()}
 
     def _node_reasons(self) -> dict[str, str]:
         """Returns the problems of the listed nodes that this node reports on."""
@@ -408,9 +440,3 @@ class Notifier:
         if pool is not None:
             problems[_POOL] = pool.blind or ""
         return problems
-
-
-def _alarm_subject(problem: NodeProblem) -> str:
-    """Returns the subject under which the log of notified problems has a node's own *problem*."""
-    subject = _JOINT_SUBJECTS.get(problem.kind) or f"{_OWN_PREFIX}{problem.kind}:{problem.subject}"
-    return subject[:MAX_SUBJECT_LENGTH]

@@ -152,6 +152,7 @@ class ProblemWatch:
         self._notified = notified or ProblemLog()
         self._watched_ns: dict[str, int] = {}
         self._since_ns: dict[str, int] = {}
+        self._left_ns: dict[tuple[str, str], int] = {}  # by rule and subject
         self._own_reports: set[tuple[str, str]] = set()
         self._cooldowns = Cooldowns()
 
@@ -163,12 +164,15 @@ class ProblemWatch:
         time: datetime,
         cameras_of: Callable[[str], Sequence[str]] = lambda camera: [camera],
         doubtful: Container[str] = (),
+        left_to_peers: Container[tuple[str, str]] = (),
     ) -> list[ProblemChange]:
         """*problems* has the reason by subject, which is empty for one that works. A rule applies
         to a subject if it covers one of its cameras. A problem that was reported elsewhere does not
-        end while its subject is *doubtful*."""
+        end while its subject is *doubtful*. The pairs of a rule and a subject that are
+        *left_to_peers* must last anew once they no longer are."""
         self._watched_ns = {subject: self._watched_ns.get(subject, now_ns) for subject in problems}
         self._since_ns = {s: self._since_ns.get(s, now_ns) for s in problems if problems[s]}
+        self._left_ns = {key: ns for key, ns in self._left_ns.items() if key[1] in self._since_ns}
         self._own_reports = {report for report in self._own_reports if report[1] in problems}
 
         changes = []
@@ -178,6 +182,9 @@ class ProblemWatch:
             for subject, reason in problems.items():
                 if self._notified.is_open(name, subject):
                     is_due = not reason and self._has_surely_ended(name, subject, now_ns, doubtful)
+                elif (name, subject) in left_to_peers:
+                    self._left_ns[name, subject] = now_ns
+                    is_due = False
                 else:
                     is_covered = bool(reason) and any(map(rule.covers, cameras_of(subject)))
                     is_due = is_covered and self._has_lasted(name, rule, subject, now_ns)
@@ -195,5 +202,6 @@ class ProblemWatch:
         return is_own or (is_long_watched and subject not in doubtful)
 
     def _has_lasted(self, name: str, rule: NotificationConfig, subject: str, now_ns: int) -> bool:
-        has_lasted = now_ns - self._since_ns[subject] >= problem_delay_ns(rule)
+        since_ns = self._left_ns.get((name, subject), self._since_ns[subject])
+        has_lasted = now_ns - since_ns >= problem_delay_ns(rule)
         return has_lasted and self._cooldowns.admit(name, rule, subject, now_ns)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from edgesdk.balance.messages import PROFILE_KIND, VERSION
 from edgesdk.cluster.transport.connection import MAX_MESSAGE
 from edgesdk.errors import MessageError
+from edgesdk.integrations.notifications.site_alarms import SiteAlarm
 from edgesdk.runtime.accounting.problem_log import ProblemEntry
 from edgesdk.support.snapshot import CameraLabel
 
@@ -48,6 +49,7 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
         session: Changes whenever the nodes of those cameras must begin to send them anew.
         is_job: It runs work that ends, such as ``edgesdk run``, in place of the node's agent.
         are_cameras_optional: Its owner has said that it comes and goes, even with *cameras*.
+        alarms: Its problems whose cause other nodes may see too.
     """
 
     cameras: tuple[CameraLabel, ...] = ()
@@ -61,6 +63,7 @@ class NodeProfile(msgspec.Struct, frozen=True, array_like=True):
     session: int = 0
     is_job: bool = False
     are_cameras_optional: bool = False
+    alarms: tuple[SiteAlarm, ...] = ()
 
 
 def pack_profile(profile: NodeProfile) -> bytes:

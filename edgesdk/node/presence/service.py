@@ -236,6 +236,11 @@ class SitePresence(NodeService):
             self._reporter = LossReporter(
                 self._agent.node, self._member, notifier, self._notified, self._note_alive
             )
+        if notifier is not None:
+            notifier.site_alarms.on_change = self._loop.wake
+            with self._lock:
+                alarms = {name: profile.alarms for name, profile in self._profiles.items()}
+            notifier.site_alarms.of_peers = alarms
 
         has_reported = False
         if self._reporter is not None and self._profile.rules and not self._member.is_revoked:
@@ -258,6 +263,7 @@ class SitePresence(NodeService):
 
         is_optional = bool(config.cluster and config.cluster.optional)
         rules = () if self._reporter is None else tuple(self._reporter.rules().values())
+        notifier = self._notifier()
         return NodeProfile(
             tuple(cameras),
             is_optional or self._agent.is_managed,
@@ -267,6 +273,7 @@ class SitePresence(NodeService):
             session=self._session,
             is_job=self._agent.is_job,
             are_cameras_optional=is_optional,
+            alarms=() if notifier is None else notifier.site_alarms.own,
         )
 
     def _announce(self, profile: NodeProfile) -> None:

@@ -17,6 +17,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from edgesdk.node.web.sensors import powers, temperatures
+from edgesdk.support.problems import KINDS
 from edgesdk.support.records import CameraFrames, CameraState, SinkState
 from edgesdk.support.snapshot import (
     ApplicationState,
@@ -55,6 +56,7 @@ class _NodeCollector(Collector):
         yield _gauge(
             "uptime_seconds", "Seconds since the node started.", [], [((), snapshot.seconds)]
         )
+        yield _problems(snapshot)
         yield from _frames(snapshot)
         yield from _applications(snapshot)
         yield from _cameras(snapshot)
@@ -67,6 +69,12 @@ class _NodeCollector(Collector):
             yield from _membership(snapshot.membership)
         if snapshot.pool is not None:
             yield from _pool(snapshot.pool)
+
+
+def _problems(snapshot: NodeSnapshot) -> Metric:
+    kinds = [problem.kind for problem in snapshot.problems()]
+    rows = [((kind,), kinds.count(kind)) for kind in KINDS]
+    return _gauge("problems", "The number of the node's present problems.", ["kind"], rows)
 
 
 def _frames(snapshot: NodeSnapshot) -> Iterator[Metric]:

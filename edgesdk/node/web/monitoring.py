@@ -39,11 +39,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
 
     async def ready(request: Request) -> Response:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
-        with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
-        problem, with the operator, each camera that is analysed at well under its configured rate,
-        each shared camera that no node runs, each node that could not take one over, each disk that
-        cannot be written, and each background task that keeps failing. The node stays ready while
-        it has other work that it can do.
+        with the reasons in ``not_ready``. ``degraded`` has the problems that cost the node some of
+        its work. The node stays ready while it has other work that it can do.
         """
         snapshot = view.snapshot()
         problems = snapshot.problems()

@@ -26,7 +26,11 @@ Kind = Literal[
 
 
 class Outlet(Flag):
-    """Names where problems are shown. The metrics count those of every kind."""
+    """Names where problems are shown. The metrics count those of every kind.
+
+    ``doctor`` shows those of ``TOP``. ``cluster status`` begins with those of ``CLUSTER_PAGE``, and
+    has those of ``CLUSTER_STATUS`` among each node's details.
+    """
 
     LOG = auto()
     READYZ = auto()
@@ -50,46 +54,32 @@ class KindRule(NamedTuple):
     scope: Literal["node", "camera", "peer", "pool"] = "node"
 
 
-_ADVICE = Outlet.LOG | Outlet.LIVE_PAGE
-_CLUSTER_ADVICE = _ADVICE | Outlet.TOP | Outlet.CLUSTER_STATUS
-_LOSS = Outlet.LOG | Outlet.ALARM | Outlet.HOME_ASSISTANT | Outlet.CLUSTER_PAGE
+_ADVICE = Outlet.LOG | Outlet.LIVE_PAGE | Outlet.TOP
+_CLUSTER_ADVICE = _ADVICE | Outlet.CLUSTER_STATUS
+# An alarm wakes someone, so it is only for a loss that the owner can mend.
+_ALARM = Outlet.LOG | Outlet.ALARM | Outlet.HOME_ASSISTANT | Outlet.CLUSTER_PAGE
+_LOSS = _ALARM | _CLUSTER_ADVICE | Outlet.READYZ
 
 KINDS: dict[Kind, KindRule] = {
     "not_ready": KindRule(
         "Neither the node nor a peer runs a model",
-        _ADVICE | Outlet.CLUSTER_PAGE | Outlet.CLUSTER_STATUS,
+        Outlet.LOG | Outlet.LIVE_PAGE | Outlet.CLUSTER_PAGE | Outlet.CLUSTER_STATUS,
     ),
-    "pool": KindRule("The detector pool cannot detect", _LOSS, "pool"),
-    "camera": KindRule("A camera delivers no frames", _LOSS, "camera"),
+    "pool": KindRule("The detector pool cannot detect", _ALARM, "pool"),
+    "camera": KindRule("A camera delivers no frames", _ALARM | Outlet.TOP, "camera"),
     "application": KindRule(
-        "An application's own code fails or is slow",
-        _LOSS | Outlet.READYZ | Outlet.LIVE_PAGE,
-        "camera",
+        "An application's own code fails or is slow", _ALARM | _ADVICE | Outlet.READYZ, "camera"
     ),
-    "no_owner": KindRule(
-        "No node runs a shared camera", _LOSS | _CLUSTER_ADVICE | Outlet.READYZ, "camera"
-    ),
+    "no_owner": KindRule("No node runs a shared camera", _LOSS, "camera"),
     "slow": KindRule(
-        "A camera is analysed at well under its rate", _LOSS | Outlet.READYZ | Outlet.TOP, "camera"
+        "A camera is analysed at well under its rate", _ALARM | Outlet.READYZ | Outlet.TOP, "camera"
     ),
-    "listed_node": KindRule(
-        "A node could not take over a shared camera",
-        _LOSS | _CLUSTER_ADVICE | Outlet.READYZ,
-        "peer",
-    ),
-    "disk": KindRule(
-        "The history or the state cannot be written", _LOSS | Outlet.READYZ | Outlet.LIVE_PAGE
-    ),
-    "certificate": KindRule(
-        "The node's certificate has expired, or is not being renewed",
-        _CLUSTER_ADVICE | Outlet.CLUSTER_PAGE,
-    ),
-    "device": KindRule("An accelerator is lost", _ADVICE | Outlet.CLUSTER_PAGE),
-    "task": KindRule(
-        "A background task keeps failing",
-        Outlet.LOG | Outlet.READYZ | Outlet.ALARM | Outlet.CLUSTER_PAGE,
-    ),
-    "place": KindRule("A place cannot count with one of its doors or zones", _ADVICE),
+    "listed_node": KindRule("A node could not take over a shared camera", _LOSS, "peer"),
+    "disk": KindRule("The history or the state cannot be written", _LOSS),
+    "certificate": KindRule("The node's certificate has expired, or is not being renewed", _LOSS),
+    "device": KindRule("An accelerator is lost", _LOSS),
+    "task": KindRule("A background task keeps failing", _LOSS),
+    "place": KindRule("A place cannot count with one of its doors or zones", _LOSS),
     "cluster": KindRule(
         "Clocks differ, an identity is used twice or was removed, or a peer's certificate expires",
         _CLUSTER_ADVICE | Outlet.CLUSTER_PAGE,

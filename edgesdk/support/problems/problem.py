@@ -17,11 +17,14 @@ class NodeProblem(msgspec.Struct, frozen=True):
         subject: The name of what has the problem, such as a camera, a device or a place. With
             *kind*, it identifies the problem while its text changes.
         text: What is wrong, with the remedy. It names the subject.
+        site_cause: Names the cause, if other nodes may see the same one. Only one of them then
+            raises an alarm.
     """
 
     kind: Kind
     subject: str
     text: str
+    site_cause: str = ""
 
     def reaches(self, outlet: Outlet) -> bool:
         return outlet in KINDS[self.kind].outlets
