@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -37,6 +38,18 @@ def locked_file(file: Path, *, wait: bool = True, mode: int = 0o600) -> Iterator
         yield
     finally:
         os.close(descriptor)
+
+
+def refuses_lock_upgrades(folder: Path) -> bool:
+    """Returns whether the disk of *folder* keeps a process from turning its own read lock into a
+    write lock, as SMB does without the option ``nobrl``. SQLite cannot write there."""
+    with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
+        fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1)
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
+        except (PermissionError, BlockingIOError):
+            return True
+    return False
 
 
 @contextmanager

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import re
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
@@ -163,6 +165,28 @@ def test_values_that_a_hung_disk_loses_are_counted_and_logged(
         writer.close(0.01)
     assert writer.lost >= 12
     assert "model outputs could not be stored" in caplog.text
+
+
+def test_a_share_that_refuses_lock_upgrades_gets_no_values_until_it_is_mended(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mock_smb_lock(file, operation, length):
+        """Linux 6.1 gives EACCES for a write lock on a range that the caller holds for reading."""
+        if operation & fcntl.LOCK_EX:
+            raise PermissionError
+
+    info = FrameInfo(1, 1, 1, 1, 1, 1)
+    with closing(ValueWriter(lambda camera: tmp_path, live=False)) as writer:
+        with monkeypatch.context() as share:
+            share.setattr(fcntl, "lockf", mock_smb_lock)
+            writer.keep_gate("door", "gate", info, True)
+            wait_for(lambda: "nobrl" in caplog.text)
+        assert "nobrl" in writer.fault
+        assert not any((tmp_path / "1970-01-01/00").iterdir())
+
+        writer.keep_gate("door", "gate", info, True)
+        wait_for(lambda: list(tmp_path.rglob("values.sqlite")))
+        assert (writer.fault, writer.lost) == ("", 1)
 
 
 def test_a_file_that_is_deleted_while_it_is_written_is_followed_by_another(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.support.locks import locked_folder
+from edgesdk.support.locks import locked_folder, refuses_lock_upgrades
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_version, open_without_shared_memory
 from edgesdk.support.time_units import HOUR, SECOND
@@ -72,6 +72,10 @@ SELECT incarnation, sequence FROM vals WHERE operator=?
 UNION ALL SELECT incarnation, sequence FROM gates WHERE operator=?
 """
 _LOG_INTERVAL_S = 60.0
+_LOCKS_FAULT = (
+    "its file system refuses SQLite's locks; mount an SMB share with the option nobrl, or use NFS "
+    "or a local disk"
+)
 
 
 class StoredValue(NamedTuple):
@@ -99,10 +103,15 @@ class ValueWriter:
 
     *folder_of* returns a camera's folder. *live* is False in a run over recordings. A failed or
     hung disk loses values but no frames; the losses are counted in ``lost`` and logged.
+
+    Attributes:
+        fault: Why the disk can store no values at all, with the remedy; empty if it can.
     """
 
     def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
         self.lost = 0
+        self.fault = ""
+        self._hour_written: int | None = None  # that of the last batch, unless it failed
         self._folder_of = folder_of
         self._live = live
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
@@ -194,9 +203,21 @@ class ValueWriter:
     def _write(self, entries: Sequence[KeptValue]) -> None:
         try:
             folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
+            hour = entries[0].utc_ns // HOUR
+            if hour != self._hour_written:
+                self._check_locks(folder)
             self.lost += write_values(folder, entries, live=self._live)
+            self._hour_written = hour
         except Exception as error:  # also a value that cannot be packed must not end the thread
+            self._hour_written = None
             self._count_lost(len(entries), error)
+
+    def _check_locks(self, folder: Path) -> None:
+        """Raises HistoryError where SQLite would wait in vain, and hold up the recorder too."""
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self.fault = _LOCKS_FAULT if refuses_lock_upgrades(folder) else ""
+        if self.fault:
+            raise HistoryError(f"{folder}: {self.fault}")
 
 
 def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = True) -> int:
