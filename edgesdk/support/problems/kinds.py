@@ -9,6 +9,7 @@ Kind = Literal[
     "not_ready",
     "pool",
     "camera",
+    "wrong_camera",
     "application",
     "no_owner",
     "slow",
@@ -67,6 +68,7 @@ KINDS: dict[Kind, KindRule] = {
     ),
     "pool": KindRule("The detector pool cannot detect", _ALARM, "pool"),
     "camera": KindRule("A camera delivers no frames", _ALARM | Outlet.TOP, "camera"),
+    "wrong_camera": KindRule("Another camera has a camera's address", _LOSS, "camera"),
     "application": KindRule(
         "An application's own code fails or is slow", _ALARM | _ADVICE | Outlet.READYZ, "camera"
     ),
