@@ -23,6 +23,7 @@ from edgesdk.support.problems import Outlet
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.support.snapshot import NodeSnapshot
 
 # The transport's counters of messages that it refused.
 _REFUSAL_COUNTERS = ("malformed", "limited")
@@ -63,11 +64,7 @@ def member_status(member: Member, link_bps: float) -> MemberStatus:
         operators=member.scheduler.names(member.scheduler.installed()),
         programs=node.config.node.programs,
         health=node.health(),
-        warnings=[
-            "not ready: " * (problem.kind == "not_ready") + problem.text
-            for problem in snapshot.problems(Outlet.CLUSTER_STATUS)
-            if node.ready or problem.kind != "not_ready"
-        ],
+        warnings=_warnings(snapshot, has_started=node.ready),
         loading=member.model_placer.loading(),
         groups=GroupCounts(
             kept=own_counts.local,
@@ -88,6 +85,16 @@ def member_status(member: Member, link_bps: float) -> MemberStatus:
         refused_messages=member.refused_messages + transport_refusals,
         clients=list(member.clients()),
     )
+
+
+def _warnings(snapshot: NodeSnapshot, *, has_started: bool) -> list[str]:
+    warnings = []
+    for problem in snapshot.problems(Outlet.CLUSTER_STATUS):
+        if problem.kind != "not_ready":
+            warnings.append(problem.text)
+        elif has_started:  # until then, these only name the cameras
+            warnings.append(f"not ready: {problem.text}")
+    return warnings
 
 
 def link_statuses(member: Member, refusals: Mapping[int, dict[str, int]]) -> list[LinkStatus]:

@@ -4,6 +4,7 @@
 
 import json
 
+import httpx
 import pytest
 
 from edgesdk.config import load_config
@@ -11,7 +12,7 @@ from edgesdk.node.places.check import check_places
 from tests.integrations.home_assistant.mock_camera import PORCH, STREET
 from tests.integrations.home_assistant.test_publisher import broker, site  # noqa: F401
 from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
-from tests.waiting import wait_for
+from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -43,8 +44,23 @@ def test_a_place_follows_a_peer_through_its_restart(nodes, site):
     config = load_config(nodes.folder / "a.toml")
     wait_for(lambda: "'floor'" in check_places(config, [])[-1].next_step, every=0.2)
 
+    def degraded():
+        return nodes.get("a", "/readyz").json()["degraded"]
+
+    nodes.running["a"].node.host._places._monitor._met_s = 0
+    (fault,) = wait_for(degraded, "the place's problem", every=0.2)
+    assert fault.startswith("places.typo: camera door has no zone 'flor'")
+
     nodes.running["b"].close()
     wait_for_hall("a", None, ["node off"])
+    nodes.running["a"].node.host._places._monitor._step()
+    assert degraded() == [fault]
     nodes.camera.people = [PORCH, STREET]
     nodes.start("b")
     wait_for_hall("a", 2, [])
+
+    revision = nodes.get("b", "/cameras/door/watch").json()["revision"]
+    edit = {"revision": revision, "params": {"zones": {}}}
+    url = f"{nodes.running['b'].url}/cameras/door/watch"
+    saved = httpx.put(url, json=edit, timeout=PATIENCE).json()
+    assert saved["warnings"] == ["A place on node a still names 'floor'."]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 _STEP_S = 1.0
 _IDLE_STEP_S = 600.0  # the counts of removed places still expire
 _GATHER_S = 0.1
+_AWAITING_MARKS = frozenset({"node off", "pending"})
 _COMPUTING_S = 0.5  # per step and place, while months of history are computed
 _MEETING_S = 30.0  # for the peers to name their cameras and send their counts
 _MIN_RETENTION_NS = 2 * DAY  # reaches back beyond the last reset
@@ -54,6 +55,7 @@ class PlaceMonitor:
         notifier: Callable[[], Notifier | None],
     ) -> None:
         self.problems = OpenProblems(log)
+        self._judged_definitions: object = None
         self._node = node
         self._member = member
         self._presence = presence
@@ -149,11 +151,21 @@ class PlaceMonitor:
         self._report_limits()
         if self._member is not None and loop_time() < self._met_s:
             return
+        self._list_faults(statuses)
+
+    def _list_faults(self, statuses: Iterable[PlaceStatus]) -> None:
+        definitions = self.estimator.definitions
+        earlier = self.problems.current if definitions is self._judged_definitions else ()
+        self._judged_definitions = definitions
 
         problems = []
         for status in statuses:
             for fault in status.faults:
                 problems.append(NodeProblem("place", status.name, f"places.{status.name}: {fault}"))
+
+            # A fault does not end because its door's node is off.
+            if not status.faults and _AWAITING_MARKS.intersection(status.marks):
+                problems += [one for one in earlier if one.subject == status.name]
         self.problems.update(problems)
 
     def _expire(self) -> None:
