@@ -116,7 +116,7 @@ class NodeServices(NodeHost):
         self._notifications = NotificationService(agent, self._problems, member)
         self._disks = DiskMonitor(node)
         overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
-        editor = WatchEditor(agent, self.source, member)
+        editor = WatchEditor(agent, self.source, member, lambda: self._places)
         self.web = WebListeners(node, overview, editor)
 
         services: list[NodeService] = [self._pool]  # first, because an NVR is waiting

@@ -7,7 +7,7 @@ Those for ``NAME@NODE`` go to that node, which answers only the one in its ``[cl
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -32,7 +32,9 @@ from edgesdk.support.verbs import Verb, read_body
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.history.places.logs import PlaceCounter
     from edgesdk.node.config_source import ConfigSource
+    from edgesdk.node.places.service import PlaceService
     from edgesdk.runtime.agent import Agent
 
 log = logging.getLogger(__name__)
@@ -57,10 +59,17 @@ _SAVE_OWN = NodeRequest[_PeerRequest, WatchSettings](_READ_OWN.verb, WatchSettin
 class WatchEditor(NodeService):
     """Implements :class:`~edgesdk.support.snapshot.WatchEditing` for *agent*. Thread-safe."""
 
-    def __init__(self, agent: Agent, source: ConfigSource, member: Member | None) -> None:
+    def __init__(
+        self,
+        agent: Agent,
+        source: ConfigSource,
+        member: Member | None,
+        places: Callable[[], PlaceService | None] = lambda: None,
+    ) -> None:
         self._agent = agent
         self._source = source
         self._member = member
+        self._places = places
 
     def start(self) -> None:
         """Does nothing: it works on demand."""
@@ -97,17 +106,20 @@ class WatchEditor(NodeService):
             raise UsageError(f"invalid request: {error}") from None
 
         name, _, node = camera.partition("@")
+        if not node and not self._is_edited_elsewhere(camera):
+            return self._save(camera, edit, account)
+
+        # The node that saves does not know the names of this node's places.
+        before = self.settings(camera).params if self._agent.node.config.places else {}
         if node:
             settings = self._ask_owner(node, _SAVE_OWN, _PeerRequest(name, edit, account))
             log.info("%s edited camera %s of node %s", account, name, node)
-            return settings
+        else:
+            settings = self._ask_editor(_SAVE, _PeerRequest(camera, edit, account))
+            log.info("%s edited the shared camera %s", account, camera)
 
-        if not self._is_edited_elsewhere(camera):
-            return self._save(camera, edit, account)
-
-        settings = self._ask_editor(_SAVE, _PeerRequest(camera, edit, account))
-        log.info("%s edited the shared camera %s", account, camera)
-        return settings
+        warnings = self._orphaned_places(camera, before, settings, {})
+        return replace(settings, warnings=[*settings.warnings, *warnings])
 
     def _is_edited_elsewhere(self, camera: str) -> bool:
         """Raises UsageError for an unknown camera."""
@@ -181,9 +193,8 @@ class WatchEditor(NodeService):
     def _read_or_save(self, peer_request: _PeerRequest, caller: str) -> WatchSettings:
         if peer_request.edit is None:
             return self._own_settings(peer_request.camera)
-        return self._save(
-            peer_request.camera, peer_request.edit, f"{peer_request.account} on node {caller}"
-        )
+        account = f"{peer_request.account} on node {caller}"
+        return self._save(peer_request.camera, peer_request.edit, account, caller)
 
     def _own_settings(self, camera: str) -> WatchSettings:
         watch = watch_of(self._agent.node.spec, camera)
@@ -206,7 +217,7 @@ class WatchEditor(NodeService):
             return str(error)
         return ""
 
-    def _save(self, camera: str, edit: WatchEdit, account: str) -> WatchSettings:
+    def _save(self, camera: str, edit: WatchEdit, account: str, caller: str = "") -> WatchSettings:
         with self._source.reloading(None):
             settings = self._own_settings(camera)
             if settings.refusal:
@@ -224,7 +235,15 @@ class WatchEditor(NodeService):
 
             self._write_and_reload(settings.app, after, account)
             log.info("%s edited camera %s: %s", account, camera, ", ".join(changed_keys))
+
+            places = self._places()
+            wanted = {} if places is None else places.counters_by_peer()
+            wanted.pop(caller, None)  # it names its places itself
+
             warnings = self._orphaned_rules(camera, before, after)
+            warnings += self._orphaned_places(
+                camera, before, replace(settings, params=after), wanted
+            )
             return replace(self._own_settings(camera), warnings=warnings)
 
     def _write_and_reload(self, app: str, params: Mapping[str, Any], account: str) -> None:
@@ -265,6 +284,23 @@ class WatchEditor(NodeService):
                     if name in before.get(key, {}) and name not in after.get(key, {}):
                         warnings.append(f"[notifications.{rule_name}] still names {name!r}.")
         return warnings
+
+    def _orphaned_places(
+        self,
+        camera: str,
+        before: Mapping[str, Any],
+        saved: WatchSettings,
+        wanted: Mapping[str, Sequence[PlaceCounter]],
+    ) -> list[str]:
+        config = self._agent.node.config
+        if not config.places and not wanted:
+            return []
+        from edgesdk.node.places.check import edit_warnings
+
+        own_name = self._agent.node.name
+        if self._member is not None:
+            own_name = self._member.credentials.node_id
+        return edit_warnings(config, own_name, camera, before, saved, wanted)
 
 
 def _how_to_allow(node: str) -> str:

@@ -10,7 +10,9 @@ import pytest
 import tomlkit
 
 from edgesdk import start_node
-from edgesdk.config.watch_settings import check_only_params_differ, write_params
+from edgesdk.config import load_config
+from edgesdk.config.watch_settings import WatchSettings, check_only_params_differ, write_params
+from edgesdk.node.places.check import edit_warnings
 from edgesdk.node.web import node_accounts
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.support.toml import loads
@@ -87,6 +89,37 @@ def test_any_edit_of_dotted_keys_is_saved(header, prefix):
         check_only_params_differ(before, tomlkit.dumps(document), "door", params)
 
 
+@pytest.mark.parametrize(
+    ("edited", "door", "is_warned"),
+    [
+        ("own", 'camera = "own", line = "gone"', True),
+        ("own", 'camera = "own", line = "app.gone", node = "a"', True),
+        ("own", 'camera = "own", line = "kept"', False),
+        ("own", 'camera = "own", line = "gone", node = "b"', False),
+        ("own", 'camera = "far", line = "gone"', False),
+        ("own@b", 'camera = "own", line = "gone"', False),
+        ("own@b", 'camera = "own", line = "gone", node = "b"', True),
+        ("far@b", 'camera = "far", line = "gone"', True),
+        ("far@b", 'camera = "far", line = "gone", node = "c"', False),
+        ("shared", 'camera = "shared", line = "gone"', True),
+        ("shared@c", 'camera = "shared", line = "gone"', False),
+    ],
+)
+def test_a_save_warns_only_of_places_that_lose_a_door(tmp_path, edited, door, is_warned):
+    file = tmp_path / "node.toml"
+    file.write_text(
+        'cluster.bundle = "bundle"\nhistory.path = "history"\n'
+        'cameras.own.uri = "rtsp://127.0.0.1:9/"\n'
+        'cameras.shared = { uri = "rtsp://127.0.0.1:9/", nodes = ["a", "b"] }\n'
+        f"places.shop.doors = [{{ {door} }}]\n"
+    )
+    before = {"lines": {"gone": LINE, "kept": LINE}}
+    saved = WatchSettings(app="app", params={"lines": {"kept": LINE}, "zones": {"gone": AREA}})
+
+    warnings = edit_warnings(load_config(file), "a", edited, before, saved, {})
+    assert warnings == ["[places.shop] still names 'gone'."] * is_warned
+
+
 class Shop:
     def __init__(self, file, node, client):
         self.file = file
@@ -102,6 +135,7 @@ class Shop:
 @pytest.fixture
 def shop(tmp_path):
     rule = '[notifications.phone]\nurl = "http://127.0.0.1:9"\nzones = ["porch"]\n'
+    rule += '[places.hall]\nzones = [{ camera = "door", zone = "porch" }]\n'
     with closing(MockCamera()) as camera:
         file = write_shop(tmp_path, camera, PORCH_ZONE, rule, web='remote = "127.0.0.1:0"')
         file.chmod(0o640)
@@ -117,7 +151,10 @@ def test_a_save_changes_one_line_and_applies_it(shop, caplog):
         saved = shop.save({"lines": {"In/Out": LINE}, "zones": {}, "score": 0.6}).json()
 
     assert saved["params"] == {"lines": {"In/Out": LINE}, "score": 0.6}
-    assert saved["warnings"] == ["[notifications.phone] still names 'porch'."]
+    assert saved["warnings"] == [
+        "[notifications.phone] still names 'porch'.",
+        "[places.hall] still names 'porch'.",
+    ]
     assert set(shop.node.node.plan.outputs["door", "door"]) == {"tracks", "objects", "In/Out"}
     (changed,) = set(shop.file.read_text().splitlines()) - set(before)
     assert changed.endswith("# mine")

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import EdgeError
 from edgesdk.history.counts.node_counts import planned_counters
 from edgesdk.history.operation_body import converted
-from edgesdk.history.places.logs import OWN_NODE, counters_of
+from edgesdk.history.places.logs import OWN_NODE, PlaceCounter, counters_of
 from edgesdk.history.places.problems import (
     SiteCameras,
     class_problems,
+    is_named,
     local_problem,
     unknown_camera,
 )
@@ -24,6 +25,7 @@ from edgesdk.support.records import Check
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
+    from edgesdk.config.watch_settings import WatchSettings
     from edgesdk.graph.plan import ExecutionPlan
 
 _TIMEOUT_S = 10.0
@@ -51,6 +53,39 @@ def local_warnings(config: Config, plans: Sequence[ExecutionPlan]) -> list[str]:
             if problem:
                 warnings.append(f"places.{name}: {problem}")
     return warnings
+
+
+def edit_warnings(
+    config: Config,
+    own_name: str,
+    edited: str,
+    before: Mapping[str, Any],
+    saved: WatchSettings,
+    wanted: Mapping[str, Sequence[PlaceCounter]],
+) -> list[str]:
+    """Returns a warning for each line or zone that a place uses, and that an edit has removed.
+
+    *edited* is a camera of the node *own_name*, or ``NAME@NODE``. *before* has the parameters of
+    its ``watch`` before they were *saved*. *wanted* has the counters that peers' places use.
+    """
+    camera, _, node = edited.partition("@")
+    owners = {node or OWN_NODE}
+    if not node or camera not in config.cameras:  # otherwise "any node" means a shared namesake
+        owners.add("")
+
+    users = {f"A place on node {peer}": counters for peer, counters in wanted.items()}
+    for name, place in config.places.items():
+        counters = counters_of(place, config, own_name)
+        users[f"[places.{name}]"] = [counter for counter in counters if counter.node in owners]
+
+    warnings = []
+    for user, its_counters in users.items():
+        for counter in its_counters:
+            key = "lines" if counter.kind == "line" else "zones"
+            for name in before.get(key, {}).keys() - saved.params.get(key, {}).keys():
+                if counter.camera == camera and is_named(counter, saved.app, name):
+                    warnings.append(f"{user} still names {name!r}.")
+    return list(dict.fromkeys(warnings))
 
 
 def check_places(config: Config, warnings: Sequence[str]) -> list[Check]:

@@ -37,6 +37,9 @@ class CounterSender:
     """Reads the history *root* of *node* on a thread of its own, which starts at once.
 
     *ask_wanted* takes the node's id. It and *send* may raise EdgeError.
+
+    Attributes:
+        counters: Those that the places want. Replaced, never mutated, so any thread may read it.
     """
 
     def __init__(
@@ -50,6 +53,7 @@ class CounterSender:
         self._root = root
         self._ask_wanted = ask_wanted
         self._send = send
+        self.counters: tuple[PlaceCounter, ...] = ()
         self._readers: list[CounterReader] = []
         self._must_restart = True
         self._failures = 0
@@ -88,8 +92,11 @@ class CounterSender:
     def _new_readers(self) -> list[CounterReader]:
         node = self._node
         sender = read_owner_id(state_directory(node.config.node)) or node.name
+        wanted = self._ask_wanted(sender)
+        self.counters = tuple(counter for counter, _ in wanted)
+
         readers = []
-        for counter, cursor in self._ask_wanted(sender):
+        for counter, cursor in wanted:
             classes = partial(self._classes_of, counter)
             reader = CounterReader(counter, cursor, sender, self._root, node.config, node, classes)
             readers.append(reader)

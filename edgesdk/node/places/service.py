@@ -25,6 +25,7 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.history.places.logs import PlaceCounter
     from edgesdk.history.places.report import PlaceReport, PlaceStatus
     from edgesdk.integrations.notifications.notifier import Notifier
     from edgesdk.node.places.monitor import PlaceMonitor
@@ -115,6 +116,10 @@ class PlaceService(NodeService):
 
     def last_statuses(self) -> Mapping[str, PlaceStatus]:
         return {} if self._monitor is None else self._monitor.last_statuses()
+
+    def counters_by_peer(self) -> dict[str, tuple[PlaceCounter, ...]]:
+        """Returns the lines and zones that the places of each connected peer want from here."""
+        return {peer: sender.counters for peer, (_, sender) in self._senders.copy().items()}
 
     def statuses(self, node: str = "", correction: Any = None) -> list[PlaceStatus]:
         if node and self._member is not None and node != self._member.credentials.node_id:
