@@ -83,6 +83,10 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """Whether that has lasted so long that it is a problem."""
     raw_rate: RawRate | None = None
     """For a file without a container and without ``fps``: the rate in use, and a note on it."""
+    wrong_camera: str = ""
+    """If another camera has this one's address: which one, and the remedy."""
+    is_unverified: bool = False
+    """Whether the check of its ``onvif_id`` after a start or an outage is still under way."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -525,19 +525,26 @@ class CaptureSupervisor:
         camera.last_report = report
         if camera.inlet is not None:
             report = camera.inlet.status(report)
-        report = self._moved_cameras.explain(camera.source, report)
 
         previous = camera.status
+        now = time.monotonic()
+        self._moved_cameras.note_status(camera.source, previous, report, now)
+        report = self._moved_cameras.explain(camera.source, report)
+
         camera.origin_ns = report.origin_ns or camera.origin_ns
         if report.frames and (camera.base_sequence is None or report.sequence < previous.sequence):
             # These are the first frames, or the ring restarted its sequence numbers.
             camera.base_sequence = report.sequence - report.frames - previous.frames
         if report.state is CameraState.CONNECTING and previous.state is CameraState.RECONNECTING:
-            report = msgspec.structs.replace(report, state=previous.state, reason=previous.reason)
+            report = msgspec.structs.replace(
+                report,
+                state=previous.state,
+                reason=previous.reason,
+                wrong_camera=previous.wrong_camera,
+            )
         self._set_status(camera, _with_earlier_workers(camera, report))
 
         damaged = camera.status.damaged
-        now = time.monotonic()
         if damaged > previous.damaged and now >= camera.next_damage_log_at:
             camera.next_damage_log_at = now + LOG_INTERVAL_S
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
@@ -614,7 +621,7 @@ class CaptureSupervisor:
             cameras = list(self._cameras.values())
         for camera in cameras:
             self._tend_camera(camera, now, own_stall_s)
-        statuses = ((camera.source, camera.status) for camera in cameras)
+        statuses = ((camera.name, camera.source, camera.status) for camera in cameras)
         self._moved_cameras.search_if_due(statuses, now)
 
         waits_s = [camera.seconds_until_due(now) for camera in cameras]
@@ -809,6 +816,7 @@ def _announced_fields(status: CameraStatus) -> tuple[object, ...]:
         status.height,
         status.codec,
         status.pid,
+        status.is_unverified,
     )
 
 

@@ -229,8 +229,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         nodes: The nodes of the cluster that share this RTSP, HTTP or client camera, such as
             ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
         results: Retention period of its results. Default: ``results`` under ``[history]``.
-        onvif_id: Its identity in ONVIF discovery, which ``edgesdk init`` writes. While the camera
-            is unreachable, the node searches for it and reports its new address.
+        onvif_id: Its identity in ONVIF discovery, which ``edgesdk init`` writes. The node reports
+            the camera's new address if it is unreachable, or if another camera has the old one.
     """
 
     uri: Annotated[

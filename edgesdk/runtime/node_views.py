@@ -136,6 +136,8 @@ def _runtime_problems(
             yield NodeProblem(
                 "camera", name, f"camera {name} is {view.state}: {reason}".rstrip(": ")
             )
+        if wrong_camera := node.pipelines.status(name).wrong_camera:
+            yield NodeProblem("wrong_camera", name, f"camera {name}: {wrong_camera}")
 
     for task, error in sorted(failing_loops().items()):
         yield NodeProblem("task", task, f"background task {task!r} keeps failing: {error}")

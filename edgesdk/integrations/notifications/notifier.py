@@ -329,9 +329,13 @@ class Notifier:
 
     def _check_problems(self, rules: Rules) -> None:
         now = local_time(time.time())
+        unverified = self._unverified_cameras()
         snapshot = self._node.snapshot()
+        unverified |= self._unverified_cameras()  # a check may begin or end during the snapshot
+
         notified = [entry.subject for entry in self._notified.entries()]
-        own = own_alarms(snapshot.problems(Outlet.ALARM), notified)
+        problems = snapshot.problems(Outlet.ALARM)
+        own = own_alarms(problems, notified)
         reasons = self._reasons(snapshot) | self._node_reasons()
         reasons |= {subject: alarm.reason for subject, alarm in own.items()}
 
@@ -340,10 +344,20 @@ class Notifier:
         if snapshot.seconds < _SETTLING_S:
             doubtful += filter(name_of, own)
 
+        wrong_cameras = [problem.subject for problem in problems if problem.kind == "wrong_camera"]
+
         shared = self._shared_alarms(rules, own, now)
         left_to_peers = [key for key in shared if self.site_alarms.is_left_to_a_peer(shared[key])]
         changes = self._problems.update(
-            rules, reasons, loop_time_ns(), now, self._cameras_of, doubtful, left_to_peers
+            rules,
+            reasons,
+            loop_time_ns(),
+            now,
+            self._cameras_of,
+            doubtful,
+            left_to_peers,
+            unverified=unverified,
+            new_causes=wrong_cameras,
         )
         for change in changes:
             alarm = shared.get((change.rule, change.subject))
@@ -352,6 +366,10 @@ class Notifier:
 
         self.site_alarms.announce(self._shared_alarms(rules, own, now).values())
         self._notified.save()
+
+    def _unverified_cameras(self) -> set[str]:
+        status_of = self._node.pipeline_manager.status
+        return {name for name in self._node.spec.cameras if status_of(name).is_unverified}
 
     def _shared_alarms(
         self, rules: Rules, own: Mapping[str, OwnAlarm], now: datetime

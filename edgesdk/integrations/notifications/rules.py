@@ -153,7 +153,7 @@ class ProblemWatch:
         self._watched_ns: dict[str, int] = {}
         self._since_ns: dict[str, int] = {}
         self._left_ns: dict[tuple[str, str], int] = {}  # by rule and subject
-        self._own_reports: set[tuple[str, str]] = set()
+        self._own_reports: dict[tuple[str, str], bool] = {}  # whether each named a new cause
         self._cooldowns = Cooldowns()
 
     def update(
@@ -165,23 +165,35 @@ class ProblemWatch:
         cameras_of: Callable[[str], Sequence[str]] = lambda camera: [camera],
         doubtful: Container[str] = (),
         left_to_peers: Container[tuple[str, str]] = (),
+        unverified: Container[str] = (),
+        new_causes: Container[str] = (),
     ) -> list[ProblemChange]:
         """*problems* has the reason by subject, which is empty for one that works. A rule applies
         to a subject if it covers one of its cameras. A problem that was reported elsewhere does not
         end while its subject is *doubtful*. The pairs of a rule and a subject that are
-        *left_to_peers* must last anew once they no longer are."""
+        *left_to_peers* must last anew once they no longer are. No problem of an *unverified*
+        subject ends. One that this node has reported is reported once more when its subject is
+        among the *new_causes*."""
         self._watched_ns = {subject: self._watched_ns.get(subject, now_ns) for subject in problems}
         self._since_ns = {s: self._since_ns.get(s, now_ns) for s in problems if problems[s]}
         self._left_ns = {key: ns for key, ns in self._left_ns.items() if key[1] in self._since_ns}
-        self._own_reports = {report for report in self._own_reports if report[1] in problems}
+        self._own_reports = {
+            key: new for key, new in self._own_reports.items() if key[1] in problems
+        }
 
         changes = []
         for name, rule in rules.items():
             if not rule.problems or not is_within_hours(rule, time):
                 continue
             for subject, reason in problems.items():
-                if self._notified.is_open(name, subject):
-                    is_due = not reason and self._has_surely_ended(name, subject, now_ns, doubtful)
+                is_open = self._notified.is_open(name, subject)
+                if is_open and subject in unverified:
+                    is_due = False
+                elif is_open and reason:
+                    has_named_it = self._own_reports.get((name, subject), True)
+                    is_due = subject in new_causes and not has_named_it
+                elif is_open:
+                    is_due = self._has_surely_ended(name, subject, now_ns, doubtful)
                 elif (name, subject) in left_to_peers:
                     self._left_ns[name, subject] = now_ns
                     is_due = False
@@ -189,8 +201,9 @@ class ProblemWatch:
                     is_covered = bool(reason) and any(map(rule.covers, cameras_of(subject)))
                     is_due = is_covered and self._has_lasted(name, rule, subject, now_ns)
                 if is_due:
-                    self._notified.note_notification(name, subject)
-                    self._own_reports.add((name, subject))
+                    if is_open != bool(reason):
+                        self._notified.note_notification(name, subject)
+                    self._own_reports[name, subject] = subject in new_causes
                     changes.append(ProblemChange(name, subject, reason))
         return changes
 

@@ -108,6 +108,22 @@ def test_a_lasting_problem_is_reported_once_and_so_is_its_end():
     assert reports == [(55, "stalled"), (100, "")]
 
 
+def test_an_outage_does_not_end_with_the_wrong_camera():
+    watch = ProblemWatch()
+    rules = {"a": rule_with('problems = true\nafter = "0s"')}
+
+    def reports(reason, **subjects):
+        changes = watch.update(rules, {"door": reason}, 0, NOON, **subjects)
+        return [change.reason for change in changes]
+
+    assert reports("down") == ["down"]
+    assert reports("", unverified=["door"]) == []
+    assert reports("wrong", new_causes=["door"]) == ["wrong"]
+    assert reports("wrong", new_causes=["door"]) == []
+    assert reports("") == [""]
+    assert reports("") == []
+
+
 @pytest.mark.parametrize("successor", ["peer", "next process"])
 def test_the_end_of_a_problem_is_reported_by_whoever_sees_it(tmp_path, successor):
     rules = {"a": rule_with('problems = true\nafter = "0s"')}
