@@ -12,11 +12,14 @@ Kind = Literal[
     "wrong_camera",
     "application",
     "no_owner",
+    "unanalysed",
+    "unrecorded",
     "slow",
     "listed_node",
     "disk",
     "certificate",
     "device",
+    "network",
     "task",
     "place",
     "cluster",
@@ -73,6 +76,10 @@ KINDS: dict[Kind, KindRule] = {
         "An application's own code fails or is slow", _ALARM | _ADVICE | Outlet.READYZ, "camera"
     ),
     "no_owner": KindRule("No node runs a shared camera", _LOSS, "camera"),
+    "unanalysed": KindRule("A camera delivers frames that are not analysed", _LOSS, "camera"),
+    "unrecorded": KindRule(
+        "A camera's video, model outputs or counts do not reach the history", _LOSS, "camera"
+    ),
     "slow": KindRule(
         "A camera is analysed at well under its rate", _ALARM | Outlet.READYZ | Outlet.TOP, "camera"
     ),
@@ -80,6 +87,7 @@ KINDS: dict[Kind, KindRule] = {
     "disk": KindRule("The history or the state cannot be written", _LOSS),
     "certificate": KindRule("The node's certificate has expired, or is not being renewed", _LOSS),
     "device": KindRule("An accelerator is lost", _LOSS),
+    "network": KindRule("Large packets do not reach a peer, so offloading fails", _LOSS),
     "task": KindRule("A background task keeps failing", _LOSS),
     "place": KindRule("A place cannot count with one of its doors or zones", _LOSS),
     "cluster": KindRule(
