@@ -64,3 +64,23 @@ def test_a_place_follows_a_peer_through_its_restart(nodes, site):
     url = f"{nodes.running['b'].url}/cameras/door/watch"
     saved = httpx.put(url, json=edit, timeout=PATIENCE).json()
     assert saved["warnings"] == ["A place on node a still names 'floor'."]
+
+
+@pytest.mark.parametrize(("camera", "listed"), [("door", ("a", "b")), ("door@a", ())])
+def test_a_save_on_another_node_names_the_own_place_once(nodes, camera, listed):
+    door = nodes.door(nodes=listed).replace("params = {", ZONE)
+    nodes.write("a", door + 'history.path = "history"', is_editor=bool(listed))
+    if not listed:
+        with (nodes.folder / "a.toml").open("a") as file:
+            file.write('edits_from = "b"\n')
+    nodes.write("b", PLACES + 'history.path = "history-b"')
+    nodes.start("a")
+    nodes.start("b")
+    path = f"/cameras/{camera}/watch"
+    wait_for(lambda: nodes.get("b", path).is_success, "the camera")
+    wait_for(lambda: nodes.running["a"].node.host.places().counters_by_peer().get("b"))
+
+    revision = nodes.get("b", path).json()["revision"]
+    edit = {"revision": revision, "params": {"zones": {}}}
+    saved = httpx.put(nodes.running["b"].url + path, json=edit, timeout=PATIENCE).json()
+    assert saved["warnings"] == ["[places.hall] still names 'floor'."]
