@@ -121,6 +121,7 @@ class Publisher:
                 max_pixels=self._source.max_pixels,
                 wait=control.sleep if self._source.lossless else None,
                 geometry=self._source.geometry,
+                mount_note=config.mount_note,
             )
 
     @property

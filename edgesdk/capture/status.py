@@ -106,6 +106,8 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a previous worker died. A file then resumes after the ring's newest frame."""
     record: str = ""
     """The directory for recordings, or empty to disable recording."""
+    mount_note: str = ""
+    """The file that names the disk of :attr:`record`, or empty to record on any."""
     copy: bool = False
     """Whether to record only. Encoded video then needs neither decoding nor a ring."""
     incarnations_before: int = 0

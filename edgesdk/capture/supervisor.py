@@ -181,6 +181,7 @@ class CaptureSupervisor:
         copy: bool = False,
         demand: FrameDemand | None = None,
         min_slots: int = 0,
+        mount_note: str = "",
     ) -> None:
         """Starts reading *source* into the ring *ring*, and returns immediately.
 
@@ -192,7 +193,8 @@ class CaptureSupervisor:
         have the same numbers as in the results, which add *incarnations_before* to the ring's
         epochs. With *copy*, the stream is recorded but not decoded, and there is no ring. A raw
         camera records the frames that are passed to its :meth:`raw_recorder` or, with *copy*, a
-        sample of its frames.
+        sample of its frames. Nothing is recorded while the disk that the file *mount_note* names is
+        not mounted.
 
         With a *demand*, only the frames that it selects are published, in a private ring (see
         :meth:`reader_ring`). That ring has fewer than *slots* slots if the frames are large, but at
@@ -209,6 +211,7 @@ class CaptureSupervisor:
 
         worker_settings = {
             "record": record,
+            "mount_note": mount_note,
             "incarnations_before": incarnations_before,
             "copy": copy,
             "min_slots": min_slots,
@@ -770,7 +773,8 @@ def _prepare_raw_recording(camera: _Camera, folder: Path, incarnation: int, *, c
     """Gives *camera* a raw recorder and, with *copy*, a sampler that feeds it as *incarnation*."""
     from edgesdk.capture.recording.raw_recorder import RawRecorder
 
-    camera.raw_recorder = RawRecorder(folder, camera.source.geometry.rotate)
+    mount_note = camera.worker_settings["mount_note"]
+    camera.raw_recorder = RawRecorder(folder, camera.source.geometry.rotate, mount_note)
     if not copy:
         return
 

@@ -27,7 +27,13 @@ from edgesdk.history.results import HistorySink
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.blank_history import BlankHistory
-from edgesdk.history.store.location import HistoryNote, leave_note, read_note
+from edgesdk.history.store.location import (
+    HistoryNote,
+    leave_note,
+    mount_guard,
+    read_note,
+    state_file,
+)
 from edgesdk.history.store.ownership import (
     HISTORY_VERSION,
     CameraFolders,
@@ -76,6 +82,7 @@ class LiveHistory(BlankHistory):
 
     Attributes:
         is_writable: Whether its disk took data at the last check.
+        mount: Knows the disk that it was last on.
         learning: Learns from a camera's marks when the web UI requests it.
     """
 
@@ -101,14 +108,17 @@ class LiveHistory(BlankHistory):
         owner = new_owner_id()
         with self._unless_state_is_unavailable():
             owner = read_owner_id(state) or owner
-        self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
+        self.mount = mount_guard(self._config, root)
+        node = node_name(self._config.node)
+        self._folders = CameraFolders(root, owner, node, settings, self.mount.check)
         self._store_owner()
         self._has_note = True  # the note tells commands where the history is
         self._is_absent = False  # the history's disk is not mounted
 
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
-        self.sink: HistorySink = HistorySink(root, self._folders.folder, plan)
+        backlog = state_file(self._config, root, "backlog")
+        self.sink: HistorySink = HistorySink(root, self._folders.folder, plan, backlog)
         self._writer = ValueWriter(self._folders.folder)
 
         self._incarnations: dict[str, int] = {}
@@ -138,7 +148,8 @@ class LiveHistory(BlankHistory):
             note = read_note(self._config)
             has_worked = note is not None and Path(note.path) == self.root.absolute()
             has_writable_state = os.access(state_directory(self._config.node), os.W_OK)
-            may_be_unmounted = error.errno == errno.EROFS and has_writable_state
+            is_read_only = error.errno == errno.EROFS and has_writable_state
+            may_be_unmounted = is_read_only or error.errno == errno.ENOMEDIUM
             if not may_be_unmounted and not has_worked:
                 raise
             self._is_absent = True
@@ -232,6 +243,11 @@ class LiveHistory(BlankHistory):
         return is_available and any(self._folders.claimed_folder(name) for name in unrecorded)
 
     @property
+    def mount_note(self) -> str:
+        """Returns the file with which a recorder checks that the history's disk is mounted."""
+        return str(self.mount.note_file)
+
+    @property
     def has_room(self) -> bool:
         """Returns False while new video is deleted at once, because other files fill the disk."""
         return self._housekeeper.has_room
@@ -243,6 +259,7 @@ class LiveHistory(BlankHistory):
     def folder(self, camera: str) -> Path:
         """Returns the folder of *camera*, and may wait for it. Raises HistoryError and OSError."""
         if self._is_absent:
+            self.mount.check()  # its error is more exact
             raise HistoryError(f"{self.root} cannot be written")
         return self._folders.folder(camera)
 
@@ -321,9 +338,11 @@ class LiveHistory(BlankHistory):
         return not self._is_stuck
 
     def _mark_root(self) -> None:
+        self.mount.check()
         with _unless_full():
             self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
+        self.mount.remember()
 
     def _register_camera(self, camera: str, is_recorded: bool) -> None:
         archive = Archive(self.root)
@@ -338,18 +357,31 @@ class LiveHistory(BlankHistory):
             self._observe_clock()
         with suppress(OSError):
             self._store_state()
+        self._follow_disk()
         has_failed = self._is_absent or bool(self.sink.fault())
         self.is_writable = not has_failed and can_write(self.root, _MIN_FREE_BYTES)
 
         if self._is_absent:
-            with suppress(OSError, HistoryError):
-                self._mark_root()
-                self._is_absent = False  # the sweep claims the cameras' folders
-        elif self._has_changed or self._clock() >= self._sweep_at or self._lacks_room():
+            return
+
+        if self._has_changed or self._clock() >= self._sweep_at or self._lacks_room():
             self._has_changed = False
             self._sweep_at = 0.0  # a failed sweep stays due
             self._start_idle_work(self._housekeeper.sweep())
             self._sweep_at = self._clock() + _SWEEP_SECONDS
+
+    def _follow_disk(self) -> None:
+        """Notices a disk that has gone, returned or been replaced."""
+        try:
+            if self._is_absent or not self.mount.is_remembered():
+                self._mark_root()
+                if self._is_absent or self.mount.is_remembered():
+                    self._has_changed = True  # the sweep claims the cameras' folders
+                self._is_absent = False
+        except OSError as error:
+            self._is_absent = self._is_absent or error.errno == errno.ENOMEDIUM
+        except HistoryError:
+            pass  # the sweep reports a newer format
 
     def _lacks_room(self) -> bool:
         return not self.has_room or self._housekeeper.is_full()

@@ -16,6 +16,7 @@ import msgspec
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, SinkError
 from edgesdk.history.events.zones import trackers_of
+from edgesdk.history.store.backlog import restore_backlog, save_backlog
 from edgesdk.history.store.file_syncer import FileSyncer
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
@@ -34,18 +35,35 @@ _CLOSING_SYNC_S = 0.5
 class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
     in which its frame was captured. *folder_of* returns a camera's folder, and may wait. *plan*
-    returns what the node runs now. A file is synced soon after a record that adds to a count."""
+    returns what the node runs now. A file is synced soon after a record that adds to a count.
+    Records that wait for an absent or failed disk move to the file *backlog* at the close, and back
+    into memory at the next start."""
 
     def __init__(
         self,
         root: Path,
         folder_of: Callable[[str], Path],
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
+        backlog: Path | None = None,
     ) -> None:
+        self._backlog = backlog
+        self._has_restored = False
         self._files = _HourFiles(root, folder_of, plan)
         self._folder_of = folder_of
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
+
+    def start(self) -> None:
+        if self._backlog is not None:
+            self._has_restored = restore_backlog(self._backlog, self.outbox)
+        super().start()
+
+    def close(self, timeout: float = 1.0) -> None:
+        super().close(timeout)
+        has_waited = self._has_restored or bool(self._files.error)
+        is_writing = self._files.write_start_s is not None  # which may yet succeed
+        if self._backlog is not None and has_waited and not is_writing:
+            save_backlog(self.outbox, self._backlog)
 
     def fault(self, hang_s: float = math.inf) -> str:
         """Returns why records do not reach the disk, or an empty string. A write that has taken

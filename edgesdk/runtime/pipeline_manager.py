@@ -50,8 +50,11 @@ class ReloadableHistory(FrameHistory, Protocol):
     ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
     ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable
     is there now, and a reload would start its recording. ``latest_keyframe`` never blocks.
+    ``mount_note`` is the file with which a recorder checks that the disk is mounted.
     """
 
+    @property
+    def mount_note(self) -> str: ...
     @property
     def wants_retry(self) -> bool: ...
     def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]: ...
@@ -345,6 +348,7 @@ class PipelineManager:
             ring=shm_name(),
             slots=slots,
             record=self._recorded.get(camera, ""),
+            mount_note=history.mount_note if isinstance(history, ReloadableHistory) else "",
             incarnations_before=last_incarnation,
             copy=copy,
             demand=demand,

@@ -9,10 +9,13 @@ from pathlib import Path
 import pytest
 
 from edgesdk.cluster.pki.authority import Authority
-from edgesdk.config import Config, NodeConfig
+from edgesdk.config import Config, HistoryConfig, NodeConfig
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.budget import Account
 from edgesdk.graph.ladders import Ladder, MeasuredRung
+from edgesdk.history.node_history import open_history
+from edgesdk.history.store.backlog import restore_backlog
+from edgesdk.history.store.location import state_file
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.node.presence.register import NodeRegister
 from edgesdk.runtime.accounting.ledger import Journal
@@ -22,7 +25,7 @@ from edgesdk.runtime.pipeline.identities import NodeIdentities, _read_travel
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.runtime.programs import ProgramStore
-from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxLimits
 from edgesdk.support.stores import FOLDER_MARK
 from tests.waiting import PATIENCE
 
@@ -157,6 +160,18 @@ def test_uploaded_programs(tmp_path: Path) -> None:
 def test_unsent_notifications(tmp_path: Path) -> None:
     (tmp_path / "notifications.json").write_text('{"schema": 2}')
     refused(tmp_path, lambda: BacklogFile(tmp_path))
+
+
+def test_the_mount_of_a_history(tmp_path: Path) -> None:
+    root = tmp_path / "history"
+    config = Config(node=NodeConfig(state=str(tmp_path)), history=HistoryConfig(path=str(root)))
+    state_file(config, root, "mount").write_text('{"schema": 2}')
+    refused(tmp_path, lambda: open_history(config))
+
+
+def test_results_that_wait_for_a_history(tmp_path: Path) -> None:
+    (tmp_path / "backlog.json").write_text('{"schema": 2}')
+    refused(tmp_path, lambda: restore_backlog(tmp_path / "backlog.json", Outbox(OutboxLimits())))
 
 
 def test_spending(tmp_path: Path) -> None:

@@ -159,13 +159,31 @@ def test_a_mistyped_path_on_a_read_only_card_is_an_error(card, setting):
         start(card.path, **{setting: "typo"})
 
 
-def test_a_disk_that_is_unmounted_is_reported_until_it_returns(card, notifications):
-    with start(card.path, state=card.path.parent / "state") as node:
-        wait_for(lambda: card.path in node._services._disks._mount_points)
+def test_an_unmounted_disk_is_reported_and_gets_its_results_later_also_after_a_restart(
+    card, notifications, in_process
+):
+    state = card.path.parent / "state"
+    with start(card.path, state=state) as node:
+        await_results(node)
         card.unmount()
         assert "is not mounted" in await_message(notifications, "problem")
+        await_results(node)
+        analysed = node.node.ledger.channel("brightness", "door").counts.ok
+
+    code, _, error = in_process("counts", "--config", str(card.path.parent / "node.toml"))
+    assert (code, "is not mounted" in error) == (2, True)
+
+    with start(card.path, state=state) as node:
+        await_results(node)
+        assert "is not mounted" in wait_for(lambda: node.node.snapshot().disk_problems)[0]
+        assert not list(card.path.iterdir())
         card.mount("loop").check_returncode()
         await_message(notifications, "resolved")
+
+    lines = [line for file in card.path.rglob("*.jsonl") for line in file.read_text().splitlines()]
+    records = [json.loads(line) for line in lines]
+    assert len({record["id"] for record in records}) == len(records)
+    assert sum(record["incarnation"] == 1 for record in records) >= analysed
 
 
 def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):

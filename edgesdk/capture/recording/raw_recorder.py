@@ -60,11 +60,12 @@ class RawRecorder:
     """Encodes frames into a camera's *folder*, on a thread that starts with the first frame.
 
     One thread adds frames, and any may read the status or stop it. They have been rotated
-    clockwise by *rotated_by* degrees.
+    clockwise by *rotated_by* degrees. *mount_note* is passed to the recorder.
     """
 
-    def __init__(self, folder: Path, rotated_by: int = 0) -> None:
+    def __init__(self, folder: Path, rotated_by: int = 0, mount_note: str = "") -> None:
         self._folder = folder
+        self._mount_note = mount_note
         self._rotated_by = rotated_by
         self._queue: deque[tuple[RingImage, _FrameEntry]] = deque()
         self._loop: BackgroundLoop | None = None
@@ -145,7 +146,9 @@ class RawRecorder:
 
     def _step(self) -> None:
         if self._recorder is None:
-            self._recorder = Recorder(self._folder, rotated_by=self._rotated_by)
+            self._recorder = Recorder(
+                self._folder, rotated_by=self._rotated_by, mount_note=self._mount_note
+            )
 
         while self._queue:
             try:

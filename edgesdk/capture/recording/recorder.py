@@ -35,6 +35,7 @@ from edgesdk.capture.recording.files import (
 from edgesdk.capture.recording.parameter_sets import ParameterSets
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
 from edgesdk.core.ring import FrameProperties
+from edgesdk.support.mounts import MountGuard
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ class Recorder:
     until a keyframe starts a new file. For sources that can wait, *wait* is called with a number of
     seconds while the queue is full. Files are tagged with *geometry* if it changes their frames.
     *rotated_by* is the clockwise degrees by which the frames were rotated before encoding.
+    *mount_note* is the note of the history's :class:`~edgesdk.support.mounts.MountGuard`.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class Recorder:
         wait: Callable[[float], None] | None = None,
         geometry: CameraGeometry = AS_STATED,
         rotated_by: int = 0,
+        mount_note: str = "",
     ) -> None:
         self.size = 0, 0
         """The width and height of the current file, with the geometry of its tag."""
@@ -131,7 +134,8 @@ class Recorder:
         self._incarnations_before = incarnations_before
         self._max_pixels = max_pixels
         self._wait = wait
-        self._writer = RecordingWriter()
+        mount = MountGuard(folder.parent, Path(mount_note)) if mount_note else None
+        self._writer = RecordingWriter(mount)
         self._muxer_lock = threading.Lock()
         self._lost_frames = 0
         self._error: str | None = None

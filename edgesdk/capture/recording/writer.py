@@ -17,6 +17,7 @@ from typing import NamedTuple
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_name, video_tag
 from edgesdk.core.limits import buffer_bytes
 from edgesdk.support.locks import locked_folder
+from edgesdk.support.mounts import MountGuard
 
 QUEUE_BYTES = buffer_bytes()
 """Video that may wait for the disk: about a minute of a 4 Mbit/s stream."""
@@ -59,10 +60,12 @@ class RecordingWriter:
     """Appends video and index rows to their files, in order, through a bounded queue.
 
     One thread adds; no method but :meth:`close` waits or raises. ``lost`` counts the frames that
-    the disk refused. While it ``is_batching``, it writes only twice per second.
+    the disk refused. While it ``is_batching``, it writes only twice per second. It writes
+    nothing while *mount* finds that the disk is not mounted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, mount: MountGuard | None = None) -> None:
+        self._mount = mount
         self.lost = 0
         self.is_batching = False
         self._error: str | None = None
@@ -156,6 +159,8 @@ class RecordingWriter:
             self.lost += entry.frames
             return
         try:
+            if self._mount is not None:
+                self._mount.check()
             if not file.created:
                 self._create(file)
             self._append_video(file, entry.video)

@@ -32,6 +32,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.ownership import read_mark
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
+from edgesdk.support.mounts import NOT_MOUNTED
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
 from edgesdk.support.time_units import DAY, MICROSECOND
 
@@ -368,7 +369,8 @@ class CountExchange(NodeService):
                 self._failures.pop(pair, None)
             except (EdgeError, OSError) as error:
                 self._failures[pair] = self._failures.get(pair, 0) + 1
-                if self._failures[pair] > _QUIET_FAILURES:
+                is_reported = NOT_MOUNTED in str(error)  # by the node that lacks its disk
+                if self._failures[pair] > _QUIET_FAILURES and not is_reported:
                     errors.append(f"camera {pair[1]}, with node {pair[0]}: {error}")
             finally:
                 with self._compared:

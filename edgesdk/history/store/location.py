@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import zip_longest
@@ -14,6 +15,7 @@ from edgesdk.config import ApplicationConfig, Config, NodeConfig, state_director
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.support.files import write_atomically
+from edgesdk.support.mounts import NOT_MOUNTED, MountGuard, short_digest
 from edgesdk.support.stores import check_folder
 
 _NOTE = "history.json"
@@ -106,11 +108,32 @@ def _is_same_address(given: str, configured: str) -> bool:
     return given_name in ("", name) and Path(given_module).resolve() == Path(module).resolve()
 
 
+def state_file(config: Config, root: Path, subject: str) -> Path:
+    """Returns the node's file on a *subject* of the history in *root*. Each path has files of its
+    own, so another ``path`` is a first start."""
+    digest = short_digest(os.fsencode(root.absolute()))
+    return state_directory(config.node).absolute() / f"history-{subject}-{digest}.json"
+
+
+def mount_guard(config: Config, root: Path) -> MountGuard:
+    """Returns the guard of the history in *root*. Raises HistoryError where its note has a newer
+    format."""
+    return MountGuard(root, state_file(config, root, "mount"))
+
+
+def unmounted_remedy(guard: MountGuard) -> str:
+    """Returns the advice for a history whose disk is not mounted."""
+    return (
+        f"mount it; or, to go on without that disk, delete {guard.note_file} and restart the node"
+    )
+
+
 def history_root(config: Config, folder: Path | None = None) -> Path:
     """Returns the history folder: *folder*, the one in *config*, or the last one used on this
     machine.
 
-    Raises UsageError if there is none, and HistoryError if it has a newer format.
+    Raises UsageError if there is none or its disk is not mounted, and HistoryError if it has a
+    newer format.
     """
     if folder is not None:
         root = folder
@@ -126,10 +149,21 @@ def history_root(config: Config, folder: Path | None = None) -> Path:
             )
         root = Path(note.path)
 
+    if folder is None:
+        _check_mounted(mount_guard(config, root), root)
     if not root.is_dir():
         raise UsageError(f"{root}: no such folder; expected the path of a [history] table")
     check_folder(root, HISTORY_VERSION, HistoryError)
     return root
+
+
+def _check_mounted(guard: MountGuard, root: Path) -> None:
+    try:
+        guard.check()
+    except OSError as error:
+        is_unmounted = str(error.strerror).endswith(NOT_MOUNTED)
+        remedy = unmounted_remedy(guard) if is_unmounted else "check its disk"
+        raise UsageError(f"{root}: {error.strerror}; {remedy}") from None
 
 
 def leave_note(config: Config, note: HistoryNote) -> None:

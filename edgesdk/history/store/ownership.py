@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -121,15 +121,23 @@ class CameraFolders:
     ``CAMERA.ID``, so that two nodes never share one. Thread-safe; all methods but
     :meth:`claimed_folder` wait for the disk, and raise OSError where it cannot be read.
     ``settings`` may be replaced at any time. No mark is written unless ``is_owner_stored``: the
-    next process would have another id.
+    next process would have another id. *check_disk* raises OSError while nothing may be written.
     """
 
-    def __init__(self, root: Path, owner: str, node: str, settings: RetentionSettings) -> None:
+    def __init__(
+        self,
+        root: Path,
+        owner: str,
+        node: str,
+        settings: RetentionSettings,
+        check_disk: Callable[[], None] = lambda: None,
+    ) -> None:
         self.root = root
         self.owner = owner
         self.settings = settings
         self.is_owner_stored = True
         self._node = node
+        self._check_disk = check_disk
         self._lock = threading.RLock()
         self._folders: dict[str, Path] = {}
         # A mark cannot be written to a full disk, which must not stop the free rule from freeing
@@ -142,6 +150,7 @@ class CameraFolders:
 
     def folder(self, camera: str) -> Path:
         """Returns the folder of *camera*, and claims it the first time."""
+        self._check_disk()
         return self.claimed_folder(camera) or self.claim(camera)
 
     def mark(self, folder: Path) -> FolderMark | None:
@@ -183,6 +192,7 @@ class CameraFolders:
         return self.root / f"{camera[:55]}.{self.owner[:8]}"
 
     def _mark(self, folder: Path, camera: str) -> None:
+        self._check_disk()
         if folder.is_file():
             raise HistoryError(f"{folder} is a file")
         saved = read_mark(folder)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import shutil
 import tempfile
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -15,6 +18,7 @@ from edgesdk.config import state_directory
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import check_writable, is_disk_fault, is_disk_full
+from edgesdk.support.mounts import NOT_MOUNTED
 from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.stores import FOLDER_MARK
 
@@ -26,6 +30,8 @@ log = logging.getLogger(__name__)
 
 _CHECK_S = 5.0
 _HANG_S = 30.0  # more than a hard disk needs to spin up
+_NO_RESPONSE = "the disk does not respond"
+_REMEDY = "check that its disk is mounted, has room and works"
 
 
 class DiskMonitor(NodeService):
@@ -35,8 +41,8 @@ class DiskMonitor(NodeService):
         self._node = node
         self.free_bytes: int | None = None  # on the history's disk, or else on that of the state
         self._problems = OpenProblems(log, logging.ERROR)
-        self._open_check: tuple[str, float] | None = None  # its subject, and when it began
-        self._mount_points: set[Path] = set()  # that have ever been above a checked file
+        self._open_check: tuple[NodeProblem, float] | None = None  # if it hangs; when it began
+        self._mount_points: set[Path] = set()  # that have ever been above the state
         self._loop = BackgroundLoop("disk monitor", self._check, _CHECK_S)
 
     def start(self) -> None:
@@ -51,51 +57,61 @@ class DiskMonitor(NodeService):
     def problems(self) -> tuple[NodeProblem, ...]:
         open_check = self._open_check
         if open_check is not None:
-            subject, start_s = open_check
+            problem, start_s = open_check
             if time.monotonic() - start_s > _HANG_S:
-                return (_describe(subject, "the disk does not respond"),)
+                return (problem,)
         return self._problems.current
 
     def _check(self) -> None:
         problems = []
         history = cast("LiveHistory | None", self._node.inference.history)
         if history is not None:
-            subject = f"the history in {history.root}"
-            fault = self._fault_of(subject, history.root / FOLDER_MARK)
+            describe = partial(_describe_history, history)
+            fault = self._fault_of(partial(_check_history, history), describe)
             if fault := fault or history.sink.fault(_HANG_S):
-                problems.append(_describe(subject, fault))
+                problems.append(describe(fault))
 
         journal = self._node.result_store.journal
         if journal is not None:
             subject = f"the node's state in {state_directory(self._node.config.node)}"
-            if fault := self._fault_of(subject, journal.path):
-                problems.append(_describe(subject, fault))
+            describe = partial(_describe, subject)
+            if fault := self._fault_of(partial(self._check_state, journal.path), describe):
+                problems.append(describe(fault))
 
         if self._problems.current and not problems:
             log.warning("the node's disks can be written again")
         self._problems.update(problems)
 
         folder = state_directory(self._node.config.node) if history is None else history.root
-        self._open_check = str(folder), time.monotonic()
+        self._open_check = _describe(str(folder), _NO_RESPONSE), time.monotonic()
         with suppress(OSError):
             self.free_bytes = shutil.disk_usage(folder).free
         self._open_check = None
 
-    def _fault_of(self, subject: str, file: Path) -> str:
-        self._open_check = subject, time.monotonic()
+    def _fault_of(self, check: Callable[[], None], describe: Callable[[str], NodeProblem]) -> str:
+        self._open_check = describe(_NO_RESPONSE), time.monotonic()
         try:
-            # Writes below an empty mount point succeed, but are hidden when its disk returns.
-            for folder in Path(os.path.realpath(file)).parents:
-                if os.path.ismount(folder):
-                    self._mount_points.add(folder)
-                elif folder in self._mount_points:
-                    return f"{folder} is not mounted"
-            _check_disk_of(file)
+            check()
         except OSError as error:
-            return str(error.strerror) if is_disk_fault(error) or is_disk_full(error) else ""
+            is_fault = is_disk_fault(error) or is_disk_full(error) or error.errno == errno.ENOMEDIUM
+            return str(error.strerror) if is_fault else ""
         finally:
             self._open_check = None
         return ""
+
+    def _check_state(self, file: Path) -> None:
+        # Writes below an empty mount point succeed, but are hidden when its disk returns.
+        for folder in Path(os.path.realpath(file)).parents:
+            if os.path.ismount(folder):
+                self._mount_points.add(folder)
+            elif folder in self._mount_points:
+                raise OSError(errno.ENOMEDIUM, f"{folder} {NOT_MOUNTED}")
+        _check_disk_of(file)
+
+
+def _check_history(history: LiveHistory) -> None:
+    history.mount.check()
+    _check_disk_of(history.root / FOLDER_MARK)
 
 
 def _check_disk_of(file: Path) -> None:
@@ -107,9 +123,13 @@ def _check_disk_of(file: Path) -> None:
         tempfile.TemporaryFile(dir=nearest_folder).close()
 
 
-def _describe(subject: str, fault: str) -> NodeProblem:
-    text = (
-        f"{subject} cannot be written ({fault}), so new counts may be lost; check that its "
-        "disk is mounted, has room and works"
-    )
-    return NodeProblem("disk", subject, text)
+def _describe_history(history: LiveHistory, fault: str) -> NodeProblem:
+    from edgesdk.history.store.location import unmounted_remedy
+
+    remedy = unmounted_remedy(history.mount) if fault.endswith(NOT_MOUNTED) else _REMEDY
+    return _describe(f"the history in {history.root}", fault, remedy, history.mount.network_share)
+
+
+def _describe(subject: str, fault: str, remedy: str = _REMEDY, site_cause: str = "") -> NodeProblem:
+    text = f"{subject} cannot be written ({fault}), so new counts may be lost; {remedy}"
+    return NodeProblem("disk", subject, text, site_cause)
