@@ -539,7 +539,12 @@ class Publisher:
 
         error = recorder.error
         unwritten_frames = recorder.waiting if error else 0
-        return {"unrecorded": recorder.lost, "unwritten": unwritten_frames, "disk_error": error}
+        return {
+            "recorded": recorder.written,
+            "unrecorded": recorder.lost,
+            "unwritten": unwritten_frames,
+            "disk_error": error,
+        }
 
     def _frame_rate_of(self, decoded: DecodedFrame) -> float:
         return decoded.frame_rate or self._measured_fps()

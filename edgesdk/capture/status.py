@@ -56,6 +56,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """Frames dropped because readers held every slot of the ring."""
     shed: int = 0
     """Needed frames since the newest published one that were not decoded for lack of CPU time."""
+    recorded: int = 0
+    """Frames that the present recorder has written to the disk."""
     unrecorded: int = 0
     """Frames that could not be recorded. :attr:`disk_error` gives the reason."""
     unwritten: int = 0

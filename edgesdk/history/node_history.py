@@ -248,6 +248,11 @@ class LiveHistory(BlankHistory):
         return str(self.mount.note_file)
 
     @property
+    def values(self) -> ValueWriter:
+        """Returns the writer of the model outputs, for its counters."""
+        return self._writer
+
+    @property
     def has_room(self) -> bool:
         """Returns False while new video is deleted at once, because other files fill the disk."""
         return self._housekeeper.has_room

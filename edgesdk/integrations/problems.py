@@ -2,54 +2,21 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from edgesdk.capture.status import NEXT_TRY
+from edgesdk.runtime.accounting.failing_streams import FailureTracker as FailureTracker
+from edgesdk.support.problems import Outlet
 
 if TYPE_CHECKING:
-    from edgesdk.runtime.delivery.results import FrameResult
     from edgesdk.support.snapshot import NodeSnapshot
 
 StreamName = tuple[str, str]
 """An application, and a camera that it runs on."""
 
-_FAILING_FRAMES = 5
-_FAILING_S = 10.0
-
-
-class _Failures(NamedTuple):
-    frames: int
-    first_s: float
-    last_s: float
-    reason: str
-
-
-class FailureTracker:
-    """Notices streams whose frames have long been dropped or failing. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._streams: dict[StreamName, _Failures] = {}
-
-    def note(self, result: FrameResult, now_s: float) -> None:
-        record = result.record
-        stream = record.app, record.camera
-        with self._lock:
-            before = self._streams.pop(stream, _Failures(0, now_s, now_s, ""))
-            if result.origin is None:
-                reason = f"{record.state} ({record.reason})"
-                self._streams[stream] = _Failures(before.frames + 1, before.first_s, now_s, reason)
-
-    def failures(self) -> dict[StreamName, str]:
-        """Returns the reason for each such stream."""
-        with self._lock:
-            return {
-                stream: f"no frame is analysed; the last one: {run.reason}"
-                for stream, run in self._streams.items()
-                if run.frames >= _FAILING_FRAMES and run.last_s - run.first_s >= _FAILING_S
-            }
+# The snapshot's own fields give these, and say which stream they concern.
+_IMPLIED_KINDS = ("camera", "application", "no_owner", "slow")
 
 
 def camera_problems(
@@ -64,6 +31,10 @@ def camera_problems(
     problems = {camera: _camera_problem(now, camera) for camera in sorted(recorded)}
     for app, camera in ordered:
         problems[camera] = problems.get(camera) or stream_problem(now, failures, (app, camera))
+    for listed in now.problems(Outlet.ALARM):
+        is_of_camera = listed.scope == "camera" and listed.subject in problems
+        if is_of_camera and listed.kind not in _IMPLIED_KINDS:
+            problems[listed.subject] = problems[listed.subject] or listed.text
     for app, camera in ordered:
         problems[camera] = problems[camera] or _slow_analysis(now, (app, camera))
     return problems

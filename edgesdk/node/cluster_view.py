@@ -11,7 +11,7 @@ import msgspec
 
 from edgesdk.cluster.summary import SITE_SUMMARY, SiteSummary
 from edgesdk.errors import UsageError, WireError
-from edgesdk.integrations.problems import FailureTracker, camera_problems
+from edgesdk.integrations.problems import camera_problems
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
 from edgesdk.node.diagnostics.site_summary import summarise_site
@@ -71,7 +71,6 @@ class ClusterOverview(NodeService):
         self._pool_latency = pool_latency
         self.peer_cameras: PeerCameraView | None = None
         self._free_bytes = free_bytes
-        self._failures = FailureTracker()
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
         self._log_lock = threading.Lock()
@@ -82,9 +81,6 @@ class ClusterOverview(NodeService):
 
     def start(self) -> None:
         """Starts to record the node's activity."""
-        self._node.result_store.listeners.append(
-            lambda result: self._failures.note(result, time.monotonic())
-        )
         self._loop.start()
 
     def reload(self) -> None:
@@ -140,7 +136,8 @@ class ClusterOverview(NodeService):
         recorded = [
             name for name, camera in spec.cameras.items() if camera.keep and spec.config.history
         ]
-        problems = camera_problems(snapshot, spec.pairs, recorded, self._failures.failures())
+        failures = node.result_store.failing_streams.failures()
+        problems = camera_problems(snapshot, spec.pairs, recorded, failures)
         for name, camera in snapshot.cameras.items():
             if name in problems and camera.state == "streaming":
                 problems[name] = problems[name] or camera.reason or ""  # such as a failed recording

@@ -22,6 +22,7 @@ from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.config_warnings import ConfigWarnings
 from edgesdk.node.diagnostics.disk_monitor import DiskMonitor
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
+from edgesdk.node.diagnostics.outcome_monitor import OutcomeMonitor
 from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
@@ -115,6 +116,7 @@ class NodeServices(NodeHost):
         self._problems = ProblemLog(state_directory(node.config.node))
         self._notifications = NotificationService(agent, self._problems, member)
         self._disks = DiskMonitor(node)
+        self._outcomes = OutcomeMonitor(node, member)
         overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
         editor = WatchEditor(agent, self.source, member, lambda: self._places)
         self.web = WebListeners(node, overview, editor)
@@ -138,6 +140,7 @@ class NodeServices(NodeHost):
             services += self._create_count_services(member)
         services += [
             self._disks,
+            self._outcomes,
             self._home_assistant,  # after the deployments, or it would remove their entities
             self._notifications,
             overview,
@@ -269,6 +272,9 @@ class NodeServices(NodeHost):
         for service in self._services:
             problems += service.problems()
         return problems
+
+    def doubtful_cameras(self) -> set[str]:
+        return self._outcomes.doubtful_cameras()
 
     def publish_error(self) -> str:
         return self._home_assistant.problem()

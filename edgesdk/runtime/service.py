@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
@@ -141,6 +141,10 @@ class NodeHost:
 
     def problems(self) -> Sequence[NodeProblem]:
         """Returns the problems of the services, and of the node's membership."""
+        return ()
+
+    def doubtful_cameras(self) -> Collection[str]:
+        """Returns the cameras that have not run for long enough to show that they work."""
         return ()
 
     def publish_error(self) -> str:

@@ -130,6 +130,7 @@ class RawRecorder:
             error = "not recorded completely: encoding is too slow; lower the resolution or fps"
         unwritten_frames = recorder.waiting + len(self._queue)
         return {
+            "recorded": recorder.written,
             "unrecorded": self._dropped_frames + self._failed_frames + recorder.lost,
             "unwritten": unwritten_frames if error or self._is_stopped else 0,
             "disk_error": error,

@@ -166,6 +166,11 @@ class Recorder:
         return self._lost_frames + self._writer.lost
 
     @property
+    def written(self) -> int:
+        """The number of frames that have reached the disk."""
+        return self._writer.written
+
+    @property
     def waiting(self) -> int:
         """The number of frames that wait in memory for the disk."""
         return self._writer.waiting

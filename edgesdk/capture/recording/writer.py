@@ -91,6 +91,11 @@ class RecordingWriter:
         return self._bytes_in - self._bytes_out >= QUEUE_BYTES
 
     @property
+    def written(self) -> int:
+        """The number of frames that the disk has taken."""
+        return self._frames_out - self.lost
+
+    @property
     def waiting(self) -> int:
         """The number of frames that are not on the disk yet."""
         return self._frames_in - self._frames_out

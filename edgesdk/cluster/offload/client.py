@@ -43,6 +43,7 @@ _ACCEPT_RATE_WINDOW = 16  # offers that the moving average covers
 _COMPLETION_MARGIN_NS = 5_000_000
 _COMPLETION_MARGIN_DIVISOR = 50  # the margin is at most a fiftieth of the time left
 _OWN_FAULTS = ("delayed", "overflow")
+_UNANSWERED = ("overdue", "deadline", "unreachable", "lost", "overflow")
 
 
 class OffloadEvents(Protocol):
@@ -87,6 +88,10 @@ class OffloadCounts:
     sent: Counter[int] = field(default_factory=Counter)
     failures: defaultdict[int, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     """Accepted groups that came back without results, by reason."""
+    lost: Counter[int] = field(default_factory=Counter)
+    """Those of them whose data had not reached the peer's machine. A busy peer has taken it."""
+    answered: Counter[int] = field(default_factory=Counter)
+    """Groups whose results came back, if only after they were given up."""
     wire_ns: dict[int, int] = field(default_factory=dict)
     jpeg_quality: dict[int, int] = field(default_factory=dict)
     """The quality of the last group that was sent as JPEG."""
@@ -286,6 +291,10 @@ class OffloadClient:
         )
 
     def _count_failure(self, outgoing: _OutgoingGroup, peer: int, reason: str) -> None:
+        call = outgoing.call
+        if reason in _UNANSWERED and (call is None or not call.sent or call.delivered_share() < 1):
+            self.counts.lost[peer] += 1
+
         outgoing.current_send = None
         outgoing.call = None
         self.counts.retried += 1
@@ -423,6 +432,7 @@ class OffloadClient:
             else:
                 # Report even if the call was abandoned in the meantime: the first result wins.
                 self._report(outcomes)
+                self.counts.answered[action.peer] += 1
                 if is_current:
                     self._forget(outgoing)
                     self.counts.offloaded += 1

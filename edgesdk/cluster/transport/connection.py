@@ -14,7 +14,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Annotated
 
 import msgspec
@@ -63,6 +63,7 @@ _LENGTH = struct.Struct("!H")
 
 # How long a refused peer may take to read the reason before the socket is closed under it.
 _LINGER_SECONDS = 0.25
+_LOST_RETRANSMITS = 3  # of one segment; fewer happen on any link
 _RECV_BYTES = 1 << 16
 _KEEPALIVE_OPTIONS = {socket.TCP_KEEPIDLE: 120, socket.TCP_KEEPINTVL: 20, socket.TCP_KEEPCNT: 6}
 
@@ -95,6 +96,24 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 _hellos = msgspec.msgpack.Decoder(Hello)
 
 
+class HandshakeLost(PeerError):
+    """Reports that TCP has connected, but could not deliver the larger packets of TLS."""
+
+
+def _retransmits(sock: socket.socket) -> int:
+    try:
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]  # tcpi_retransmits
+    except OSError:
+        return 0
+
+
+def _raise_if_lost(sock: socket.socket, error: BaseException) -> None:
+    """Raises HandshakeLost if that explains the *error*. A frozen node's kernel acknowledges."""
+    if isinstance(error, OSError) and _retransmits(sock) >= _LOST_RETRANSMITS:
+        message = "no response to the handshake: the network loses its packets; check the MTU"
+        raise HandshakeLost(message, cause="silent") from None
+
+
 @contextmanager
 def explained(address: Address) -> Iterator[None]:
     """Converts connection errors to a PeerError that names *address* and the cause."""
@@ -102,7 +121,8 @@ def explained(address: Address) -> Iterator[None]:
     try:
         yield
     except PeerError as error:
-        raise PeerError(f"{where}: {error}", cause=error.cause) from None
+        error_type = HandshakeLost if isinstance(error, HandshakeLost) else PeerError
+        raise error_type(f"{where}: {error}", cause=error.cause) from None
     except MalformedMessage as error:
         raise PeerError(f"{where}: {error}", cause="protocol") from None
     except OSError as error:
@@ -190,7 +210,10 @@ class SecureConnection:
                 tcp_socket.settimeout(max(0.001, deadline - time.monotonic()))
                 # The server name lets a proxy in front of several nodes route the connection.
                 name = _server_name(expected)
-                sock = secure = contexts.client().wrap_socket(tcp_socket, server_hostname=name)
+                sock = secure = contexts.client().wrap_socket(
+                    tcp_socket, server_hostname=name, do_handshake_on_connect=False
+                )
+                secure.do_handshake()
                 connection = cls(secure, address, contexts.credentials, hello)
                 actual_id = connection.subject.node_id
                 if expected is not None and actual_id != expected:
@@ -200,8 +223,9 @@ class SecureConnection:
                 connection.hello = connection._read_hello(deadline)
                 connection._write_hello(hello, deadline)
                 return connection
-            except BaseException:
-                sock.close()
+            except BaseException as error:
+                with closing(sock):
+                    _raise_if_lost(sock, error)
                 raise
 
     @classmethod
@@ -224,8 +248,11 @@ class SecureConnection:
                     connection._write_hello(hello, deadline)
                     connection.hello = connection._read_hello(deadline)
                 return connection
-            except BaseException:
-                _close_gently(sock)
+            except BaseException as error:
+                try:
+                    _raise_if_lost(sock, error)
+                finally:
+                    _close_gently(sock)
                 raise
 
     def read(self, count: int, deadline: float) -> bytes:
@@ -248,11 +275,7 @@ class SecureConnection:
 
     def retransmits(self) -> int:
         """Returns how often TCP has retransmitted the oldest unacknowledged segment."""
-        try:
-            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)
-            return info[2]  # tcpi_retransmits
-        except OSError:
-            return 0
+        return _retransmits(self.sock)
 
     def reset(self) -> None:
         """Closes the connection, and discards what TCP has not delivered yet."""

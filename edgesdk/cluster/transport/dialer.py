@@ -13,6 +13,7 @@ from typing import NamedTuple
 from edgesdk.cluster.transport.connection import (
     HANDSHAKE_SECONDS,
     Address,
+    HandshakeLost,
     Hello,
     SecureConnection,
     explained,
@@ -30,13 +31,14 @@ class DialFailure(NamedTuple):
     """Describes the last failed connection with an address.
 
     *at_ns* is on CLOCK_MONOTONIC. *dialled* is true for outgoing and false for incoming
-    connections.
+    connections. *lost_handshakes* counts the failures in a row that were a HandshakeLost.
     """
 
     address: Address
     error: PeerError
     at_ns: int
     dialled: bool
+    lost_handshakes: int = 0
 
 
 class Dialer:
@@ -99,7 +101,10 @@ class Dialer:
         is_first = address not in self._failures
         if is_first and len(self._failures) >= _MAX_FAILURES:
             del self._failures[next(iter(self._failures))]
-        self._failures[address] = DialFailure(address, error, now, dialled)
+
+        lost_before = 0 if is_first else self._failures[address].lost_handshakes
+        lost = lost_before + 1 if isinstance(error, HandshakeLost) else 0
+        self._failures[address] = DialFailure(address, error, now, dialled, lost)
         return is_first
 
     def failures(self) -> list[DialFailure]:

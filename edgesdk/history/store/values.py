@@ -106,11 +106,15 @@ class ValueWriter:
 
     Attributes:
         fault: Why the disk can store no values at all, with the remedy; empty if it can.
+        stored: The number of entries that were written, by camera.
     """
 
     def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
         self.lost = 0
         self.fault = ""
+        self.stored: Counter[str] = Counter()
+        self._failed_cameras: set[str] = set()  # whose last write failed
+        self._write_start_s: float | None = None
         self._hour_written: int | None = None  # that of the last batch, unless it failed
         self._folder_of = folder_of
         self._live = live
@@ -139,6 +143,12 @@ class ValueWriter:
     def delete(self, camera: str, operator: str, info: FrameInfo) -> None:
         """Deletes a value that cannot be read. Never blocks or raises."""
         self._put(camera, operator, info, None)
+
+    def is_failing(self, camera: str, hang_s: float) -> bool:
+        """Returns whether the last write for *camera* failed, or one has taken *hang_s* so far."""
+        start_s = self._write_start_s
+        is_hanging = start_s is not None and time.monotonic() - start_s > hang_s
+        return is_hanging or camera in self._failed_cameras
 
     def close(self, timeout: float = 1.0) -> None:
         """Flushes for up to *timeout* seconds, and stops. Idempotent."""
@@ -201,16 +211,22 @@ class ValueWriter:
         return entries, False
 
     def _write(self, entries: Sequence[KeptValue]) -> None:
+        camera = entries[0].camera
+        self._write_start_s = time.monotonic()
         try:
-            folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
+            folder = hour_folder(self._folder_of(camera), entries[0].utc_ns)
             hour = entries[0].utc_ns // HOUR
             if hour != self._hour_written:
                 self._check_locks(folder)
             self.lost += write_values(folder, entries, live=self._live)
             self._hour_written = hour
+            self.stored[camera] += len(entries)
+            self._failed_cameras.discard(camera)
         except Exception as error:  # also a value that cannot be packed must not end the thread
             self._hour_written = None
+            self._failed_cameras.add(camera)
             self._count_lost(len(entries), error)
+        self._write_start_s = None
 
     def _check_locks(self, folder: Path) -> None:
         """Raises HistoryError where SQLite would wait in vain, and hold up the recorder too."""

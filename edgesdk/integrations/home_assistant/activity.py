@@ -1,4 +1,4 @@
-"""Follows every result of a node, for what a snapshot misses: events, occupancy and failures."""
+"""Follows every result of a node, for what a snapshot misses: events and occupancy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from edgesdk.graph.operators.state import track_ids
 from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detailed
 from edgesdk.integrations.home_assistant.outputs import output_name
 from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, tracks_inside
-from edgesdk.integrations.problems import FailureTracker, StreamName
+from edgesdk.integrations.problems import StreamName
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.values import Measurement
 
@@ -70,14 +70,12 @@ class ActivityTracker:
         self._events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=_MAX_EVENTS)
         self._images: dict[str, NDArray[np.uint8]] = {}
         self._empty: dict[str, _Run] = {}  # since each zone was last occupied
-        self._failures = FailureTracker()
 
     def on_result(self, result: FrameResult) -> None:
         """Takes a result. Never blocks or raises."""
         record = result.record
         stream = record.app, record.camera
         try:
-            self._failures.note(result, self._clock())
             if result.origin is not None:
                 self._take(stream, result.origin, result.values or {})
         except Exception as error:  # a custom operator's tracks must not stop the dispatcher
@@ -94,10 +92,6 @@ class ActivityTracker:
                 return True
             hold_s = _UNCONFIRMED_S if empty.frames == 1 else _VACANT_S
             return self._clock() - empty.first_s < hold_s
-
-    def failures(self) -> dict[StreamName, str]:
-        """Returns the reason for each stream whose frames have long been dropped or failing."""
-        return self._failures.failures()
 
     def take_events(
         self, cameras: Container[str]

@@ -128,7 +128,7 @@ class HomeAssistantLink:
             custom=custom_outputs(plan),
             zones=zones,
             occupied={zone for zone in zones if self._activity.is_occupied(zone)},
-            failures=self._activity.failures(),
+            failures=node.result_store.failing_streams.failures(),
             recorded={name for name, camera in spec.cameras.items() if has_history and camera.keep},
             with_images={camera for camera in plan.cameras if node.publishes_images(camera)},
             load=node.executor_pool.utilisation(),

@@ -37,7 +37,7 @@ from edgesdk.integrations.notifications.rules import (
 )
 from edgesdk.integrations.notifications.site_alarms import SiteAlarm, SiteAlarms, alarm_key
 from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
-from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
+from edgesdk.integrations.problems import StreamName, camera_problems
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemLog
 from edgesdk.sinks import Sink
 from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
@@ -103,7 +103,6 @@ class Notifier:
         self.place_alarms = PlaceAlarms(member)
         self._cluster = "" if member is None else member.credentials.fingerprint
         self.site_alarms = SiteAlarms(node.name if member is None else member.credentials.node_id)
-        self._failures = FailureTracker()
         self._problems = ProblemWatch(notified)
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
         self._unencoded = deque(maxlen=_MAX_UNENCODED)
@@ -203,7 +202,6 @@ class Notifier:
 
     def _on_result(self, result: FrameResult) -> None:
         try:
-            self._failures.note(result, time.monotonic())
             if result.origin is not None:
                 self._notify_of_events(result, result.origin)
         except Exception as error:  # a custom operator's tracks must not stop the dispatcher
@@ -341,6 +339,7 @@ class Notifier:
 
         feeds = self._node.pipeline_manager.feeds
         doubtful = [name for name, feed in feeds.items() if feed.status.is_repeating]
+        doubtful += self._node.host.doubtful_cameras()
         if snapshot.seconds < _SETTLING_S:
             doubtful += filter(name_of, own)
 
@@ -444,7 +443,8 @@ class Notifier:
         spec = node.spec
         has_history = spec.config.history is not None
         recorded = [name for name, camera in spec.cameras.items() if has_history and camera.keep]
-        problems = camera_problems(now, spec.pairs, recorded, self._failures.failures())
+        failures = node.result_store.failing_streams.failures()
+        problems = camera_problems(now, spec.pairs, recorded, failures)
         for camera in recorded:
             problems[camera] = (
                 problems[camera] or node.pipeline_manager.status(camera).disk_error or ""

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from edgesdk.capture import CameraState
 from edgesdk.runtime.accounting.ledger import DECODING
 from edgesdk.support.records import SlowAnalysis, SlowCause
@@ -61,6 +63,7 @@ _EXPLANATIONS: dict[SlowCause, tuple[str, str]] = {
     "failures": ("frames fail", "see the reason in the results and in the log"),
     "damage": ("frames arrive damaged", "check the camera's cable or network; with RTSP, use TCP"),
 }
+_NETWORK_REMEDY = "offloading fails because of the network, so mend that first"
 
 
 def judge(outcomes: Counter[str], configured_fps: float, *, was_slow: bool) -> SlowAnalysis | None:
@@ -114,11 +117,13 @@ class _Window:
 class AnalysisRates:
     """Judges every application on every streaming camera. Only the dispatcher calls :meth:`poll`.
 
-    ``problems``, by application and camera, is replaced and never mutated.
+    ``problems``, by application and camera, is replaced and never mutated. While another thread has
+    set ``blames_network``, they advise no more hardware.
     """
 
     def __init__(self) -> None:
         self.problems: Mapping[tuple[str, str], SlowAnalysis] = {}
+        self.blames_network = False
         self._windows: dict[tuple[str, str], _Window] = {}
         self._next_log_ns: dict[tuple[str, str], int] = {}
         self._next_poll_ns = 0
@@ -138,9 +143,13 @@ class AnalysisRates:
 
         problems = {}
         for stream, window in windows.items():
-            if window.problem is not None:
-                problems[stream] = window.problem
-                self._log(stream, window.problem, now_ns)
+            problem = window.problem
+            if problem is None:
+                continue
+            if self.blames_network and problem.cause == "inference":
+                problem = replace(problem, remedy=_NETWORK_REMEDY)
+            problems[stream] = problem
+            self._log(stream, problem, now_ns)
         self.problems = problems
 
     def _advance(self, feed: CameraFeed, app: str, now_ns: int) -> _Window:

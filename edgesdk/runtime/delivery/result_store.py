@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from edgesdk.config import Config, ResultsConfig
 from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.runtime.accounting.failing_streams import FailureTracker
 from edgesdk.runtime.accounting.ledger import End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.delivery.results import FrameResult, ResultStream, record
@@ -60,6 +61,7 @@ class ResultStore:
         sinks: All open sinks.
         shared_sinks: The sinks that receive the records of all applications.
         listeners: Called with every result. They must neither block nor raise.
+        failing_streams: Knows the streams whose results have long been failures. Any thread.
         service_sinks: Those among its sinks that a service fills. A reload leaves them open.
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
@@ -75,6 +77,7 @@ class ResultStore:
         self.sinks = SinkSet(self._state, self._limits)
         self.shared_sinks = list(shared_sinks)
         self.listeners: list[Callable[[FrameResult], None]] = []
+        self.failing_streams = FailureTracker()
         self.service_sinks: Sequence[Sink] = ()
         self.jobs: JobResults | None = None
         self.is_backed_up: Callable[[], bool] = lambda: False
@@ -181,6 +184,7 @@ class ResultStore:
         ring = self._rings.get(result.record.camera)
         if ring is not None:
             ring.publish(result)
+        self.failing_streams.note(result, time.monotonic())
         for listener in self.listeners:
             listener(result)
 

@@ -258,6 +258,11 @@ class CameraFeed:
         return self._is_tagged and self._source.live and self.status.state is CameraState.STREAMING
 
     @property
+    def is_idle(self) -> bool:
+        """Returns whether the scene is so still that the worker may leave out frames."""
+        return self._is_idle
+
+    @property
     def replaced(self) -> bool:
         """Returns whether the pipeline passed to :meth:`replace` is active."""
         return self._successor is None

@@ -11,6 +11,7 @@ from edgesdk.config import Config, NodeConfig
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.runtime import Node
+from edgesdk.runtime.accounting.failing_streams import FailureTracker
 from edgesdk.runtime.accounting.ledger import End
 from edgesdk.runtime.delivery.results import FrameResult, record
 from edgesdk.testing import ScriptedDetector
@@ -160,13 +161,12 @@ def test_a_zone_empties_while_a_gate_holds_the_frames(watched, empty_frames, sec
     assert not run.activity.is_occupied("door porch")
 
 
-def test_only_a_lasting_loss_of_all_frames_is_a_failure(watched):
-    run = watched([[PERSON]], porch)
+def test_only_a_lasting_loss_of_all_frames_is_a_failure():
+    tracker = FailureTracker()
     info = FrameInfo(1, 1, 0, 0, 320, 240)
     failed = FrameResult(record("porch", "door", info, End("failed", "no device")), None, ())
     for _ in range(50):
-        run.activity.on_result(failed)
-    assert run.activity.failures() == {}
-    run.clock.now += 10
-    run.activity.on_result(failed)
-    assert "no device" in run.activity.failures()["porch", "door"]
+        tracker.note(failed, 0.0)
+    assert tracker.failures() == {}
+    tracker.note(failed, 10.0)
+    assert "no device" in tracker.failures()["porch", "door"]
