@@ -73,6 +73,18 @@ def test_only_the_same_camera_is_named(monkeypatch, ids, advice):
     assert ("DHCP" in problem) == bool(advice)
 
 
+def test_an_answer_from_before_the_outage_does_not_rule_out_dhcp(monkeypatch):
+    devices = [OnvifDevice(("http://192.168.1.20/",), "", "door")]
+    monkeypatch.setattr(onvif_discovery, "discover_devices", lambda: devices)
+    source = replace(parse_source("rtsp://192.168.1.20/live"), onvif_id="door")
+    moved_cameras = MovedCameras()
+    moved_cameras._search()
+    streaming = CameraStatus(state=CameraState.STREAMING)
+    moved_cameras.note_status(source, streaming, CameraStatus(), time.monotonic())
+
+    assert "DHCP" in problem_of(moved_cameras, "192.168.1.20", unreachable())
+
+
 @pytest.mark.parametrize(
     ("lost_cameras_at", "expected_searches"),
     [

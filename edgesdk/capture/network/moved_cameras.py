@@ -6,6 +6,7 @@ Any device can claim a camera's identity. So the address is only reported, and n
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -33,6 +34,8 @@ class MovedCameras:
     def __init__(self) -> None:
         self._schedule = SearchSchedule()
         self._addresses: dict[str, str] = {}  # by ONVIF id, as of the last search
+        self._searched_s = -math.inf  # when that search began
+        self._streamed_s: dict[str, float] = {}  # by ONVIF id
         self._names: dict[Lease, str] = {}  # of the configured cameras
         self._checks: dict[Lease, IdentityCheck] = {}
         self._thread: threading.Thread | None = None
@@ -48,9 +51,6 @@ class MovedCameras:
                 self._names.setdefault(lease, name)
             if source.onvif_id and _is_lost(source, status):
                 lost_ids.add(source.onvif_id)
-            elif status.state is CameraState.STREAMING:
-                # It would be stale at the next outage.
-                self._addresses.pop(_comparable(source.onvif_id), None)
 
         is_searching = self._thread is not None and self._thread.is_alive()
         self._update_checks()
@@ -63,6 +63,9 @@ class MovedCameras:
         self, source: Source, previous: CameraStatus, status: CameraStatus, now_s: float
     ) -> None:
         """Schedules a check of the camera's identity if its address has begun to answer."""
+        if previous.state is CameraState.STREAMING:
+            self._streamed_s[source.onvif_id] = now_s
+
         has_changed = _answer_of(status) not in ("", _answer_of(previous))
         if has_changed and (lease := _lease_of(source)):
             self._checks.setdefault(lease, IdentityCheck(lease)).note_return(now_s)
@@ -89,7 +92,8 @@ class MovedCameras:
             return ""
 
         address = self._addresses.get(_comparable(source.onvif_id))
-        if not address:
+        is_stale = self._searched_s < self._streamed_s.get(source.onvif_id, -math.inf)
+        if not address or is_stale:
             return DHCP_ADVICE if is_lost else ""
         if address == lan_address(source):
             return ""
@@ -132,6 +136,7 @@ class MovedCameras:
             devices = discover_devices()
             addresses = addresses_by_id(devices)
             self._addresses = {_comparable(onvif_id): host for onvif_id, host in addresses.items()}
+            self._searched_s = began_s
             for device in devices:
                 found[Lease(_comparable(device.id), device.host)] = device.name
         except (CaptureError, OSError) as error:
