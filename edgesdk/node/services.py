@@ -235,7 +235,10 @@ class NodeServices(NodeHost):
         return self._pool.served_view()
 
     def pool(self) -> PoolView | None:
-        return self._pool.view()
+        view = self._pool.view()
+        if view is not None and self.agent.node.analysis_rates.blames_network:
+            return replace(view, one_more={})  # another node would be out of reach too
+        return view
 
     def membership(self) -> MembershipView | None:
         if self._member is not None:

@@ -240,6 +240,15 @@ def test_only_the_peers_failures_are_held_against_it(cards: Any, reason: str, ow
     origin.client.close()
 
 
+@pytest.mark.parametrize(("reason", "lost"), [("unreachable", 1), ("busy", 0), ("failed", 0)])
+def test_a_refusal_is_not_held_against_the_network(cards: Any, reason: str, lost: int) -> None:
+    origin = Origin(reason)
+    group, _ = origin.ask(KnownModel.of(load_card(cards.cells)), ImageRegion(PIXELS, "BGR"))
+    origin.send(group)
+    assert origin.client.counts.lost[7] == lost
+    origin.client.close()
+
+
 def settle(origin: Origin) -> None:
     """Returns once the client's worker has nothing left to do."""
     settled = threading.Event()
