@@ -196,6 +196,13 @@ def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):
     assert "does not respond" in problem
 
 
+def test_a_share_that_refuses_the_locks_of_the_values_is_reported(tmp_path):
+    with start(tmp_path) as node:
+        node.node.inference.history.values.fault = "mount it with nobrl"
+        (problem,) = wait_for(lambda: node.node.snapshot().disk_problems, skip_s=5)
+        assert problem.endswith("stores no model outputs: mount it with nobrl")
+
+
 def test_totals_continue_on_a_read_only_card(card):
     name = TotalName("door", "app", "line", "line_count")
     earlier = TotalsStore(card.path)

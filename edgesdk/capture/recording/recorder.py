@@ -32,10 +32,10 @@ from edgesdk.capture.recording.files import (
     video_name,
     video_tag,
 )
+from edgesdk.capture.recording.mounts import MountGuard
 from edgesdk.capture.recording.parameter_sets import ParameterSets
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
 from edgesdk.core.ring import FrameProperties
-from edgesdk.support.mounts import MountGuard
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class Recorder:
     until a keyframe starts a new file. For sources that can wait, *wait* is called with a number of
     seconds while the queue is full. Files are tagged with *geometry* if it changes their frames.
     *rotated_by* is the clockwise degrees by which the frames were rotated before encoding.
-    *mount_note* is the note of the history's :class:`~edgesdk.support.mounts.MountGuard`.
+    *mount_note* is the note of the history's :class:`~edgesdk.capture.recording.mounts.MountGuard`.
     """
 
     def __init__(

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_name, video_tag
+from edgesdk.capture.recording.mounts import MountGuard
 from edgesdk.core.limits import buffer_bytes
 from edgesdk.support.locks import locked_folder
-from edgesdk.support.mounts import MountGuard
 
 QUEUE_BYTES = buffer_bytes()
 """Video that may wait for the disk: about a minute of a 4 Mbit/s stream."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
+from edgesdk.capture.recording.mounts import NOT_MOUNTED
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.counts.camera_counts import CameraCopy, CameraCounts, Time, day_checksum
@@ -32,7 +33,6 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.ownership import read_mark
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
-from edgesdk.support.mounts import NOT_MOUNTED
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
 from edgesdk.support.time_units import DAY, MICROSECOND
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import msgspec
 
+from edgesdk.capture.recording.mounts import NOT_MOUNTED, MountGuard, short_digest
 from edgesdk.config import ApplicationConfig, Config, NodeConfig, state_directory
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.support.files import write_atomically
-from edgesdk.support.mounts import NOT_MOUNTED, MountGuard, short_digest
 from edgesdk.support.stores import check_folder
 
 _NOTE = "history.json"
@@ -121,13 +121,6 @@ def mount_guard(config: Config, root: Path) -> MountGuard:
     return MountGuard(root, state_file(config, root, "mount"))
 
 
-def unmounted_remedy(guard: MountGuard) -> str:
-    """Returns the advice for a history whose disk is not mounted."""
-    return (
-        f"mount it; or, to go on without that disk, delete {guard.note_file} and restart the node"
-    )
-
-
 def history_root(config: Config, folder: Path | None = None) -> Path:
     """Returns the history folder: *folder*, the one in *config*, or the last one used on this
     machine.
@@ -162,7 +155,7 @@ def _check_mounted(guard: MountGuard, root: Path) -> None:
         guard.check()
     except OSError as error:
         is_unmounted = str(error.strerror).endswith(NOT_MOUNTED)
-        remedy = unmounted_remedy(guard) if is_unmounted else "check its disk"
+        remedy = guard.remedy if is_unmounted else "check its disk"
         raise UsageError(f"{root}: {error.strerror}; {remedy}") from None
 
 

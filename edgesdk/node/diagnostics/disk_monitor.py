@@ -14,11 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+from edgesdk.capture.recording.mounts import NOT_MOUNTED
 from edgesdk.config import state_directory
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.files import check_writable, is_disk_fault, is_disk_full
-from edgesdk.support.mounts import NOT_MOUNTED
 from edgesdk.support.problems import NodeProblem, OpenProblems
 from edgesdk.support.stores import FOLDER_MARK
 
@@ -70,6 +70,10 @@ class DiskMonitor(NodeService):
             fault = self._fault_of(partial(_check_history, history), describe)
             if fault := fault or history.sink.fault(_HANG_S):
                 problems.append(describe(fault))
+            elif history.values.fault:
+                subject = f"the history in {history.root}"
+                text = f"{subject} stores no model outputs: {history.values.fault}"
+                problems.append(NodeProblem("disk", subject, text, history.mount.network_share))
 
         journal = self._node.result_store.journal
         if journal is not None:
@@ -124,9 +128,7 @@ def _check_disk_of(file: Path) -> None:
 
 
 def _describe_history(history: LiveHistory, fault: str) -> NodeProblem:
-    from edgesdk.history.store.location import unmounted_remedy
-
-    remedy = unmounted_remedy(history.mount) if fault.endswith(NOT_MOUNTED) else _REMEDY
+    remedy = history.mount.remedy if fault.endswith(NOT_MOUNTED) else _REMEDY
     return _describe(f"the history in {history.root}", fault, remedy, history.mount.network_share)
 
 

@@ -125,6 +125,12 @@ class MountGuard:
         source = "" if self._note is None else self._note.folder.source
         return source if _NETWORK_SOURCE.fullmatch(source) else ""
 
+    @property
+    def remedy(self) -> str:
+        """The advice for a disk that is not mounted."""
+        alternative = f"to go on without that disk, delete {self.note_file} and restart the node"
+        return f"mount it; or, {alternative}"
+
     def check(self) -> None:
         """Raises OSError if the disk is not mounted or fails. Usually it costs one ``stat``."""
         identity = self._identity()

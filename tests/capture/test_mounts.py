@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from edgesdk.capture.recording.mounts import MountedFolder, MountGuard, is_unmounted
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
-from edgesdk.support.mounts import MountedFolder, MountGuard, is_unmounted
 from tests.waiting import PATIENCE, wait_for
 
 PATH = "/mnt/nas/history"
