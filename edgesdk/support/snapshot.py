@@ -417,7 +417,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
                 yield NodeProblem("application", app, f"application {app} is {health}")
         for name, device in self.devices.items():
             if device.lost:
-                yield NodeProblem("device", name, f"device {name} is lost: {device.lost}")
+                remedy = "check its connection, power and driver"
+                yield NodeProblem("device", name, f"device {name} is lost: {device.lost}; {remedy}")
 
         for app, summary in self.applications.items():
             for camera, frames in summary.cameras.items():

@@ -79,8 +79,33 @@ def test_the_peer_that_is_first_sends_the_alarm(peer, alarm, is_left):
     assert site.is_left_to_a_peer(SiteAlarm("cause", 30, False)) == is_left
 
 
+def test_an_alarm_is_not_repeated_while_its_sender_is_off():
+    alarm = SiteAlarm("cause", 30, False)
+    site = SiteAlarms("b")
+
+    def roles(of_peers, own=(alarm,)):
+        site.of_peers = of_peers
+        site.note_senders(own)
+        return site.is_left_to_a_peer(alarm), site.owes_end(alarm)
+
+    sent = {"c": [alarm._replace(is_sent=True)]}
+    assert roles(sent) == (True, False)
+    assert roles({"a": [alarm]}) == (True, False)
+    assert roles({}) == (True, True)
+    assert roles({"c": []}) == (False, False)
+
+    roles(sent)
+    roles({}, own=())
+    assert roles({}) == (False, False)
+
+
 @pytest.mark.slow
-def test_certificates_that_nobody_renews_raise_one_alarm_for_the_site(nodes):
+@pytest.mark.parametrize("is_sender_off", [False, True])
+def test_certificates_that_nobody_renews_raise_one_alarm_for_the_site(
+    nodes, monkeypatch, is_sender_off
+):
+    monkeypatch.setattr("edgesdk.integrations.notifications.notifier._SETTLING_S", 0)
+
     def site_alarms(name):
         return nodes.running[name].node.host._notifications.notifier().site_alarms
 
@@ -108,8 +133,15 @@ def test_certificates_that_nobody_renews_raise_one_alarm_for_the_site(nodes):
         assert "certificate of a expires" in phone.records[0]["message"]
         assert phone.records[0]["message"].endswith("The same holds for b.")
 
-        renew("b")
-        renew("a")
+        if is_sender_off:
+            wait_for(lambda: site_alarms("b")._senders, "the news of it", skip_s=2)
+            nodes.running["a"].close()
+            notifier = nodes.running["b"].node.host._notifications.notifier()
+            wait_for(lambda: notifier._owed_ends, "the takeover", skip_s=2)
+            renew("b")
+        else:
+            renew("b")
+            renew("a")
         wait_for(lambda: len(phone.records) > 1, "its end", skip_s=2)
         assert [record["event"] for record in phone.records] == ["problem", "resolved"]
         assert phone.records[1]["message"].endswith(": certificate")

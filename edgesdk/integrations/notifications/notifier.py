@@ -103,6 +103,7 @@ class Notifier:
         self.place_alarms = PlaceAlarms(member)
         self._cluster = "" if member is None else member.credentials.fingerprint
         self.site_alarms = SiteAlarms(node.name if member is None else member.credentials.node_id)
+        self._owed_ends: list[tuple[str, str]] = []  # by rule and subject
         self._problems = ProblemWatch(notified)
         self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
         self._unencoded = deque(maxlen=_MAX_UNENCODED)
@@ -289,7 +290,7 @@ class Notifier:
             self.send(*self._unencoded.popleft())
         if self._watches_problems and not self._loop.is_stopped:
             self._check_problems(self._node.config.notifications)
-        else:
+        elif not self._watches_problems:
             self.site_alarms.announce(())
         self._save_backlog()
 
@@ -345,7 +346,8 @@ class Notifier:
 
         wrong_cameras = [problem.subject for problem in problems if problem.kind == "wrong_camera"]
 
-        shared = self._shared_alarms(rules, own, now)
+        shared = self._shared_alarms(rules, own)
+        self._inherit_ends(shared, own)
         left_to_peers = [key for key in shared if self.site_alarms.is_left_to_a_peer(shared[key])]
         changes = self._problems.update(
             rules,
@@ -363,21 +365,38 @@ class Notifier:
             peers = () if alarm is None else self.site_alarms.peers_with(alarm.key)
             self.send(self._of_change(change, peers, now))
 
-        self.site_alarms.announce(self._shared_alarms(rules, own, now).values())
+        announced = []
+        for (name, _), alarm in self._shared_alarms(rules, own).items():
+            if alarm.is_sent or is_within_hours(rules[name], now):
+                announced.append(alarm)
+        self.site_alarms.announce(announced)
         self._notified.save()
+
+    def _inherit_ends(
+        self, shared: Mapping[tuple[str, str], SiteAlarm], own: Mapping[str, OwnAlarm]
+    ) -> None:
+        """Takes over each alarm that has ended while its sender is off, so that its end is sent."""
+        for name, subject in self._owed_ends:
+            has_ended = subject not in own or not own[subject].reason
+            if has_ended and not self._notified.is_open(name, subject):
+                self._notified.note_notification(name, subject)
+
+        site = self.site_alarms
+        site.note_senders(shared.values())
+        self._owed_ends = [key for key, alarm in shared.items() if site.owes_end(alarm)]
 
     def _unverified_cameras(self) -> set[str]:
         status_of = self._node.pipeline_manager.status
         return {name for name in self._node.spec.cameras if status_of(name).is_unverified}
 
     def _shared_alarms(
-        self, rules: Rules, own: Mapping[str, OwnAlarm], now: datetime
+        self, rules: Rules, own: Mapping[str, OwnAlarm]
     ) -> dict[tuple[str, str], SiteAlarm]:
         """Returns the alarms that this node can send for its peers too, by rule and subject."""
         alarms = {}
         unsent = self.unsent_rules()
         for name, rule in rules.items():
-            if not rule.problems or name in unsent or not is_within_hours(rule, now):
+            if not rule.problems or name in unsent:
                 continue
             for subject, alarm in own.items():
                 if alarm.site_cause and any(map(rule.covers, self._cameras_of(subject))):

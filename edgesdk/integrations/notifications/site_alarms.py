@@ -38,6 +38,7 @@ class SiteAlarms:
         self.of_peers: Mapping[str, Sequence[SiteAlarm]] = {}
         self.on_change: Callable[[], object] = lambda: None
         self._name = name
+        self._senders: dict[str, str] = {}  # the peer that has sent each of this node's, by key
 
     def announce(self, alarms: Iterable[SiteAlarm]) -> None:
         alarms = tuple(alarms)[:_MAX_ALARMS]
@@ -54,8 +55,29 @@ class SiteAlarms:
                     peers[name] = alarm
         return peers
 
+    def note_senders(self, alarms: Iterable[SiteAlarm]) -> None:
+        """Remembers who has sent each of this node's present *alarms*, also while it is off."""
+        senders = {}
+        for alarm in alarms:
+            if self._is_sender_off(alarm):
+                senders[alarm.key] = self._senders[alarm.key]
+            for name, other in self.peers_with(alarm.key).items():
+                if other.is_sent:
+                    senders[alarm.key] = name
+        self._senders = senders
+
     def is_left_to_a_peer(self, alarm: SiteAlarm) -> bool:
         """Returns whether a peer has sent the same *alarm*, or will do so before this node."""
+        return self._is_sender_off(alarm) or self._is_preceded(alarm)
+
+    def owes_end(self, alarm: SiteAlarm) -> bool:
+        """Returns whether this node reports the end of *alarm*, in place of its sender."""
+        return self._is_sender_off(alarm) and not self._is_preceded(alarm)
+
+    def _is_sender_off(self, alarm: SiteAlarm) -> bool:
+        return alarm.key in self._senders and self._senders[alarm.key] not in self.of_peers
+
+    def _is_preceded(self, alarm: SiteAlarm) -> bool:
         for name, other in self.peers_with(alarm.key).items():
             if other.is_sent or (other.after_s, name) < (alarm.after_s, self._name):
                 return True
