@@ -22,6 +22,9 @@ _PROBLEM_NS = 30 * SECOND  # a camera's reconnection is shorter
 _DETECTION_NS = 12 * SECOND  # a failing analysis takes nearly this long to show
 _FORGET_NS = 60 * SECOND  # longer than a tracker keeps a hidden track
 _JITTER_NS = SECOND // 20  # of capture times, so that five frames at 5 FPS make a second
+# Follows a rule's name in the log's entry that is open once a problem's new cause has been named.
+# No rule's name has a colon.
+_CAUSE_SUFFIX = ":cause"
 
 
 def selects(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
@@ -153,7 +156,7 @@ class ProblemWatch:
         self._watched_ns: dict[str, int] = {}
         self._since_ns: dict[str, int] = {}
         self._left_ns: dict[tuple[str, str], int] = {}  # by rule and subject
-        self._own_reports: dict[tuple[str, str], bool] = {}  # whether each named a new cause
+        self._own_reports: set[tuple[str, str]] = set()
         self._cooldowns = Cooldowns()
 
     def update(
@@ -172,14 +175,12 @@ class ProblemWatch:
         to a subject if it covers one of its cameras. A problem that was reported elsewhere does not
         end while its subject is *doubtful*. The pairs of a rule and a subject that are
         *left_to_peers* must last anew once they no longer are. No problem of an *unverified*
-        subject ends. One that this node has reported is reported once more when its subject is
-        among the *new_causes*."""
+        subject ends. An open problem is reported once more when its subject is among the
+        *new_causes*."""
         self._watched_ns = {subject: self._watched_ns.get(subject, now_ns) for subject in problems}
         self._since_ns = {s: self._since_ns.get(s, now_ns) for s in problems if problems[s]}
         self._left_ns = {key: ns for key, ns in self._left_ns.items() if key[1] in self._since_ns}
-        self._own_reports = {
-            key: new for key, new in self._own_reports.items() if key[1] in problems
-        }
+        self._own_reports = {report for report in self._own_reports if report[1] in problems}
 
         changes = []
         for name, rule in rules.items():
@@ -190,7 +191,7 @@ class ProblemWatch:
                 if is_open and subject in unverified:
                     is_due = False
                 elif is_open and reason:
-                    has_named_it = self._own_reports.get((name, subject), True)
+                    has_named_it = self._notified.is_open(name + _CAUSE_SUFFIX, subject)
                     is_due = subject in new_causes and not has_named_it
                 elif is_open:
                     is_due = self._has_surely_ended(name, subject, now_ns, doubtful)
@@ -201,11 +202,15 @@ class ProblemWatch:
                     is_covered = bool(reason) and any(map(rule.covers, cameras_of(subject)))
                     is_due = is_covered and self._has_lasted(name, rule, subject, now_ns)
                 if is_due:
-                    if is_open != bool(reason):
-                        self._notified.note_notification(name, subject)
-                    self._own_reports[name, subject] = subject in new_causes
+                    self._set_open(name, subject, is_open=bool(reason))
+                    self._set_open(name + _CAUSE_SUFFIX, subject, is_open=subject in new_causes)
+                    self._own_reports.add((name, subject))
                     changes.append(ProblemChange(name, subject, reason))
         return changes
+
+    def _set_open(self, name: str, subject: str, *, is_open: bool) -> None:
+        if self._notified.is_open(name, subject) != is_open:
+            self._notified.note_notification(name, subject)
 
     def _has_surely_ended(
         self, name: str, subject: str, now_ns: int, doubtful: Container[str]

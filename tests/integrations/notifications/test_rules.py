@@ -124,6 +124,26 @@ def test_an_outage_does_not_end_with_the_wrong_camera():
     assert reports("") == []
 
 
+def test_a_new_cause_is_named_once_across_restarts(tmp_path):
+    rules = {"a": rule_with('problems = true\nafter = "0s"')}
+
+    def reports_after_a_restart(reason):
+        notified = ProblemLog(tmp_path)
+        watch = ProblemWatch(notified)
+        new_causes = ["door"] if reason == "wrong" else []
+        changes = []
+        for now_ns in (0, 60 * SECOND):
+            changes += watch.update(rules, {"door": reason}, now_ns, NOON, new_causes=new_causes)
+        notified.save()
+        return [change.reason for change in changes]
+
+    for _ in range(2):
+        assert reports_after_a_restart("down") == ["down"]
+        assert reports_after_a_restart("wrong") == ["wrong"]
+        assert reports_after_a_restart("wrong") == []
+        assert reports_after_a_restart("") == [""]
+
+
 @pytest.mark.parametrize("successor", ["peer", "next process"])
 def test_the_end_of_a_problem_is_reported_by_whoever_sees_it(tmp_path, successor):
     rules = {"a": rule_with('problems = true\nafter = "0s"')}
