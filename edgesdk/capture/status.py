@@ -15,6 +15,8 @@ __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 
 NEXT_TRY = "; next try in "
 """Separates the stable part of a reason from the part that changes with each retry."""
+END_OF_FILE = "end of file"
+"""The reason of a file that has ended without a fault."""
 HUNG_EXIT_CODE = 70
 """The exit code of a worker that a library call has kept beyond its source's timeout."""
 

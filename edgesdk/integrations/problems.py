@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from edgesdk.capture.status import NEXT_TRY
+from edgesdk.capture.status import END_OF_FILE, NEXT_TRY
 from edgesdk.runtime.accounting.failing_streams import FailureTracker as FailureTracker
 from edgesdk.support.problems import Outlet
 
@@ -26,7 +26,7 @@ def camera_problems(
     failures: Mapping[StreamName, str],
 ) -> dict[str, str]:
     """Returns the gravest problem of each camera that has *streams* or is *recorded*; an empty
-    string for one that works."""
+    string for one that works, and for a file that was read to its end."""
     ordered = sorted(streams)
     problems = {camera: _camera_problem(now, camera) for camera in sorted(recorded)}
     for app, camera in ordered:
@@ -37,6 +37,11 @@ def camera_problems(
             problems[listed.subject] = problems[listed.subject] or listed.text
     for app, camera in ordered:
         problems[camera] = problems[camera] or _slow_analysis(now, (app, camera))
+
+    # The outputs of such a file are not current, but there is nothing to mend.
+    for camera, view in now.cameras.items():
+        if camera in problems and view.state == "ended" and view.reason == END_OF_FILE:
+            problems[camera] = ""
     return problems
 
 

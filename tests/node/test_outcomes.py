@@ -18,7 +18,7 @@ from edgesdk.node.diagnostics.outcome_monitor import OutcomeMonitor
 from edgesdk.node.diagnostics.outcomes import STEP_S, Duty, Links, Offloads, Work
 from edgesdk.runtime.accounting.ledger import LedgerCounts
 from edgesdk.support.problems import NodeProblem
-from edgesdk.support.snapshot import NodeSnapshot
+from edgesdk.support.snapshot import CameraView, NodeSnapshot
 from tests.waiting import wait_for
 
 PROBLEM = NodeProblem("unanalysed", "door", "mend it")
@@ -191,6 +191,7 @@ def test_lost_handshakes_name_the_network_until_the_host_is_gone(node, monkeypat
         node.dials = [DialFailure(address, HandshakeLost("", cause="silent"), 0, True, count)]
         texts = node.run(1)
     assert "MTU" in texts[0]
+    assert "firewall" in texts[0]
     assert node.analysis_rates.blames_network
 
     node.dials = [DialFailure(address, PeerError("", cause="not listening"), 0, True)]
@@ -207,3 +208,13 @@ def test_a_camera_has_one_alarm_with_its_gravest_listed_problem():
     now = NodeSnapshot(name="pi", version="1", seconds=1, ready=True, reported=listed)
     problems = camera_problems(now, [("watch", "door")], ["door", "yard"], {})
     assert problems == {"door": "not analysed", "yard": ""}
+
+
+def test_a_file_that_was_read_to_its_end_raises_no_alarm():
+    cameras = {
+        "clip": CameraView(state="ended", uri="", reason="end of file"),
+        "broken": CameraView(state="ended", uri="", reason="not a video"),
+    }
+    now = NodeSnapshot(name="pi", version="1", seconds=1, ready=True, cameras=cameras)
+    problems = camera_problems(now, [("watch", "clip"), ("watch", "broken")], ["clip"], {})
+    assert problems == {"clip": "", "broken": "ended (not a video)"}

@@ -113,9 +113,12 @@ class OutcomeMonitor(NodeService):
         return readings
 
     def _analyses(self, feed: CameraFeed, status: CameraStatus) -> Iterator[tuple[str, Work]]:
-        remedy = "see the log and the results for the reason, and otherwise restart the node"
+        last_resort = "restart the node"
         if self._node.spec.sources[feed.name].kind is Kind.RING:
-            remedy = f"check that its timestamps are CLOCK_MONOTONIC in nanoseconds, {remedy}"
+            last_resort = (
+                f"check that its timestamps are CLOCK_MONOTONIC in nanoseconds, or {last_resort}"
+            )
+        remedy = f"see the log and the results for the reason, and otherwise {last_resort}"
 
         pipeline = feed.pipeline
         for app, stream in pipeline.result_streams.items():
@@ -192,8 +195,8 @@ def _offloads(member: Member) -> dict[str, Offloads]:
 
 def _network_problem(peer: str) -> NodeProblem:
     text = (
-        f"offloading to {peer} fails because of the network: small packets reach it, but large "
-        "ones do not; check that the MTU of both machines suits every switch and VPN between "
-        "them, and then the link and the firewalls"
+        f"offloading to {peer} fails because of the network, although it answers small requests; "
+        "check that the MTU of both machines suits every switch and VPN between them, that its "
+        "firewall admits connections to its cluster port, and that the link loses no packets"
     )
     return NodeProblem("network", peer, text, site_cause=f"network {peer}")
