@@ -126,6 +126,20 @@ def test_a_history_that_was_moved_to_the_system_disk_needs_no_action(share):
     assert not share.guard().network_share
 
 
+def test_a_backup_from_before_the_disk_was_renamed_needs_no_action(share, tmp_path):
+    backup = shutil.copytree(share.history, tmp_path / "backup")
+    share.unmount()
+    subprocess.run(["mount", "-t", "tmpfs", "new-nas:/video", share.point], check=True)
+    share.history.mkdir()
+    share.guard().remember()
+    share.unmount()
+    with pytest.raises(OSError, match="is not mounted"):
+        share.guard().check()
+
+    shutil.copytree(backup, share.history, dirs_exist_ok=True)
+    share.guard().check()
+
+
 def test_deleting_the_note_gives_up_the_share(share):
     share.unmount()
     share.note.unlink()

@@ -155,7 +155,9 @@ class MountGuard:
         # A note that lies on the same mount is its own witness, also on another machine.
         witness = Path(os.path.realpath(self.note_file))
         if not witness.is_relative_to(now.point):
-            witness = Path(now.path, f".mount-{short_digest(msgspec.json.encode(now))}")
+            # A device's name can change with each boot, but a backup keeps its witness.
+            location = msgspec.json.encode(msgspec.structs.replace(now, source=""))
+            witness = Path(now.path, f".mount-{short_digest(location)}")
 
         note = _Note(folder=now, witness=_text_of(witness))
         self._note = note
