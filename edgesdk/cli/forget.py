@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -54,7 +55,8 @@ def forget(
     from edgesdk.cli.site_time import settings_in_site_time
     from edgesdk.history.retention.deletion import folders_to_forget, forget_span
     from edgesdk.history.store.archive import Archive
-    from edgesdk.history.store.location import history_root
+    from edgesdk.history.store.backlog import forget_backlog
+    from edgesdk.history.store.location import history_root, state_file
     from edgesdk.history.store.spans import parse_span
 
     settings = settings_in_site_time(config)
@@ -79,8 +81,11 @@ def forget(
         print(f"warning: {warning}", file=sys.stderr)
     _warn_of_other_nodes(camera, [archive.root / name for name in folders], settings)
 
+    backlog = state_file(settings, archive.root, "backlog")
     if dry_run or needs_confirmation:
         planned = forget_span(archive, folders, *span, dry_run=True)
+        with suppress(PermissionError):  # the deletion reports it
+            planned.results += forget_backlog(backlog, camera, span, dry_run=True)
         _show(camera, planned, span, done=False)
         if dry_run or not planned:
             return
@@ -88,6 +93,7 @@ def forget(
 
     try:
         erased = forget_span(archive, folders, *span)
+        erased.results += forget_backlog(backlog, camera, span)
     except OSError as error:
         raise HistoryError(
             f"{error.filename}: {error.strerror}; the span is not completely deleted. Repeat the "

@@ -39,7 +39,10 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
 
     def forget(body: Any, dry_run: bool = False) -> Any:
         from edgesdk.history.questions import answer_forget
+        from edgesdk.history.store.location import check_mounted
 
+        if root is not None:  # or its recordings and waiting results would outlast the request
+            check_mounted(config, Path(root))
         return answer_forget(root, body, dry_run=dry_run, places=node().host.places())
 
     @cache

@@ -186,6 +186,22 @@ def test_an_unmounted_disk_is_reported_and_gets_its_results_later_also_after_a_r
     assert sum(record["incarnation"] == 1 for record in records) >= analysed
 
 
+def test_forget_reaches_the_results_that_wait_for_the_disk(card, in_process):
+    state = card.path.parent / "state"
+    with start(card.path, state=state) as node:
+        await_results(node)
+        card.unmount()
+        await_results(node)
+        wait_for(node.node.inference.history.sink.fault, "a failed write")
+    (backlog,) = state.glob("history-backlog-*.json")
+    assert json.loads(backlog.read_text())["records"]
+
+    card.mount("loop").check_returncode()
+    config = str(card.path.parent / "node.toml")
+    assert in_process("forget", "door", "1h", "now", "--yes", "--config", config)[0] == 0
+    assert json.loads(backlog.read_text())["records"] == []
+
+
 def test_a_disk_that_hangs_is_reported(tmp_path, monkeypatch):
     responds = threading.Event()
     monkeypatch.setattr(disk_monitor, "_HANG_S", 0.1)

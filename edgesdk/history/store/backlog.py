@@ -11,6 +11,7 @@ import msgspec
 from edgesdk.errors import HistoryError
 from edgesdk.sinks.outbox import Outbox, OutboxLimits
 from edgesdk.support.files import write_atomically
+from edgesdk.support.records import ResultRecord
 from edgesdk.support.stores import DamagedDocument, read_document
 
 log = logging.getLogger(__name__)
@@ -40,6 +41,30 @@ def save_backlog(outbox: Outbox, file: Path) -> None:
         log.warning("%d results are lost: %s: %s", len(records), file, error.strerror)
         return
     outbox.remove({entry.sequence for entry in entries})
+
+
+def forget_backlog(file: Path, camera: str, span: tuple[int, int], *, dry_run: bool = False) -> int:
+    """Deletes the records of *camera* in *span* from *file*, and returns their number.
+
+    Raises HistoryError where it has a newer format, and OSError."""
+    try:
+        backlog = read_document(file, _Backlog, _VERSION, HistoryError, max_bytes=_MAX_BYTES)
+    except DamagedDocument:
+        return 0  # it is never added to the history
+    if backlog is None:
+        return 0
+
+    kept = []
+    for entry in backlog.records:
+        record = msgspec.json.decode(entry[2], type=ResultRecord)
+        if record.camera != camera or not span[0] <= record.captured.utc_ns < span[1]:
+            kept.append(entry)
+
+    if len(kept) < len(backlog.records) and not dry_run:
+        with file.open("r+b") as stream:  # in place, so that it stays the node's under sudo
+            stream.write(msgspec.json.encode(_Backlog(records=kept)))
+            stream.truncate()
+    return len(backlog.records) - len(kept)
 
 
 def restore_backlog(file: Path, outbox: Outbox) -> bool:

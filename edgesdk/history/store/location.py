@@ -143,14 +143,16 @@ def history_root(config: Config, folder: Path | None = None) -> Path:
         root = Path(note.path)
 
     if folder is None:
-        _check_mounted(mount_guard(config, root), root)
+        check_mounted(config, root)
     if not root.is_dir():
         raise UsageError(f"{root}: no such folder; expected the path of a [history] table")
     check_folder(root, HISTORY_VERSION, HistoryError)
     return root
 
 
-def _check_mounted(guard: MountGuard, root: Path) -> None:
+def check_mounted(config: Config, root: Path) -> None:
+    """Raises UsageError if the disk of the history in *root* is not mounted or fails."""
+    guard = mount_guard(config, root)
     try:
         guard.check()
     except OSError as error:
