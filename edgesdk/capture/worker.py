@@ -29,7 +29,7 @@ from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
-from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
+from edgesdk.capture.status import END_OF_FILE, NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.child import signal_on_parent_exit
@@ -333,7 +333,7 @@ def _describe_end(reader_note: str | None, jumps: int) -> str:
     notes = [reader_note] if reader_note else []
     if jumps:
         notes.append(f"the timestamps jumped {jumps} times; the jumps were ignored")
-    return "; ".join(notes) or "end of file"
+    return "; ".join(notes) or END_OF_FILE
 
 
 def _frame_interval_ns(frame: DecodedFrame) -> int:

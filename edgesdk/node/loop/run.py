@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.source import parse_source
-from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
+from edgesdk.capture.status import END_OF_FILE, NEXT_TRY, CameraState, CameraStatus
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph import parameters as check
@@ -424,5 +424,5 @@ class _Loop:
             raise CaptureError(
                 f"the source has no readable video; check that {videos.paths[0]} plays"
             )
-        if status.state is CameraState.ENDED and status.reason != "end of file":
+        if status.state is CameraState.ENDED and status.reason != END_OF_FILE:
             log.warning("%s", status.reason)

@@ -87,7 +87,7 @@ KINDS: dict[Kind, KindRule] = {
     "disk": KindRule("The history or the state cannot be written", _LOSS),
     "certificate": KindRule("The node's certificate has expired, or is not being renewed", _LOSS),
     "device": KindRule("An accelerator is lost", _LOSS),
-    "network": KindRule("Large packets do not reach a peer, so offloading fails", _LOSS),
+    "network": KindRule("The network keeps offloaded frames from reaching a peer", _LOSS),
     "task": KindRule("A background task keeps failing", _LOSS),
     "place": KindRule("A place cannot count with one of its doors or zones", _LOSS),
     "cluster": KindRule(
