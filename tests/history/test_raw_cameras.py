@@ -216,7 +216,7 @@ def test_a_failure_is_reported_and_recording_resumes(recorder, tmp_path, monkeyp
     recorder.add(GREY, 1, 30, properties_of(30))
     recorder.stop(PATIENCE)
     assert rows_in(tmp_path)["sequence"].tolist() == [30]
-    assert recorder.status() == {"unrecorded": 5, "unwritten": 0, "disk_error": None}
+    assert recorder.status() == {"recorded": 1, "unrecorded": 5, "unwritten": 0, "disk_error": None}
 
 
 def test_a_recorder_leaves_nothing_behind(tmp_path):

@@ -145,7 +145,9 @@ def test_a_faulty_application_is_named_with_its_operator(server, scene, monkeypa
     now = msgspec.structs.replace(healthy, health={"bad": bad, "good": ApplicationHealth()})
     monkeypatch.setattr(scene, "snapshot", lambda: now)
     answer = get(server, "/readyz")
-    assert (answer.status_code, answer.json()["degraded"]) == (200, [said])
+    of_application, of_device = answer.json()["degraded"]
+    assert (answer.status_code, of_application) == (200, said)
+    assert of_device.startswith("device coral:usb:0 is lost: the stick was pulled")
     assert get(server, "/cameras").json()["health"]["bad"]["state"] == "stalled"
     assert 'problem{app="bad",operator="upload (bad.py:9)"' in get(server, "/metrics").text
     now = msgspec.structs.replace(healthy, health={"bad": bad})

@@ -109,7 +109,8 @@ def test_the_cpu_analyses_until_the_device_takes_over(compiler, card_for, tmp_pa
         tracker = tracker_of(node)
         (description,) = wait_for(lambda: builds_in_progress(tmp_path), "the marker")
         assert "building cells for stand-in compiler (compiler) since" in description
-        assert IdleAccelerators(node).current() == [f"this node is {description}"]
+        (problem,) = IdleAccelerators(node).problems()
+        assert problem.text == f"this node is {description}"
 
         (interim_model,) = node.model_manager.models.values()
         compiler.may_finish.set()
