@@ -62,15 +62,15 @@ class IdentityCheck:
         return self._searches < _AWAITED_SEARCHES and self.is_due(now_s + _RETRY_PAUSES_S[0])
 
     def note_search(
-        self, began_s: float, found: Mapping[Lease, str], cameras: Collection[Lease]
+        self, began_s: float, answering: Mapping[Lease, str], cameras: Collection[Lease]
     ) -> None:
-        """Takes the model name of each device that a search has *found*. *cameras* are the
+        """Takes the model name of each device *answering* a search. *cameras* are the
         configured ones."""
         if began_s < self._returned_s:  # it may show the addresses before the outage
             return
-        self._judge(found, cameras)
+        self._judge(answering, cameras)
 
-        if self._configured in found or self.moved_to:
+        if self._configured in answering or self.moved_to:
             self._searched_s = began_s
             self._due_s = math.inf
         elif self.is_due(began_s):
@@ -79,38 +79,38 @@ class IdentityCheck:
             self._due_s = began_s + pauses_s[self._searches]
             self._searches += 1
 
-    def _judge(self, found: Mapping[Lease, str], cameras: Collection[Lease]) -> None:
-        occupants = [lease for lease in found if lease.address == self._configured.address]
+    def _judge(self, answering: Mapping[Lease, str], cameras: Collection[Lease]) -> None:
+        occupants = [lease for lease in answering if lease.address == self._configured.address]
         if self._configured in occupants:
             self._was_confirmed = True
             self.wrong_id = ""
             self.moved_to = ""
         elif occupants:  # silence proves nothing, so it changes no verdict
-            moved = _moved(self._configured.onvif_id, found, cameras)
-            self.wrong_id = self._wrong_id(occupants, moved, found, cameras)
+            moved = _moved(self._configured.onvif_id, answering, cameras)
+            self.wrong_id = self._wrong_id(occupants, moved, answering, cameras)
             self.moved_to = moved.address if moved and self.wrong_id else ""
 
     def _wrong_id(
         self,
         occupants: Sequence[Lease],
         moved: Lease | None,
-        found: Mapping[Lease, str],
+        answering: Mapping[Lease, str],
         cameras: Collection[Lease],
     ) -> str:
         for occupant in occupants:
-            if occupant.onvif_id == self.wrong_id or _moved(occupant.onvif_id, found, cameras):
+            if occupant.onvif_id == self.wrong_id or _moved(occupant.onvif_id, answering, cameras):
                 return occupant.onvif_id
 
             # An unknown id alone is a replacement, or firmware that makes new ids. A device of
             # another model, at an address that the camera never had, may be its relay.
-            if moved and (self._was_confirmed or found[moved] == found[occupant]):
+            if moved and (self._was_confirmed or answering[moved] == answering[occupant]):
                 return occupant.onvif_id
         return ""
 
 
-def _moved(onvif_id: str, found: Collection[Lease], cameras: Collection[Lease]) -> Lease | None:
+def _moved(onvif_id: str, answering: Collection[Lease], cameras: Collection[Lease]) -> Lease | None:
     """Returns the only device with a configured *onvif_id*, if it is at none of its addresses."""
-    devices = [lease for lease in found if lease.onvif_id == onvif_id]
+    devices = [lease for lease in answering if lease.onvif_id == onvif_id]
     is_configured = any(camera.onvif_id == onvif_id for camera in cameras)
     if is_configured and len(devices) == 1 and devices[0] not in cameras:
         return devices[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from edgesdk.graph.operators.geometry import centre_of
 from edgesdk.graph.regions.layout import Box, Layout, Target, object_size
 from edgesdk.support.time_units import SECOND
 
@@ -64,7 +65,7 @@ class MotionSearch:
 
         *cost_of* returns the inferences that some targets need.
         """
-        centres = [_centre_of(target.box) for target in targets if target.kind == "object"]
+        centres = [centre_of(target.box) for target in targets if target.kind == "object"]
         self._refill_budget(centres, now_ns)
         # A place that has yielded an object is an entrance, where the next one is new again.
         self._sites = [site for site in self._sites if not _has_any(site.box, centres)]
@@ -118,7 +119,7 @@ class MotionSearch:
 
     def _site_of(self, box: Box) -> _MotionSite:
         """Returns the site that contains the centre of *box* and is of its size, or a new one."""
-        x, y = _centre_of(box)
+        x, y = centre_of(box)
         for site in self._sites:
             left, top, right, bottom = site.box
             is_inside = left <= x <= right and top <= y <= bottom
@@ -132,10 +133,6 @@ class MotionSearch:
 def _search_order(search: tuple[Box, _MotionSite]) -> tuple[int, float]:
     box, site = search
     return site.attempts, -object_size(box)
-
-
-def _centre_of(box: Box) -> _Point:
-    return (box[0] + box[2]) / 2, (box[1] + box[3]) / 2
 
 
 def _has_any(box: Box, points: Sequence[_Point]) -> bool:

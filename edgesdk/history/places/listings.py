@@ -95,12 +95,14 @@ def listings_of(versions: Iterable[tuple[int, PlaceDefinition]], created_us: int
     return listings
 
 
-def _end_listings(listings: Iterable[Listing], kept: Sequence[PlaceCounter], time_us: int) -> None:
-    """Ends all but the *kept* ones. A door added by mistake takes its earlier results with it."""
+def _end_listings(
+    listings: Iterable[Listing], remaining: Sequence[PlaceCounter], time_us: int
+) -> None:
+    """Ends all but the *remaining* ones. A door added by mistake loses its earlier results."""
     for listing in listings:
-        if listing.is_current and listing.counter not in kept:
+        if listing.is_current and listing.counter not in remaining:
             listing.until_us = time_us
-            is_undone = all(counter in listing.previous for counter in kept)
+            is_undone = all(counter in listing.previous for counter in remaining)
             if is_undone and time_us - listing.added_us < _UNDO_US:
                 listing.since_us = listing.added_us
 
@@ -147,7 +149,7 @@ def _predecessors(
 def _apply_settings(
     listings: Sequence[Listing], counter: PlaceCounter, entry: DoorConfig | PlaceZoneConfig
 ) -> None:
-    """Takes a changed direction or area for a correction, which also applies to the past."""
+    """Takes a changed direction or area for a correction, which applies to stored results too."""
     for listing in listings:
         if not _is_same(listing.counter, counter):
             continue

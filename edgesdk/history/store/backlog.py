@@ -54,17 +54,17 @@ def forget_backlog(file: Path, camera: str, span: tuple[int, int], *, dry_run: b
     if backlog is None:
         return 0
 
-    kept = []
+    remaining_records = []
     for entry in backlog.records:
         record = msgspec.json.decode(entry[2], type=ResultRecord)
         if record.camera != camera or not span[0] <= record.captured.utc_ns < span[1]:
-            kept.append(entry)
+            remaining_records.append(entry)
 
-    if len(kept) < len(backlog.records) and not dry_run:
+    if len(remaining_records) < len(backlog.records) and not dry_run:
         with file.open("r+b") as stream:  # in place, so that it stays the node's under sudo
-            stream.write(msgspec.json.encode(_Backlog(records=kept)))
+            stream.write(msgspec.json.encode(_Backlog(records=remaining_records)))
             stream.truncate()
-    return len(backlog.records) - len(kept)
+    return len(backlog.records) - len(remaining_records)
 
 
 def restore_backlog(file: Path, outbox: Outbox) -> bool:

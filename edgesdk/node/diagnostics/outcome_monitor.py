@@ -168,8 +168,11 @@ class OutcomeMonitor(NodeService):
             yield "counts", Work(problem, results, sink.delivered)
 
 
-def _unrecorded(camera: str, what: str, remedy: str) -> NodeProblem:
-    text = f"camera {camera} is to be recorded, but the history lacks its recent {what}; {remedy}"
+def _unrecorded(camera: str, missing_data: str, remedy: str) -> NodeProblem:
+    text = (
+        f"camera {camera} is to be recorded, but the history lacks its recent {missing_data}; "
+        f"{remedy}"
+    )
     return NodeProblem("unrecorded", camera, text)
 
 
@@ -185,11 +188,13 @@ def _offloads(member: Member) -> dict[str, Offloads]:
 
     # A TLS handshake has large packets too. A host that only dials this node may be a stranger.
     dials = member.transport.failures()
-    hosts = {one.address[0] for one in dials if one.dialled and one.error.cause != "not listening"}
+    hosts = {
+        dial.address[0] for dial in dials if dial.dialled and dial.error.cause != "not listening"
+    }
     for host in hosts - {peer.address[0] for peer in peers}:
-        losses = [one for one in dials if one.address[0] == host and one.lost_handshakes]
-        if any(time.monotonic_ns() - one.at_ns < _REDIAL_NS for one in losses):
-            readings[host] = Offloads(lost_handshakes=sum(one.lost_handshakes for one in losses))
+        losses = [dial for dial in dials if dial.address[0] == host and dial.lost_handshakes]
+        if any(time.monotonic_ns() - dial.at_ns < _REDIAL_NS for dial in losses):
+            readings[host] = Offloads(lost_handshakes=sum(dial.lost_handshakes for dial in losses))
     return readings
 
 

@@ -11,16 +11,16 @@ from edgesdk.support.problems import NodeProblem
 STEP_S = 10.0
 """The time between two readings. A node that was frozen for longer is not blamed for that."""
 
-_PATIENCE_S = 120.0
+_GRACE_S = 120.0
 # One frame makes up for this long, or for three sampling periods. A camera whose timestamps are in
 # microseconds has a frame sampled more seldom than that.
 _CREDIT_S = 20.0
 _CREDIT_PERIODS = 3
-_PATIENCE_PERIODS = 2
-_DOUBT_S = 180.0  # the patience, and the time until a first write has failed
+_GRACE_PERIODS = 2
+_DOUBT_S = 180.0  # the grace period, and the time until a first write has failed
 _PROVING_FRAMES = 2  # a sampler that is stuck has still taken its first frame
 
-_LINK_PATIENCE_S = 30.0
+_LINK_GRACE_S = 30.0
 _HANDSHAKE_S = 15.0  # for which a lost handshake has failed
 _LOST_PER_OTHER = 2  # a link that is merely slow loses some groups, while the sender adapts
 
@@ -57,8 +57,8 @@ class Offloads(NamedTuple):
 
 @dataclass(slots=True)
 class _Arrears:
-    """Holds the *share* of the patience that is used up. A problem begins at 1 and ends at 0, so it
-    does not flap."""
+    """Holds the *share* of the grace period that is used up. A problem begins at 1 and ends at 0,
+    so it does not flap."""
 
     share: float = 0.0
     is_problem: bool = False
@@ -90,7 +90,7 @@ class Duty:
 
         owed_s = STEP_S if is_due else 0.0
         credit_s = done * max(_CREDIT_S, _CREDIT_PERIODS * work.period_s)
-        self._arrears.add((owed_s - credit_s) / (_PATIENCE_S + _PATIENCE_PERIODS * work.period_s))
+        self._arrears.add((owed_s - credit_s) / (_GRACE_S + _GRACE_PERIODS * work.period_s))
 
     @property
     def is_neglected(self) -> bool:
@@ -116,7 +116,7 @@ class Links:
         for peer, now in readings.items():
             before = self._last.get(peer, Offloads())
             recent = Offloads(*(max(0, new - old) for new, old in zip(now, before, strict=True)))
-            self._arrears[peer].add(_failing_s(recent) / _LINK_PATIENCE_S)
+            self._arrears[peer].add(_failing_s(recent) / _LINK_GRACE_S)
         self._last = readings
 
     def failing(self) -> list[str]:
