@@ -117,6 +117,14 @@ def test_an_emptied_share_needs_no_action(share):
         share.guard().check()
 
 
+def test_an_empty_folder_that_is_bound_in_place_of_the_share_needs_no_action(share, tmp_path):
+    share.unmount()
+    (tmp_path / "video").mkdir()
+    share.bind(tmp_path / "video")
+    share.guard().remember()
+    assert not share.guard().network_share
+
+
 def test_a_history_that_was_moved_to_the_system_disk_needs_no_action(share):
     share.unmount()
     shutil.copytree(share.content / "history", share.history, dirs_exist_ok=True)

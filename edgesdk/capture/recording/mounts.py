@@ -10,6 +10,7 @@ import errno
 import hashlib
 import os
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,9 +46,12 @@ class _Note(msgspec.Struct, frozen=True, kw_only=True):
     witness: str
 
 
-def is_unmounted(before: MountedFolder, now: MountedFolder) -> bool:
+def is_unmounted(before: MountedFolder, now: MountedFolder, origins: Collection[str] = ()) -> bool:
     """Returns whether a folder is *now* below the empty mount point of the disk that it was on
-    *before*. Another disk in that place is not a fault."""
+    *before*. Another disk in that place is not a fault.
+
+    *origins* are the paths of the folder through the mounts that do not begin at ``now.point``.
+    """
     is_same_disk = (now.source, now.file_system) == (before.source, before.file_system)
     if is_same_disk and now.inside == before.inside:
         return False
@@ -55,6 +59,8 @@ def is_unmounted(before: MountedFolder, now: MountedFolder) -> bool:
         return False  # a symbolic link was changed
     if now.file_system == "autofs" or Path(now.point) in Path(before.point).parents:
         return True
+    if origins and now.path not in origins:
+        return False  # the owner has bound another folder here
 
     # A container or a service keeps its mount, which is then bound to the host's mount point. The
     # path of that point precedes the folder's former path inside the file system.
@@ -75,20 +81,42 @@ def locate(folder: Path) -> MountedFolder | None:
     # The mount's id also tells apart mounts that cover one another.
     try:
         details = Path(f"/proc/self/fdinfo/{descriptor}").read_text()
-        mounts = Path("/proc/self/mountinfo").read_text(errors="replace")
+        mounts = _read_mounts()
     except OSError:
         return None
     finally:
         os.close(descriptor)
 
-    for line in mounts.splitlines():
-        fields = [_unescaped(field) for field in line.split(" ")]
-        if f"mnt_id:\t{fields[0]}\n" in details:
-            root, point = fields[3:5]
-            file_system, source = fields[-3:-1]
-            inside = os.path.normpath(os.path.join(root, os.path.relpath(path, point)))
-            return MountedFolder(_text_of(path), point, source, file_system, _text_of(inside))
+    for mount_id, mount in mounts.items():
+        if f"mnt_id:\t{mount_id}\n" in details:
+            inside = _moved_path(path, mount.point, mount.inside)
+            return msgspec.structs.replace(mount, path=_text_of(path), inside=_text_of(inside))
     return None
+
+
+def _origins_of(folder: MountedFolder) -> set[str]:
+    origins = set()
+    for mount in _read_mounts().values():
+        is_same_disk = (mount.source, mount.file_system) == (folder.source, folder.file_system)
+        contains_folder = is_same_disk and Path(folder.inside).is_relative_to(mount.inside)
+        if contains_folder and mount.point != folder.point:
+            origins.add(_moved_path(folder.inside, mount.inside, mount.point))
+    return origins
+
+
+def _read_mounts() -> dict[str, MountedFolder]:
+    """Returns the top folder of each mount, by the mount's id. Raises OSError."""
+    mounts = {}
+    for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
+        fields = [_unescaped(field) for field in line.split(" ")]
+        root, point = fields[3:5]
+        file_system, source = fields[-3:-1]
+        mounts[fields[0]] = MountedFolder(point, point, source, file_system, root)
+    return mounts
+
+
+def _moved_path(path: Path | str, old_top: str, new_top: str) -> str:
+    return os.path.normpath(os.path.join(new_top, os.path.relpath(path, old_top)))
 
 
 def _unescaped(field: str) -> str:
@@ -176,7 +204,10 @@ class MountGuard:
     def _checked_location(self) -> MountedFolder | None:
         now = locate(self._folder)
         note = self._read_note()
-        if now and note and is_unmounted(note.folder, now) and not os.path.exists(note.witness):
+        if now is None or note is None:
+            return now
+
+        if is_unmounted(note.folder, now, _origins_of(now)) and not os.path.exists(note.witness):
             raise OSError(errno.ENOMEDIUM, f"{note.folder.point} {NOT_MOUNTED}", str(self._folder))
         return now
 
