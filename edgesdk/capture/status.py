@@ -91,6 +91,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """If another camera has this one's address: which one, and the remedy."""
     is_unverified: bool = False
     """Whether the check of its ``onvif_id`` after a start or an outage is still under way."""
+    advice: tuple[str, ...] = ()
+    """What the owner should check although frames arrive, with the remedies."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline_manager import PipelineManager
     from edgesdk.runtime.service import NodeHost
 
+_TASK_REMEDY = "remove that cause, or else restart the node and report the error in its log"
 _QUIET_STATES = ("streaming", "standby", "ended")
 
 
@@ -136,11 +137,16 @@ def _runtime_problems(
             yield NodeProblem(
                 "camera", name, f"camera {name} is {view.state}: {reason}".rstrip(": ")
             )
-        if wrong_camera := node.pipelines.status(name).wrong_camera:
-            yield NodeProblem("wrong_camera", name, f"camera {name}: {wrong_camera}")
+
+        status = node.pipelines.status(name)
+        if status.wrong_camera:
+            yield NodeProblem("wrong_camera", name, f"camera {name}: {status.wrong_camera}")
+        for advice in status.advice:
+            yield NodeProblem("configuration", name, f"camera {name}: {advice}")
 
     for task, error in sorted(failing_loops().items()):
-        yield NodeProblem("task", task, f"background task {task!r} keeps failing: {error}")
+        text = f"background task {task!r} keeps failing: {error}; {_TASK_REMEDY}"
+        yield NodeProblem("task", task, text)
     for warning in node.fallbacks:
         yield NodeProblem("fallback", "", warning)
 

@@ -54,5 +54,7 @@ def test_a_task_fails_is_reported_and_recovers(running, task):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(*METHODS[task], fail)
             report = wait_for(reports, "the report", skip_s=10)
-        assert report == [f"background task {task!r} keeps failing: RuntimeError: mock fault"]
+        [(fault, remedy)] = [text.split("; ") for text in report]
+        assert fault == f"background task {task!r} keeps failing: RuntimeError: mock fault"
+        assert "restart the node" in remedy
         wait_for(lambda: not reports(), "the recovery", skip_s=10)

@@ -72,14 +72,18 @@ class MovedCameras:
 
     def explain(self, source: Source, status: CameraStatus) -> CameraStatus:
         """Returns a worker's *status*, with advice if the camera is not at its address."""
-        wrong_camera = ""
+        advice = ""
         lease = _lease_of(source) if _answer_of(status) else None
         if lease in self._checks:
-            wrong_camera = self._describe_wrong_camera(lease)
-            is_unverified = self._checks[lease].is_awaited(time.monotonic())
-            status = replace(status, wrong_camera=wrong_camera, is_unverified=is_unverified)
+            check = self._checks[lease]
+            advice = self._describe_wrong_camera(lease)
+            status = replace(status, is_unverified=check.is_awaited(time.monotonic()))
+            if check.wrong_id:
+                status = replace(status, wrong_camera=advice)
+            elif advice:
+                status = replace(status, advice=(*status.advice, advice))
 
-        advice = wrong_camera or self._address_advice(source, status)
+        advice = advice or self._address_advice(source, status)
         if not advice:
             return status
         problem, separator, next_try = (status.reason or "").partition(NEXT_TRY)
@@ -104,7 +108,7 @@ class MovedCameras:
 
     def _describe_wrong_camera(self, lease: Lease) -> str:
         check = self._checks[lease]
-        if not check.wrong_id:
+        if not check.wrong_id and not check.moved_to:
             return ""
 
         occupant = "another camera"

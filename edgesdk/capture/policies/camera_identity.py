@@ -29,7 +29,8 @@ class IdentityCheck:
 
     Attributes:
         wrong_id: The id of another camera that certainly has the address, or empty.
-        moved_to: With a *wrong_id*, the address of the right camera, or empty if it is unknown.
+        moved_to: The address of the right camera if another one has its own, or else empty.
+            Without a *wrong_id*, the owner may have replaced the camera and reused it there.
     """
 
     def __init__(self, configured: Lease) -> None:
@@ -37,6 +38,7 @@ class IdentityCheck:
         self.moved_to = ""
         self._configured = configured
         self._was_confirmed = False
+        self._neighbours: set[str] = set()  # the other ids, when the camera last had its address
         self._returns = 0
         self._returned_s = -math.inf
         self._searches = 0  # since the last return
@@ -83,29 +85,37 @@ class IdentityCheck:
         occupants = [lease for lease in answering if lease.address == self._configured.address]
         if self._configured in occupants:
             self._was_confirmed = True
+            self._neighbours = {lease.onvif_id for lease in answering if lease not in occupants}
             self.wrong_id = ""
             self.moved_to = ""
         elif occupants:  # silence proves nothing, so it changes no verdict
             moved = _moved(self._configured.onvif_id, answering, cameras)
             self.wrong_id = self._wrong_id(occupants, moved, answering, cameras)
-            self.moved_to = moved.address if moved and self.wrong_id else ""
+            self.moved_to = ""
+            if moved and (self.wrong_id or not self._may_be_relayed(moved, occupants, answering)):
+                self.moved_to = moved.address
 
     def _wrong_id(
         self,
         occupants: Sequence[Lease],
         moved: Lease | None,
-        answering: Mapping[Lease, str],
+        answering: Collection[Lease],
         cameras: Collection[Lease],
     ) -> str:
+        """An id that is new on the network is a replacement, or firmware that makes new ids."""
         for occupant in occupants:
             if occupant.onvif_id == self.wrong_id or _moved(occupant.onvif_id, answering, cameras):
                 return occupant.onvif_id
-
-            # An unknown id alone is a replacement, or firmware that makes new ids. A device of
-            # another model, at an address that the camera never had, may be its relay.
-            if moved and (self._was_confirmed or answering[moved] == answering[occupant]):
+            if moved and occupant.onvif_id in self._neighbours:
                 return occupant.onvif_id
         return ""
+
+    def _may_be_relayed(
+        self, moved: Lease, occupants: Sequence[Lease], answering: Mapping[Lease, str]
+    ) -> bool:
+        """A device of another model, at an address that the camera never had, may be its relay."""
+        is_same_model = any(answering[occupant] == answering[moved] for occupant in occupants)
+        return not self._was_confirmed and not is_same_model
 
 
 def _moved(onvif_id: str, answering: Collection[Lease], cameras: Collection[Lease]) -> Lease | None:

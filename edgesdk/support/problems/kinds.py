@@ -99,7 +99,8 @@ KINDS: dict[Kind, KindRule] = {
         _CLUSTER_ADVICE,
     ),
     "configuration": KindRule(
-        "A setting has no effect, or an accelerator is idle or builds a model", _ADVICE
+        "A setting is doubtful or has no effect, or an accelerator is idle or builds a model",
+        _ADVICE,
     ),
     "fallback": KindRule("A fallback model is in use", _CLUSTER_ADVICE),
 }
