@@ -38,6 +38,9 @@ def lan():
 
 @pytest.fixture(scope="module")
 def browser(playwright, lan, tmp_path_factory):
+    # A new link's IPv6 address becomes valid seconds later, and Chromium then ends its requests.
+    subprocess.run(lan.inside(3, ["ip", "address", "flush", "scope", "link"]), check=True)
+
     launcher = tmp_path_factory.mktemp("laptop") / "chromium"
     launcher.write_text(f'#!/bin/sh\nexec {shlex.join(lan.inside(3, [chromium_path()]))} "$@"\n')
     launcher.chmod(0o755)
