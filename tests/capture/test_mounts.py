@@ -35,6 +35,12 @@ def test_only_an_empty_mount_point_is_a_fault(before, now, expected):
     assert is_unmounted(before, now) == expected
 
 
+def test_a_bound_folder_of_an_absent_disk_is_a_fault():
+    before = MountedFolder(PATH, "/mnt/nas", "/dev/sda1", "ext4", "/video/history")
+    now = MountedFolder(PATH, "/mnt/nas", "/dev/mmcblk0p2", "ext4", "/usb/video/history")
+    assert is_unmounted(before, now, origins={now.inside})
+
+
 class MockShare:
     """A tmpfs that is named as an NFS export, and is bound to *point*."""
 

@@ -59,7 +59,8 @@ def is_unmounted(before: MountedFolder, now: MountedFolder, origins: Collection[
         return False  # a symbolic link was changed
     if now.file_system == "autofs" or Path(now.point) in Path(before.point).parents:
         return True
-    if origins and now.path not in origins:
+    was_whole_disk = before.inside == _moved_path(before.path, before.point, "/")
+    if was_whole_disk and origins and now.path not in origins:
         return False  # the owner has bound another folder here
 
     # A container or a service keeps its mount, which is then bound to the host's mount point. The
