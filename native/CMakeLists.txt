@@ -50,7 +50,7 @@ check_c_source_compiles([[
   int main(void) { return O_TMPFILE + F_OFD_SETLK; }]] EDGE_HAS_RING)
 if(NOT EDGE_HAS_RING AND NOT DEFINED SKBUILD)
   message(STATUS "Building without rings: they need lock-free 64-bit atomics and Linux 3.15")
-  list(FILTER edge_sources EXCLUDE REGEX "/(bell|futex|results|ring_[a-z]+|shm)\\.c$")
+  list(FILTER edge_sources EXCLUDE REGEX "/(annex_b|bell|futex|results|ring_[a-z_]+|shm)\\.c$")
   set(ring_flags -DEDGE_WITHOUT_RING)
 endif()
 

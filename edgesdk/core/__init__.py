@@ -1,5 +1,5 @@
-"""cffi bindings for libedgesdk (ring, bell, results and scheduler) and for the kernels (images,
-boxes and tracks). No other package uses cffi.
+"""cffi bindings for libedgesdk (ring, packets, bell, results and scheduler) and for the kernels
+(images, boxes and tracks). No other package uses cffi.
 """
 
 from importlib.util import find_spec

@@ -96,6 +96,15 @@ class RingWriter:
         self._writer = out[0]
         self.epoch = int(lib.edge_ring_epoch(self._writer))
 
+    def is_wanted(self, capture_mono_ns: int = 0) -> bool:
+        """Returns whether a reader wants the frame that was captured at that time (0: now).
+
+        Ask for each frame of the sensor, and copy only the wanted ones. A reader wants every frame
+        unless it has called :meth:`RingReader.pause`. Without readers, no frame is wanted, and the
+        ring's frames are discarded.
+        """
+        return bool(self._check(lib.edge_ring_wanted(self._pointer(), capture_mono_ns)))
+
     def begin(self, nbytes: int) -> Pixels:
         """Returns a writable array of *nbytes*, valid until :meth:`commit` or :meth:`abort`.
 
@@ -237,6 +246,15 @@ class RingReader:
             time.sleep(min(timeout, _HOLDS_PAUSE_S))
             return False
         return code != -lib.EDGE_E_ENDED and bool(self._check(code))
+
+    def pause(self, after_mono_ns: int, before_mono_ns: int) -> None:
+        """Tells the writer that this reader needs no frame that is captured between the two times.
+
+        It replaces the previous pause; two zeros or :meth:`reopen` end that. The reader still
+        receives whatever is published.
+        """
+        handle = self._live_handle()
+        self._check(lib.edge_ring_pause(handle.pointer, after_mono_ns, before_mono_ns))
 
     def reopen(self, timeout: float = 0.2) -> None:
         """Reopens the ring after RingStale or a restart of its writer.

@@ -203,6 +203,27 @@ static inline uint32_t order_bell_read(const edge_word *serial)
     return atomic_load_explicit((edge_word *)serial, EDGE_ORDER(26, memory_order_acquire));
 }
 
+/* Packets are copied without holds, as under a sequence lock, so these two sites need fences.
+ * ThreadSanitizer does not model those, and sees no race between two mappings either. */
+#if defined(__SANITIZE_THREAD__) && !defined(__clang__) && __GNUC__ >= 11
+#pragma GCC diagnostic ignored "-Wtsan"
+#endif
+
+/* 27. The writer gives up the packets before `position`, before it overwrites them. Pairs with
+ *     28. */
+static inline void order_tail_advance(edge_long *tail, uint64_t position)
+{
+    atomic_store_explicit(tail, position, memory_order_relaxed);
+    atomic_thread_fence(EDGE_ORDER(27, memory_order_release));
+}
+
+/* 28. A reader checks that what it has copied was not given up meanwhile. Pairs with 27. */
+static inline uint64_t order_tail_check(const edge_long *tail)
+{
+    atomic_thread_fence(EDGE_ORDER(28, memory_order_acquire));
+    return atomic_load_explicit((edge_long *)tail, memory_order_relaxed);
+}
+
 /* Reads and writes that need no order: counters, words that one side owns, and hints that a site
  * above checks again. */
 static inline uint32_t plain_word(const edge_word *word)

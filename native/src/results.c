@@ -7,8 +7,6 @@
 #include <errno.h>
 #include <string.h>
 
-#define SUFFIX_BYTES sizeof ".results"
-
 _Static_assert(sizeof(edge_detection) == 64, "layout");
 _Static_assert(offsetof(edge_result, items) == 112, "layout");
 _Static_assert(sizeof(edge_result) == 112 + 64 * EDGE_RESULT_ITEMS, "layout");
@@ -27,13 +25,7 @@ static edge_ring_reader *ring_of_reader(edge_results_reader *reader)
 
 static int full_name(char full[SHM_NAME_MAX + 1], const char *name, uint32_t kind)
 {
-    size_t length = strnlen(name, SHM_NAME_MAX + 1);
-    if (length + SUFFIX_BYTES > SHM_NAME_MAX + 1) {
-        return -EDGE_E_NAME;
-    }
-    memcpy(full, name, length);
-    memcpy(full + length, kind == RING_KIND_RESULTS ? ".results" : ".measure", SUFFIX_BYTES);
-    return 0;
+    return ring_name_with(full, name, kind == RING_KIND_RESULTS ? ".results" : ".measure");
 }
 
 static int create(edge_results_writer **out, const char *name, uint32_t kind, size_t record_bytes,

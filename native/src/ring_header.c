@@ -12,6 +12,18 @@ static uint64_t whole_pages(uint64_t bytes)
     return (bytes + RING_PAGE - 1) / RING_PAGE * RING_PAGE;
 }
 
+int ring_name_with(char full[SHM_NAME_MAX + 1], const char *name, const char *suffix)
+{
+    size_t length = strnlen(name, SHM_NAME_MAX + 1);
+    size_t suffix_bytes = strlen(suffix) + 1;
+    if (length + suffix_bytes > SHM_NAME_MAX + 1) {
+        return -EDGE_E_NAME;
+    }
+    memcpy(full, name, length);
+    memcpy(full + length, suffix, suffix_bytes);
+    return 0;
+}
+
 int ring_header_make(struct ring_header *header, uint32_t kind, const edge_ring_config *config)
 {
     uint32_t slots = config->slots != 0 ? config->slots : 4;
@@ -166,6 +178,7 @@ void ring_place_clear(struct ring_control *control, uint32_t place)
         plain_set_word(&own->bell_serial, serial + 1);
     }
     order_hold_clear(&own->holds, UINT64_MAX);
+    plain_set_long(&own->pause_before, 0);
     plain_clear_bits(&control->sleepers, UINT32_C(1) << place);
     plain_clear_bits(&control->blocked, UINT32_C(1) << place);
     order_place_leave(&control->places, UINT32_C(1) << place);

@@ -21,10 +21,11 @@
 
 #define RING_MAGIC UINT64_C(0x474e495245474445) /* "EDGERING" in memory */
 #define RING_MAJOR 1
-#define RING_MINOR 1 /* 1: `released` and `blocked` */
+#define RING_MINOR 2 /* 1: `released` and `blocked`; 2: pauses, chroma offsets and packets */
 #define RING_KIND_FRAMES 1
 #define RING_KIND_RESULTS 2
 #define RING_KIND_MEASUREMENTS 3
+#define RING_KIND_PACKETS 4
 #define RING_PAGE UINT64_C(4096)
 #define RING_CONTROL_OFFSET UINT64_C(4096)
 #define RING_CONTROL_BYTES UINT64_C(8192)
@@ -63,7 +64,9 @@ struct ring_place {
     edge_long seen;
     edge_word bell_serial;
     edge_word bell_tag;
-    edge_long reserved[5];
+    edge_long pause_after; /* see edge_ring_pause(); one that a dead reader has left expires */
+    edge_long pause_before;
+    edge_long reserved[3];
     char bell_name[SHM_NAME_MAX + 1];
 };
 
@@ -75,7 +78,8 @@ struct ring_control {
     edge_word waiting;  /* 1: the writer sleeps on `taken` */
     edge_word released; /* futex word of readers that wait until others hold fewer slots */
     edge_word blocked;  /* bit i: the reader in place i sleeps on it */
-    uint32_t reserved[9];
+    edge_word keyframe_wanted; /* 1: a reader of packets waits for one */
+    uint32_t reserved[8];
     struct ring_place place[EDGE_RING_READERS_MAX];
 };
 
@@ -93,7 +97,9 @@ struct ring_slot {
     uint32_t frame_rate_mhz;
     int32_t qp;
     uint32_t epoch;
-    uint32_t reserved[15];
+    uint32_t chroma_offset;
+    uint32_t chroma_epoch; /* unless it equals `epoch`, a writer of minor version 1 has left both */
+    uint32_t reserved[13];
 };
 
 #define RING_ENDED 1U
@@ -104,7 +110,9 @@ struct ring_state {
     edge_word word;             /* futex word of the readers; changes with every commit */
     edge_word flags;
     edge_word epoch;
-    uint32_t reserved[11];
+    uint32_t padding;
+    edge_long tail; /* see ring_packets.h */
+    uint32_t reserved[8];
     /* The slot of frame s: trail[s % 64] = s << 6 | slot. */
     edge_long trail[RING_TRAIL];
     struct ring_slot slot[];
@@ -171,7 +179,7 @@ uint64_t ring_holds_and_seen(struct ring_control *control, uint64_t *seen);
  * only if there are any. */
 void ring_wake_blocked(struct ring_control *control);
 
-/* Clears the holds, sleeper bit and bell of a place. The caller holds the place's lock. */
+/* Clears the holds, sleeper bit, pause and bell of a place. The caller holds the place's lock. */
 void ring_place_clear(struct ring_control *control, uint32_t place);
 
 int ring_writer_open(edge_ring_writer **out, const char *name, uint32_t kind,
@@ -185,6 +193,11 @@ int ring_reader_attach(edge_ring_reader **out, const struct ring_mapping *mappin
 
 /* Returns the RING_KIND_* of the reader's ring. */
 uint32_t ring_reader_kind(const edge_ring_reader *reader);
+
+const struct ring_mapping *ring_reader_mapping(const edge_ring_reader *reader);
+
+/* Writes `name` and `suffix` to `full`. Returns 0, or -EDGE_E_NAME if they are too long. */
+int ring_name_with(char full[SHM_NAME_MAX + 1], const char *name, const char *suffix);
 
 /* Copies a record of `bytes` out of a slot and validates the copy. Absent parts are zeroed. Returns
  * 0 or -EBADMSG. */

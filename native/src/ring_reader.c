@@ -40,6 +40,11 @@ uint32_t ring_reader_kind(const edge_ring_reader *reader)
     return reader->at.header.kind;
 }
 
+const struct ring_mapping *ring_reader_mapping(const edge_ring_reader *reader)
+{
+    return &reader->at;
+}
+
 /* Retries, because a place whose lock a reaper holds becomes free a moment later. */
 static int take_place(edge_ring_reader *reader)
 {
@@ -341,10 +346,31 @@ int edge_ring_skip(edge_ring_reader *reader, uint64_t sequence)
     return error;
 }
 
+int edge_ring_pause(edge_ring_reader *reader, edge_ns after_mono_ns, edge_ns before_mono_ns)
+{
+    int error = usable(reader);
+    if (error == 0) {
+        /* A writer that reads between these two stores errs about one frame at most. */
+        struct ring_place *place = &reader->at.control->place[reader->place];
+        plain_set_long(&place->pause_after, after_mono_ns);
+        plain_set_long(&place->pause_before, before_mono_ns);
+    }
+    return error;
+}
+
 static int viewed(const edge_ring_reader *reader, const edge_frame *frame)
 {
     return frame->slot < reader->at.header.slots && plain_word(&reader->refs[frame->slot]) != 0 &&
            plain_long(&reader->held[frame->slot]) == frame->sequence;
+}
+
+uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const edge_frame *frame)
+{
+    if (usable(reader) != 0 || frame == NULL || !viewed(reader, frame)) {
+        return 0;
+    }
+    const struct ring_slot *slot = &reader->at.state->slot[frame->slot];
+    return slot->chroma_epoch == frame->epoch ? slot->chroma_offset : 0;
 }
 
 int edge_ring_retain(edge_ring_reader *reader, const edge_frame *frame)

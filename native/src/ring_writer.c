@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #define REAP_PERIOD UINT64_C(250000000)
+#define IDLE_DELETION_PERIOD UINT64_C(2000000000)
 
 /* A reader whose attempt to hold a slot fails releases it within nanoseconds. */
 #define BEGIN_TRIES 64
@@ -157,6 +158,51 @@ static int grow(edge_ring_writer *writer, uint64_t bytes)
     return error == -EEXIST ? -EDGE_E_WRITER : error;
 }
 
+/* Does what begin() would otherwise do for a ring without readers. */
+static void idle(edge_ring_writer *writer, edge_ns now)
+{
+    for (uint32_t slot = 0; slot < writer->at.header.slots; slot++) {
+        if (writer->in_slot[slot] != 0) {
+            order_generation_mark(&writer->at.state->slot[slot].generation);
+            writer->in_slot[slot] = 0;
+        }
+    }
+    if (now >= writer->recovery.next_idle_check) {
+        writer->recovery.next_idle_check = now + IDLE_DELETION_PERIOD;
+        writer_recover(writer, now);
+    }
+}
+
+int edge_ring_wanted(edge_ring_writer *writer, edge_ns capture_mono_ns)
+{
+    if (writer == NULL) {
+        return -EINVAL;
+    }
+    if (shm_guard_forked(&writer->guard)) {
+        return -EDGE_E_FORKED;
+    }
+    struct ring_control *control = writer->at.control;
+    uint32_t places = order_places_scan(&control->places);
+    if (places == 0) {
+        edge_ns now = clock_coarse();
+        if (now < writer->recovery.expected_until && writer->recovery.readers != 0) {
+            return 1; /* they are following the ring to its new segment */
+        }
+        idle(writer, now);
+        return 0;
+    }
+
+    edge_ns captured = capture_mono_ns != 0 ? capture_mono_ns : clock_now();
+    for (; places != 0; places &= places - 1) {
+        const struct ring_place *place = &control->place[__builtin_ctz(places)];
+        if (captured <= plain_long(&place->pause_after) ||
+            captured >= plain_long(&place->pause_before)) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
 int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
 {
     if (writer == NULL || frame == NULL) {
@@ -184,6 +230,7 @@ int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
     writer->in_slot[slot] = 0;
     writer->begun |= UINT64_C(1) << slot;
     writer->begun_bytes[slot] = bytes;
+    writer->chroma_offset[slot] = 0;
     const struct ring_header *header = &writer->at.header;
     *frame = (edge_frame){
         .data = writer->at.base + header->frames_offset + (uint64_t)slot * header->slot_stride,
@@ -206,6 +253,18 @@ static int begun(const edge_ring_writer *writer, const edge_frame *frame)
         return -EINVAL;
     }
     return 0;
+}
+
+int edge_ring_set_chroma_offset(edge_ring_writer *writer, const edge_frame *frame, uint32_t offset)
+{
+    int error = begun(writer, frame);
+    if (error == 0 && offset >= writer->begun_bytes[frame->slot]) {
+        error = -EINVAL;
+    }
+    if (error == 0) {
+        writer->chroma_offset[frame->slot] = offset;
+    }
+    return error;
 }
 
 int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
@@ -235,6 +294,8 @@ int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
     slot->frame_rate_mhz = frame->frame_rate_mhz;
     slot->qp = frame->qp;
     slot->epoch = frame->epoch;
+    slot->chroma_offset = writer->chroma_offset[frame->slot];
+    slot->chroma_epoch = frame->epoch;
     order_generation_publish(&slot->generation, sequence);
     plain_set_long(&state->trail[sequence % RING_TRAIL], sequence << 6 | frame->slot);
     if (plain_word(&state->flags) & RING_ENDED) {

@@ -17,6 +17,7 @@ struct writer_bell {
 /* What a writer needs after another process has deleted its segment; see writer_recover(). */
 struct writer_recovery {
     edge_ns next_check;
+    edge_ns next_idle_check;
     struct ring_mapping deleted; /* mapped while it has begun frames */
     uint64_t begun;              /* the slots of those frames, one bit each */
     uint64_t head;               /* the last sequence of the deleted segment */
@@ -33,6 +34,7 @@ struct edge_ring_writer {
     uint32_t head_slot; /* EDGE_RING_SLOTS_MAX: the newest frame is not in this segment */
     uint64_t begun;     /* one bit per slot */
     uint64_t begun_bytes[EDGE_RING_SLOTS_MAX];
+    uint32_t chroma_offset[EDGE_RING_SLOTS_MAX]; /* of the begun frames */
     uint64_t in_slot[EDGE_RING_SLOTS_MAX]; /* sequence of the frame in each slot; 0 none */
     edge_ns reaped;
     struct writer_bell bell[EDGE_RING_READERS_MAX];

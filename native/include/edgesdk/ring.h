@@ -49,15 +49,18 @@ extern "C" {
 #define EDGE_RING_SLOTS_MAX 64
 #define EDGE_RING_READERS_MAX 32
 
-/* Pixel formats. Planes are contiguous. NV12 and I420 have height * 3 / 2 rows of `stride` bytes
- * (I420 chroma rows have stride / 2 bytes). JPEG has no stride. */
+/* Pixel formats. NV12, NV21 and I420 have height * 3 / 2 rows of `stride` bytes (I420 chroma rows
+ * have stride / 2 bytes). Their planes are contiguous, unless edge_ring_set_chroma_offset() is
+ * used. YUYV has two bytes per pixel, and JPEG has no stride. */
 enum edge_format {
     EDGE_FORMAT_BGR = 1,
     EDGE_FORMAT_RGB = 2,
     EDGE_FORMAT_GRAY = 3,
     EDGE_FORMAT_NV12 = 4,
     EDGE_FORMAT_I420 = 5,
-    EDGE_FORMAT_JPEG = 6
+    EDGE_FORMAT_JPEG = 6,
+    EDGE_FORMAT_NV21 = 7,
+    EDGE_FORMAT_YUYV = 8
 };
 enum edge_colour_space {
     EDGE_COLOUR_UNKNOWN = 0,
@@ -115,12 +118,27 @@ typedef struct edge_ring_reader edge_ring_reader;
 EDGE_API int edge_ring_create(edge_ring_writer **out, const char *name,
                               const edge_ring_config *config);
 
+/* Returns 1 if a reader wants the frame that was captured at `capture_mono_ns` (0: now), and 0 if
+ * the writer may leave it out. Ask for each frame of the sensor. A reader wants every frame unless
+ * it has called edge_ring_pause(). Makes no system call while the ring has readers.
+ *
+ * Without readers it returns 0, discards the ring's frames, which would be old when one comes, and
+ * checks every 2 s whether the ring's file was deleted. */
+EDGE_API int edge_ring_wanted(edge_ring_writer *writer, edge_ns capture_mono_ns);
+
 /* Begins a frame of at most `bytes`. Sets frame->data and frame->bytes, qp to -1, and the other
  * properties to 0. Does not block, but a frame larger than the slots creates a new segment, which
  * takes milliseconds and can fail with -EBUSY (another frame is begun), -ENOSPC or -ENOMEM.
  * Other errors: -EAGAIN if readers are taking every free slot (try again); -EBUSY if max_begun
  * frames are already begun. */
 EDGE_API int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame);
+
+/* States that the chroma of a begun NV12, NV21 or I420 frame starts `offset` bytes after
+ * frame->data, as when the height is padded: stride * 1088 for 1080 rows. The V plane of I420 then
+ * starts offset / 4 bytes after the U plane. Returns -EINVAL if the frame was not begun, or the
+ * offset is not within it. */
+EDGE_API int edge_ring_set_chroma_offset(edge_ring_writer *writer, const edge_frame *frame,
+                                         uint32_t offset);
 
 /* Publishes a begun frame, sets frame->sequence and frame->epoch, and wakes waiting readers. The
  * caller must not access the data afterwards. Makes a system call only if a reader is waiting or a
@@ -181,6 +199,16 @@ enum edge_take {
  */
 EDGE_API int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *frames,
                             uint32_t n);
+
+/* Returns the chroma offset of a held frame, or 0 if its writer has stated none. It is not checked
+ * against the frame's size. */
+EDGE_API uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const edge_frame *frame);
+
+/* Tells edge_ring_wanted() that this reader needs no frame that is captured after `after_mono_ns`
+ * and before `before_mono_ns`. It replaces the previous pause, and two zeros end that. The reader
+ * still receives whatever is published. */
+EDGE_API int edge_ring_pause(edge_ring_reader *reader, edge_ns after_mono_ns,
+                             edge_ns before_mono_ns);
 
 /* Skips all frames up to `sequence`, so that a reader can resume after reopening the ring. Skipping
  * backwards has no effect. */

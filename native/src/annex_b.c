@@ -1,0 +1,135 @@
+/* annex_b.c - the NAL unit types are those of ITU-T H.264 table 7-1 and H.265 table 7-1. */
+#include "annex_b.h"
+
+#include <edgesdk/packets.h>
+
+#include <errno.h>
+#include <string.h>
+
+#define START_CODE_BYTES 3
+#define H264_SEI 6
+#define SEI_RECOVERY_POINT 6
+#define FORBIDDEN_BIT 0x80
+#define MAX_ID_ZEROS 8 /* an id is at most 255 */
+#define KEY_ID_BITS 9
+
+struct type_range {
+    uint32_t first;
+    uint32_t last;
+};
+
+struct syntax {
+    uint32_t header_bytes;
+    uint32_t type_shift;
+    uint32_t type_mask;
+    struct type_range slices;
+    struct type_range keyframes;
+    struct type_range sets; /* the picture parameter set is the last */
+};
+
+static const struct syntax h264 = {1, 0, 0x1f, {1, 5}, {5, 5}, {7, 8}};
+static const struct syntax h265 = {2, 1, 0x3f, {0, 31}, {16, 21}, {32, 34}};
+
+static int contains(struct type_range range, uint32_t type)
+{
+    return range.first <= type && type <= range.last;
+}
+
+/* Returns the position of the first start code from `from` on, or `bytes`. */
+static size_t find_start_code(const unsigned char *data, size_t bytes, size_t from)
+{
+    for (size_t i = from; i + START_CODE_BYTES <= bytes; i++) {
+        if (data[i] == 0 && data[i + 1] == 0 && data[i + 2] == 1) {
+            return i;
+        }
+    }
+    return bytes;
+}
+
+/* Returns the type of the NAL unit whose start code is at `position`, or 0 at the end. */
+static uint32_t type_at(const struct syntax *syntax, const unsigned char *data, size_t bytes,
+                        size_t position)
+{
+    size_t header = position + START_CODE_BYTES;
+    return header < bytes ? data[header] >> syntax->type_shift & syntax->type_mask : 0;
+}
+
+/* Returns the Exp-Golomb number that `payload` begins with, plus one; 0 if it is too large. */
+static uint32_t read_id(const unsigned char *payload, size_t bytes)
+{
+    uint32_t bits = 1; /* ends the count of zeros */
+    for (size_t i = 0; i < 3 && i < bytes; i++) {
+        bits |= (uint32_t)payload[i] << (24 - 8 * i);
+    }
+    int zeros = __builtin_clz(bits);
+    return zeros > MAX_ID_ZEROS ? 0 : bits >> (31 - 2 * zeros);
+}
+
+/* Stores a set, unless it is invalid or the table is full. Returns whether it did. */
+static int store_set(struct parameter_sets *sets, uint32_t key, const unsigned char *nal,
+                     size_t bytes)
+{
+    while (bytes > 0 && nal[bytes - 1] == 0) { /* these zeros belong to the next start code */
+        bytes--;
+    }
+    if (bytes == 0 || bytes > ANNEX_B_SET_BYTES || (nal[0] & FORBIDDEN_BIT) != 0) {
+        return 0;
+    }
+
+    uint32_t index = 0;
+    while (index < sets->count && sets->set[index].key < key) {
+        index++;
+    }
+    if (index == sets->count || sets->set[index].key != key) {
+        if (sets->count == ANNEX_B_SETS) {
+            return 0;
+        }
+        size_t later_bytes = (sets->count - index) * sizeof sets->set[0];
+        memmove(sets->set + index + 1, sets->set + index, later_bytes);
+        sets->count++;
+    }
+
+    sets->set[index].key = key;
+    sets->set[index].bytes = (uint32_t)bytes;
+    memcpy(sets->set[index].data, nal, bytes);
+    return 1;
+}
+
+int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
+                 struct parameter_sets *sets, struct access_unit *unit)
+{
+    const struct syntax *syntax = codec == EDGE_CODEC_H264 ? &h264 : &h265;
+    *unit = (struct access_unit){0};
+    size_t position = 0;
+    while (position < bytes && data[position] == 0) {
+        position++;
+    }
+    if (position < 2 || position == bytes || data[position] != 1) {
+        return -EBADMSG;
+    }
+
+    for (size_t begin = position + 1; begin + syntax->header_bytes < bytes;) {
+        const unsigned char *nal = data + begin;
+        uint32_t type = type_at(syntax, data, bytes, begin - START_CODE_BYTES);
+        if (contains(syntax->slices, type)) {
+            unit->has_slice = 1;
+            unit->is_keyframe |= contains(syntax->keyframes, type);
+            return 0;
+        }
+
+        size_t end = find_start_code(data, bytes, begin + syntax->header_bytes);
+        const unsigned char *payload = nal + syntax->header_bytes;
+        if (contains(syntax->sets, type)) {
+            if (type == syntax->sets.first && type_at(syntax, data, bytes, end) == type + 1) {
+                sets->count = 0; /* all sets come again, so forget any damaged ones */
+            }
+            size_t payload_bytes = end - begin - syntax->header_bytes;
+            uint32_t id = type == syntax->sets.last ? read_id(payload, payload_bytes) : 0;
+            unit->sets += (uint32_t)store_set(sets, type << KEY_ID_BITS | id, nal, end - begin);
+        } else if (syntax == &h264 && type == H264_SEI && payload[0] == SEI_RECOVERY_POINT) {
+            unit->is_keyframe = 1; /* an open GOP, which may never have another IDR frame */
+        }
+        begin = end + START_CODE_BYTES;
+    }
+    return 0;
+}
