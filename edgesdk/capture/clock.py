@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from edgesdk.support.time_units import SECOND
 
-__all__ = ["ArrivalClock", "MediaTime", "Pace", "PacketClock"]
+__all__ = ["ArrivalClock", "LocalClock", "MediaTime", "Pace", "PacketClock"]
 
 
 # The smallest offset is tracked over this number of time spans, each of this length.
@@ -149,6 +149,18 @@ class ArrivalClock:
         elapsed_ns = max(1, newest.arrival_ns - oldest.arrival_ns)
         drift = min(1.0, (newest.offset_ns - oldest.offset_ns) / elapsed_ns)
         return drift if drift > DRIFT_MIN else 0.0
+
+
+class LocalClock:
+    """Replaces :class:`ArrivalClock` where the presentation times are on the local clock."""
+
+    def arrived(
+        self, presentation_ns: int, arrival_ns: int, decoding_ns: int | None = None
+    ) -> None:
+        """Does nothing: there is no offset to estimate."""
+
+    def capture_time(self, presentation_ns: int | None, now_ns: int) -> int:
+        return presentation_ns or now_ns
 
 
 class PacketClock:

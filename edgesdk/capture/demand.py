@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.limits import buffer_bytes
-from edgesdk.core.sampling import RateSampler, keyframes_suffice
+from edgesdk.core.sampling import RateSampler, keyframes_suffice, next_due_ns
 
 __all__ = [
     "TAG_BYTES",
@@ -74,6 +74,7 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         full_frames: Whether the main stream's pixels are needed, so that no sub-stream stands in.
+            A worker that only records then publishes some frames for a preview.
         analysed_fps: The frame rate that a sub-stream must reach to stand in during motion; 0 for
             the main stream's rate.
         idle: None during motion. While nothing moves, a mask of the pixels in which a change counts
@@ -86,6 +87,12 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
     full_frames: bool = False
     analysed_fps: float = 0.0
     idle: bytes | None = None
+
+    def next_due_ns(self, capture_ns: int, frame_rate: float) -> int:
+        """Returns from when a frame of a live camera is needed again after one at *capture_ns*.
+        *frame_rate* is the camera's, or 0."""
+        due_times_ns = (next_due_ns(capture_ns, rate.fps, frame_rate) for rate in self.rates or ())
+        return min(due_times_ns, default=capture_ns)
 
 
 class DetailRequest(NamedTuple):

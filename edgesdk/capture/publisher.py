@@ -23,12 +23,12 @@ from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_rin
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, i420_bytes
 from edgesdk.capture.policies.repetition import RepetitionDetector
 from edgesdk.capture.policies.shedding import DecodeBudget
-from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import Kind
 from edgesdk.capture.status import CameraState, WorkerConfig
 from edgesdk.capture.worker_control import STOP_GRACE_S, WorkerControl
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
-from edgesdk.core.sampling import KeyframeClock
+from edgesdk.core.sampling import KeyframeClock, RateSampler
 from edgesdk.errors import CaptureError, RingBusy, RingError
 from edgesdk.support.time_units import SECOND
 
@@ -46,6 +46,7 @@ _FULL_RING_RETRY_S = 0.001
 _PIPE_SLOTS = 4
 # The node copies small frames at once, and they grow to full size if the sub-stream fails.
 _SUBSTREAM_SLOTS = 6
+_PREVIEW_FPS = 15.0
 _FULL_HD_BYTES = i420_bytes(1920, 1080)
 _FROZEN_REASON = (
     "the image is frozen: the stream only repeats one frame; check the camera behind its relay, or "
@@ -95,6 +96,7 @@ class Publisher:
 
         # Sampling and shedding.
         self._picker = FramePicker()
+        self._preview_sampler = RateSampler(_PREVIEW_FPS)
         self._keyframes = KeyframeClock()
         self._keyframe_interval_ns = 0
         self._budget = DecodeBudget()
@@ -134,6 +136,11 @@ class Publisher:
         the budget allows."""
         must_rest = self._budget.must_rest(time.monotonic_ns())
         return must_rest or self._picker.needs_keyframes_only(self._keyframe_interval_ns)
+
+    def only_records(self) -> bool:
+        """Returns whether nobody needs the pixels of a stream that is copied."""
+        demand = self._control.demand
+        return demand is None or not demand.full_frames
 
     def interrupt(self) -> None:
         """Records that the connection ended, so the next frame comes from a new one."""
@@ -185,6 +192,7 @@ class Publisher:
         capture_ns = self._wait_for_capture_time(decoded)
         if self._config.copy and not self._source.is_raw(self._control.status.codec):
             self._index_copied_frame(decoded)
+            self._preview_copied_frame(decoded, capture_ns)
         else:
             self._sample(decoded, capture_ns)
 
@@ -397,9 +405,16 @@ class Publisher:
         """
         recorder = self.recorder
         place = decoded.recorded
-        if recorder is None or place is None:
-            return
+        if recorder is not None and place is not None:
+            self._note_copied_frame(recorder, place, decoded)
 
+        self._sequence += 1
+        decoded.is_buffered = decoded.load is not None
+        self._count(decoded, is_urgent=not decoded.is_buffered)
+
+    def _note_copied_frame(
+        self, recorder: Recorder, place: FramePlace, decoded: DecodedFrame
+    ) -> None:
         utc_offset_ns = time.time_ns() - time.monotonic_ns()
         utc_ns = decoded.taken_ns + utc_offset_ns if decoded.taken_ns else recorder.taken_ns(place)
         properties = FrameProperties(
@@ -413,8 +428,20 @@ class Publisher:
         )
         recorder.note(place, sequence=utc_ns // 1000, epoch=1, properties=properties, origin_ns=0)
 
-        self._sequence += 1
-        self._count(decoded, is_urgent=True)
+    def _preview_copied_frame(self, decoded: DecodedFrame, capture_ns: int) -> None:
+        """Publishes some frames of a stream that is copied, while a preview shows it."""
+        if self.only_records():
+            if self._writer is not None:
+                self._writer.close()
+                self._writer = None
+            return
+
+        is_due = self._preview_sampler.is_due(capture_ns, 0, decoded.frame_rate, 0)
+        pixels = decoded.loaded() if is_due and not decoded.is_skipped else None
+        if pixels is not None:
+            self._preview_sampler.picked(capture_ns, 0)
+            properties = pixels.properties(capture_ns, decoded.frame_rate, planar=True)
+            self._commit(pixels, properties, FrameTag(self._sequence, 0, 0))
 
     def _wait_for_reader(self) -> None:
         """Gives the reader of a file or scene time to take the first frame.

@@ -30,6 +30,7 @@ RAW_FORMATS = {".264": "h264", ".h264": "h264", ".265": "hevc", ".h265": "hevc"}
 _OPTION_PREFIX = "edge."
 
 _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
+_PACKETS_NAME = re.compile(r"[a-z0-9._-]{1,55}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
 _LOGIN = re.compile(r"([^/]*//)?[^/@\s]+:[^@]*@[\w.-]")
@@ -37,7 +38,7 @@ _OPTIONS = re.compile(r"(edge\.)?[a-z_]+=[^&]*(&(edge\.)?[a-z_]+=[^&]*)*")
 _PHOTO_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".avif", ".heic")
 _EXPECTED = (
     "a file, rtsp://, rtsps://, http://, https://, v4l2:/dev/video0, gst:PIPELINE, ring:NAME, "
-    "client:NAME or synthetic:"
+    "packets:NAME, client:NAME or synthetic:"
 )
 
 
@@ -57,6 +58,8 @@ class Kind(str, Enum):
     """Arrays and images that :func:`edgesdk.run` writes to a FIFO."""
     CLIENT = "client"
     """Frames that a client of the C library sends to any node of the cluster."""
+    PACKETS = "packets"
+    """H.264 or H.265 video that firmware publishes in shared memory."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +112,10 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """
     substream: Source | None = None
     """The same camera at a lower resolution. Only a node's worker uses it."""
+    main_stream: Source | None = None
+    """For a ring that is a camera's sub-stream: the encoded video of that camera. It is recorded,
+    and the ring is analysed.
+    """
     idle: bool = False
     """Whether a node's worker decodes only keyframes while nothing moves."""
     inlet: str = ""
@@ -150,7 +157,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.kind is Kind.V4L2:
             return codec.startswith("rawvideo")
-        return self.kind in (Kind.RING, Kind.GST)
+        return self.kind in (Kind.RING, Kind.GST) and self.main_stream is None
 
     @property
     def is_network_camera(self) -> bool:
@@ -170,7 +177,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     def conceal(self, text: str) -> str:
         """Replaces this source's user name, password and tokens in *text* with ``***``."""
         text = redact(text, credentials(self.location))
-        return text if self.substream is None else self.substream.conceal(text)
+        other_stream = self.substream or self.main_stream
+        return text if other_stream is None else other_stream.conceal(text)
 
     def describe(self, error: Exception) -> str:
         """Returns the message of an *error* in reading this source, without credentials."""
@@ -261,6 +269,8 @@ def parse_source(uri: str) -> Source:
         return _v4l2_source(path, options, text)
     if scheme == "ring":
         return _ring_source(path, options, text)
+    if scheme == "packets":
+        return _packets_source(path, options, text)
     if scheme == "client":
         return _client_source(path, options, text)
 
@@ -304,6 +314,14 @@ def _ring_source(name: str, options: Mapping[str, str], uri: str) -> Source:
             f"source {uri!r}: a ring name must be 1 to 63 characters from a-z, 0-9, '.', '_', '-'"
         )
     return _build(Kind.RING, name, uri, options, {"timeout": _TIMEOUT})
+
+
+def _packets_source(name: str, options: Mapping[str, str], uri: str) -> Source:
+    if not _PACKETS_NAME.fullmatch(name):
+        raise UsageError(
+            f"source {uri!r}: the name must be 1 to 55 characters from a-z, 0-9, '.', '_', '-'"
+        )
+    return _build(Kind.PACKETS, name, uri, options, _DECODER_OPTIONS)
 
 
 def _client_source(name: str, options: Mapping[str, str], uri: str) -> Source:

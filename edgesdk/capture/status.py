@@ -93,6 +93,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """Whether the check of its ``onvif_id`` after a start or an outage is still under way."""
     advice: tuple[str, ...] = ()
     """What the owner should check although frames arrive, with the remedies."""
+    stream_problem: str = ""
+    """For a ring beside encoded video: why only one of the two arrives."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

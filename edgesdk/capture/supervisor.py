@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,7 @@ from edgesdk.capture.demand import (
     detail_ring,
     private_ring,
 )
+from edgesdk.capture.firmware.combined_status import with_main_stream
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.network.moved_cameras import MovedCameras
 from edgesdk.capture.readers.decoder import warn_of_unused_decoders
@@ -61,6 +63,9 @@ MAX_DEATHS_AT_ONE_FRAME = 3
 STOP_SECONDS = 0.6
 # A camera may be offline for days, so a problem is logged when it starts and then at this interval.
 LOG_INTERVAL_S = 60.0
+# A worker that only records under this demand buffers its packets, and decodes them on request.
+_NO_FRAMES = FrameDemand(rates=())
+_PREVIEW_SLOTS = 3
 
 
 @dataclass(eq=False)
@@ -78,6 +83,9 @@ class _Camera:
     worker_settings: dict[str, Any]  # additional fields of WorkerConfig
     monitor: RingMonitor | None  # a ring: source has this instead of a worker
     inlet: FrameInlet | None = None  # a client: source has this beside its worker
+    # The encoded video beside a ring is supervised as another camera, which reports to its owner.
+    main_stream: _Camera | None = None
+    owner: _Camera | None = None
     status: CameraStatus = CameraStatus()  # noqa: RUF009 - immutable
     listener: Callable[[], object] | None = None
     raw_recorder: RawRecorder | None = None
@@ -105,6 +113,11 @@ class _Camera:
     logged_unrecorded_frames: int = 0
     next_disk_log_at: float = 0.0
     next_damage_log_at: float = 0.0
+    logged_advice: set[str] = field(default_factory=set)
+
+    @property
+    def streams(self) -> list[_Camera]:
+        return [self] if self.main_stream is None else [self, self.main_stream]
 
     @property
     def has_ended(self) -> bool:
@@ -187,7 +200,7 @@ class CaptureSupervisor:
 
         An orphaned ring of that name, left by a killed agent, is removed first. A ``ring:`` source
         starts no worker: its ring is only monitored, and :meth:`ring_name` returns that ring's
-        name.
+        name. A worker reads the ring's ``main_stream``, if it has one.
 
         *record* is a directory in which the stream is recorded without re-encoding. Recorded frames
         have the same numbers as in the results, which add *incarnations_before* to the ring's
@@ -203,11 +216,9 @@ class CaptureSupervisor:
         Raises:
             UsageError: a camera with this name already exists, or the supervisor is closed.
         """
-        monitor = None
-        if source.kind is Kind.RING:
-            ring = source.location
-            monitor = RingMonitor(ring, source.timeout)
-            demand = None  # only a worker can follow one
+        if copy and (source.main_stream is not None or source.kind is Kind.PACKETS):
+            source = source.main_stream or source
+            demand = _NO_FRAMES
 
         worker_settings = {
             "record": record,
@@ -216,7 +227,10 @@ class CaptureSupervisor:
             "copy": copy,
             "min_slots": min_slots,
         }
-        camera = _Camera(name, source, ring, slots, worker_settings, monitor, demand=demand)
+        if source.kind is Kind.RING:
+            camera = _ring_camera(name, source, ring, worker_settings)
+        else:
+            camera = _Camera(name, source, ring, slots, worker_settings, None, demand=demand)
         warn_of_unused_decoders(name, source, is_recorded=bool(record) and not copy)
         if record and source.is_raw():
             _prepare_raw_recording(camera, Path(record), incarnations_before + 1, copy=copy)
@@ -226,13 +240,14 @@ class CaptureSupervisor:
                 raise UsageError(f"camera {name!r}: the capture supervisor is closed")
             if name in self._cameras:
                 raise UsageError(f"camera {name!r} already exists")
-            self._cameras[name] = camera
+            self._cameras |= {stream.name: stream for stream in camera.streams}
             if source.kind is Kind.CLIENT:
                 camera.inlet = FrameInlet(source.location, f"{ring}.in")
                 self.inlets = {**self.inlets, name: camera.inlet}
             if self._thread.ident is None:
                 self._thread.start()
-        self._call(lambda: self._start_camera(camera))
+        for stream in camera.streams:
+            self._call(partial(self._start_camera, stream))
 
     def status(self, name: str) -> CameraStatus:
         """Returns the camera's status, at most 0.5 s old. Raises UsageError for an unknown name."""
@@ -277,6 +292,15 @@ class CaptureSupervisor:
         """Changes the rates, and other *fields*, of the camera's demand, if it has one. Never
         blocks."""
         self._change_demand(self._get(name), rates=rates, **fields)
+
+    def show_main_stream(self, name: str, is_shown: bool) -> str:
+        """Sets whether the main stream beside the ring of a camera is decoded. Returns the private
+        ring that then gets some of its frames, or else an empty string. Never blocks."""
+        main_stream = self._get(name).main_stream
+        if main_stream is None:
+            return ""
+        self._change_demand(main_stream, full_frames=is_shown)
+        return private_ring(main_stream.ring) if is_shown else ""
 
     def request_detail(self, name: str, request: DetailRequest) -> bool:
         """Requests a frame of the main stream. Returns whether that was sent. Never blocks."""
@@ -361,12 +385,14 @@ class CaptureSupervisor:
         stopped = threading.Event()
 
         def stop_camera() -> None:
-            self._stop_cameras([camera])
+            self._stop_cameras(camera.streams)
             stopped.set()
 
         with self._lock:
             if self._cameras.pop(name, None) is None:
                 return
+            if camera.main_stream is not None:
+                del self._cameras[camera.main_stream.name]
             if name in self.inlets:
                 self.inlets = {key: inlet for key, inlet in self.inlets.items() if key != name}
         self._call(stop_camera)
@@ -551,7 +577,11 @@ class CaptureSupervisor:
         if damaged > previous.damaged and now >= camera.next_damage_log_at:
             camera.next_damage_log_at = now + LOG_INTERVAL_S
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
-        _log_recording_problem(camera, now)
+        _log_recording_problem(camera.owner or camera, now)
+        for advice in set(report.advice) - camera.logged_advice:
+            camera.logged_advice.add(advice)
+            if report.reason is None:  # or else that includes it
+                log.warning("camera %s: %s", camera.name, advice)
         if report.widened_from and report.widened_from != previous.widened_from:
             log.warning(
                 "camera %s: %dx%d is a half-width mode of NVRs, so its frames are widened; set "
@@ -660,7 +690,14 @@ class CaptureSupervisor:
         """Stores *status*, and logs and announces it if more than its counters has changed."""
         if camera.raw_recorder is not None:
             status = msgspec.structs.replace(status, **camera.raw_recorder.status())
+        if camera.main_stream is not None:
+            is_recorded = bool(camera.worker_settings["record"])
+            status = with_main_stream(status, camera.main_stream.status, is_recorded=is_recorded)
         previous, camera.status = camera.status, status
+
+        if camera.owner is not None:
+            self._set_status(camera.owner, camera.owner.status)
+            return
         if _announced_fields(previous) == _announced_fields(status):
             return
         if (previous.state, previous.reason) != (status.state, status.reason):
@@ -709,7 +746,7 @@ class CaptureSupervisor:
                 camera.raw_recorder.stop(max(0.0, deadline - time.monotonic()))
                 camera.status = camera.status_with(**camera.raw_recorder.status())
             lost_frames = camera.status.unrecorded + camera.status.unwritten
-            if lost_frames > camera.logged_unrecorded_frames:
+            if camera.owner is None and lost_frames > camera.logged_unrecorded_frames:
                 log.warning(
                     "camera %s: recording stopped; %d frames were lost", camera.name, lost_frames
                 )
@@ -729,6 +766,26 @@ class CaptureSupervisor:
         deadline = time.monotonic() + STOP_SECONDS
         for worker in workers:
             worker.end(deadline)
+
+
+def _ring_camera(
+    name: str, source: Source, worker_ring: str, worker_settings: dict[str, Any]
+) -> _Camera:
+    """Returns the state of a ``ring:`` source. The worker of its main stream has *worker_ring*."""
+    monitor = RingMonitor(source.location, source.timeout)
+    camera = _Camera(name, source, source.location, 0, worker_settings, monitor)
+    if source.main_stream is not None:
+        camera.main_stream = _Camera(
+            f"{name} (main stream)",
+            source.main_stream,
+            worker_ring,
+            _PREVIEW_SLOTS,
+            worker_settings | {"copy": True, "min_slots": 0},
+            monitor=None,
+            owner=camera,
+            demand=_NO_FRAMES,
+        )
+    return camera
 
 
 def _source_for_worker(camera: _Camera) -> Source:

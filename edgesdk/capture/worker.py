@@ -189,6 +189,10 @@ def open_reader(
 
 
 def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Reader:
+    is_still = control.is_still if _may_idle(config) else None
+    if config.copy and config.demand is not None and not config.source.is_raw():
+        is_still = publisher.only_records  # it is decoded only for a preview
+
     return open_reader(
         config.source,
         control.sleep,
@@ -196,7 +200,7 @@ def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher)
         copy=config.copy,
         qp=config.demand is None or config.source.qp,
         defer=publisher.defers_decoding,
-        is_still=control.is_still if _may_idle(config) else None,
+        is_still=is_still,
     )
 
 

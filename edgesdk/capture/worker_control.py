@@ -105,6 +105,10 @@ class WorkerControl(threading.Thread):
         if raw_rate not in (None, self._status.raw_rate):
             self.update_status(raw_rate=raw_rate)
 
+        advice = getattr(reader, "advice", ())  # only FFmpeg's readers have any
+        if advice != self._status.advice:
+            self.update_status(advice=advice)
+
     def report_transport(self, reader: Reader, stream: str = "stream") -> None:
         """Reports whether the new *reader* of the camera's *stream* has fallen back to UDP."""
         with self._changed:

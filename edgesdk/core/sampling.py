@@ -15,6 +15,8 @@ _EARLY_SHARE = 0.05
 _RATE_TOLERANCE = 1.01
 # The keyframe interval that stands for "no keyframe yet": longer than any period.
 _NO_KEYFRAME_NS = 1 << 62
+# The error of a time that was computed with floats.
+_ROUNDING_NS = 100
 
 
 def keyframes_suffice(interval_ns: int, fps: float) -> bool:
@@ -25,6 +27,18 @@ def keyframes_suffice(interval_ns: int, fps: float) -> bool:
 def periods_between(earlier_ns: int, later_ns: int, fps: float) -> int:
     """Returns the number of whole sampling periods between those that contain the two times."""
     return max(0, _period(later_ns, fps) - _period(earlier_ns, fps) - 1)
+
+
+def next_due_ns(time_ns: int, fps: float, frame_rate: float) -> int:
+    """Returns from when a sampler that has seen a frame at *time_ns* may pick another.
+    *frame_rate* is the camera's, or 0."""
+    if _picks_every_frame(frame_rate, fps):
+        return time_ns
+    return math.floor((_period(time_ns, fps) + 1 - _EARLY_SHARE) * 1e9 / fps) - _ROUNDING_NS
+
+
+def _picks_every_frame(frame_rate: float, fps: float) -> bool:
+    return 0 < frame_rate <= fps * _RATE_TOLERANCE
 
 
 def _period(time_ns: int, fps: float) -> int:
@@ -93,7 +107,7 @@ class RateSampler:
         # Jitter may move a timestamp back by one period. A larger jump (another machine's frames in
         # the same ring) restarts sampling.
         is_served = self._last_period - 1 <= _period(time_ns, self._fps) <= self._last_period
-        return not is_served or 0 < frame_rate <= self._fps * _RATE_TOLERANCE
+        return not is_served or _picks_every_frame(frame_rate, self._fps)
 
     def picked(self, time_ns: int, incarnation: int) -> None:
         """Records that the frame at *time_ns* serves its period."""

@@ -588,7 +588,10 @@ class Node(DeprecatedNodeMembers):
         if camera not in self.spec.cameras:
             raise KeyError(camera)
         recorded_frame = partial(self.pipeline_manager.recorded_frame, camera)
-        return self.previews.open(camera, small=small, recorded_frame=recorded_frame)
+        main_image = partial(self.pipeline_manager.main_stream_image, camera)
+        return self.previews.open(
+            camera, small=small, recorded_frame=recorded_frame, main_image=main_image
+        )
 
     def observe(self, observer: Observer, *, every_frame: bool = False) -> None:
         """Calls *observer* with each passed frame, its pixels and its results.
@@ -719,6 +722,7 @@ class Node(DeprecatedNodeMembers):
         if feed is not None:
             is_observed = bool(self.inference.observers) or self._needs_event_images(camera)
             feed.pipeline.keep_pixels = keep or is_observed
+            feed.main_stream_images.show(full_frames)
             feed.watch(
                 keep or self.inference.observes_every_frame,
                 full_frames=full_frames or bool(self.inference.observers),

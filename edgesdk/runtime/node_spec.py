@@ -30,6 +30,10 @@ from edgesdk.runtime.loader import load_application, load_entry
 log = logging.getLogger(__name__)
 
 _NO_CAMERA = "camera"
+_UNUSED_SUBSTREAM = (
+    "substream is ignored unless both streams are RTSP or HTTP, or it is a ring beside RTSP, HTTP "
+    "or packets: on a camera without nodes"
+)
 Pairs = Mapping[tuple[str, str], int]
 """By application and camera, the number of the reconfiguration that started them."""
 
@@ -235,7 +239,10 @@ def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraCon
 
 
 def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
-    """Returns the source of *camera*, with its sub-stream or idle mode if it can have them."""
+    """Returns the source of *camera*, with its sub-stream or idle mode if it can have them.
+
+    A sub-stream that is a ring becomes the source, because the node analyses it as any other ring.
+    """
     replace = msgspec.structs.replace
     source = parse_source(camera.uri)
     source = replace(source, decode=source.decode or node.decode or "", onvif_id=camera.onvif_id)
@@ -245,7 +252,10 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
             rotate = source.rotate if substream.rotate is None else substream.rotate
             substream = replace(substream, rotate=rotate, aspect=substream.aspect or source.aspect)
             return replace(source, substream=substream)
-        log.warning("camera %s: substream is ignored unless both streams are RTSP or HTTP", name)
+        is_encoded = source.is_network_camera or source.kind is Kind.PACKETS
+        if is_encoded and substream.kind is Kind.RING and not camera.nodes:
+            return replace(substream, main_stream=replace(source, frozen=0.0))
+        log.warning("camera %s: %s", name, _UNUSED_SUBSTREAM)
     if camera.idle == "keyframes":
         if source.is_network_camera:
             return replace(source, idle=True)

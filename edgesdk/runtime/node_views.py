@@ -141,6 +141,8 @@ def _runtime_problems(
         status = node.pipelines.status(name)
         if status.wrong_camera:
             yield NodeProblem("wrong_camera", name, f"camera {name}: {status.wrong_camera}")
+        if status.stream_problem:
+            yield NodeProblem("stream", name, f"camera {name}: {status.stream_problem}")
         for advice in status.advice:
             yield NodeProblem("configuration", name, f"camera {name}: {advice}")
 

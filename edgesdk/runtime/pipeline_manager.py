@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
 from edgesdk.capture.demand import FrameDemand
+from edgesdk.capture.firmware.main_stream_images import MainStreamImage
 from edgesdk.capture.source import Kind
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
@@ -319,7 +320,7 @@ class PipelineManager:
             full_frames=full_frames,
             history=self._inference.history if camera in self._recorded else None,
         )
-        if source.kind is Kind.RING:
+        if source.kind in (Kind.RING, Kind.PACKETS):
             self._store.open_ring(camera, source.location, feed.epoch_of)
         return feed
 
@@ -397,6 +398,11 @@ class PipelineManager:
         if camera in self._copied and isinstance(history, ReloadableHistory):
             return history.latest_keyframe(camera)
         return None
+
+    def main_stream_image(self, camera: str) -> MainStreamImage | None:
+        """Returns the newest image of the encoded video beside the ring of *camera*. Any thread."""
+        feed = self.feeds.get(camera)
+        return None if feed is None else feed.main_stream_images.latest()
 
     @property
     def cameras(self) -> int:

@@ -7,13 +7,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from edgesdk.capture.clock import ArrivalClock
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.frames import DecodedFrame, write_nothing
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import configure_decoder
-from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
+from edgesdk.capture.readers.demuxer import nanoseconds, open_demuxer
 from edgesdk.capture.readers.ffmpeg_open import capture_error
 from edgesdk.capture.readers.geometry import stated_pixel_aspect
 from edgesdk.capture.readers.packet_buffer import BufferedPacket, PacketBuffer
@@ -59,7 +58,7 @@ class BufferedReader:
         self._is_still = is_still
         self._source = source
         self._recorder = recorder
-        self._demuxer = Demuxer(source, sleep)
+        self._demuxer = open_demuxer(source, sleep)
         self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:
             if not self._demuxer.is_real_time:
@@ -81,12 +80,17 @@ class BufferedReader:
         self._size = 0, 0
         self._size_version = -1  # the version of the parameter sets that gave the size; -1 for none
 
-        self._clock = ArrivalClock()
+        self._clock = self._demuxer.clock
         self.converter = FrameConverter(source.geometry)
         self._buffer = PacketBuffer(self._new_decoder(), self._new_decoder)
         self._display_order = Backlog(getattr(context, "reorder_depth", 0))
         self._undisplayed: dict[HeldPacket, BufferedPacket] = {}
         self._keyframe_pts: int | None = None
+
+    @property
+    def advice(self) -> tuple[str, ...]:
+        """What the owner should correct in the source."""
+        return self._demuxer.advice
 
     @property
     def damaged(self) -> int:

@@ -8,6 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from edgesdk.capture.clock import ArrivalClock
+from edgesdk.capture.firmware.demuxer import FirmwareDemuxer
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.policies.raw_rate import RawRate, raw_rate
@@ -28,11 +30,18 @@ if TYPE_CHECKING:
 
     from edgesdk.capture.readers.hls import HlsFetcher
 
-__all__ = ["Demuxer", "nanoseconds"]
+__all__ = ["Demuxer", "nanoseconds", "open_demuxer"]
 
 # FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
 _LOSS_MESSAGE = "RTP: missed"
 _MAX_PLAUSIBLE_FPS = 1000.0
+
+
+def open_demuxer(source: Source, sleep: Callable[[float], None]) -> Demuxer | FirmwareDemuxer:
+    """Opens the packets of *source*. Raises CaptureError."""
+    if source.kind is Kind.PACKETS:
+        return FirmwareDemuxer(source, sleep)
+    return Demuxer(source, sleep)
 
 
 class Demuxer:
@@ -43,10 +52,14 @@ class Demuxer:
         is_real_time: Whether the video is produced now. A file behind an HTTP URL is not.
         is_udp_fallback: Whether the video comes over UDP because the camera has refused TCP.
         damaged: How often the container was found damaged, or a device marked a frame as damaged.
+        clock: Gives the capture times of live video.
     """
+
+    advice: tuple[str, ...] = ()
 
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
         self.damaged = 0
+        self.clock = ArrivalClock()
         self._sleep = sleep
         self._receiver: Receiver[Packet[Any]] | None = None
         self._hls: HlsFetcher | None = None

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
-from edgesdk.capture.clock import ArrivalClock, PacketClock
+from edgesdk.capture.clock import PacketClock
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.colours.device import apply_device_colours
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, write_nothing
@@ -31,7 +31,7 @@ from edgesdk.capture.readers.decoder import (
     configure_decoder,
     interfaces_here,
 )
-from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
+from edgesdk.capture.readers.demuxer import nanoseconds, open_demuxer
 from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log, only_damaged_frames
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -116,7 +116,6 @@ class FFmpegReader:
         self._measures_qp = qp
         self._defer = defer
 
-        self._clock = ArrivalClock()
         self.converter = FrameConverter(source.geometry)
         self._frame_count = 0  # decoded, deferred or skipped
         self._frame_size = 0, 0  # of the last decoded frame
@@ -153,7 +152,8 @@ class FFmpegReader:
         self._last_stamp: int | None = None
         self._last_step: int | None = None
 
-        self._demuxer = Demuxer(source, sleep)
+        self._demuxer = open_demuxer(source, sleep)
+        self._clock = self._demuxer.clock
         self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:
             self._stream = self._demuxer.video_stream()
@@ -174,6 +174,11 @@ class FFmpegReader:
         """The codec name, followed by the decoder if the user configured decoding."""
         show_decoder = self._source.decode and not self._is_copying
         return f"{self._codec} ({self._decoder.name})" if show_decoder else self._codec
+
+    @property
+    def advice(self) -> tuple[str, ...]:
+        """What the owner should correct in the source."""
+        return self._demuxer.advice
 
     @property
     def damaged(self) -> int:

@@ -19,6 +19,7 @@ from edgesdk.support.background import BackgroundLoop
 
 _INTERVAL_S = 0.2
 _MISSING_RING_INTERVAL_S = 1.0
+_PAUSE_NS = 100_000_000  # the frames of an interval's first half would be overwritten unread
 
 SAMPLER_DEMAND = FrameDemand(rates=(Rate(2 / _INTERVAL_S),))
 """The frames that a capture worker must publish, so that each sample finds a new one."""
@@ -60,6 +61,8 @@ class RingSampler:
             return
 
         for frame in frames:
+            now_ns = time.monotonic_ns()
+            self._reader.pause(now_ns, now_ns + _PAUSE_NS)
             frame.detach()
             self._record(frame)
 

@@ -324,6 +324,8 @@ class _Examination:
             advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
                 advice += f"; {UDP_ADVICE}"
+            elif source.kind is Kind.PACKETS:
+                advice = ""  # the error has it
             elif not self._is_network:
                 advice = _SILENT_DEVICE_ADVICE
             return self._step("pictures", "broken", error_text(error), advice)
@@ -397,8 +399,12 @@ class _Examination:
             )
             if self._source.kind is Kind.V4L2:
                 advice = DAMAGED_DEVICE_ADVICE
+            elif self._source.kind is Kind.PACKETS:
+                advice = "publish every frame as one whole access unit, or enlarge the buffer"
             self._step("pictures", "limited", detail, advice)
             return count > 0
+        for advice in getattr(reader, "advice", ()):
+            self._step("times", "limited", advice)
         return self._step("pictures", "ok" if count else "broken", detail)
 
     def _ask_onvif(self) -> OnvifCamera | None:

@@ -58,7 +58,7 @@ _SCALED_WIDTH = 1088
 _ARGUS_IMX219_SIZE = (1024, 768)
 
 _I2C_ADDRESS = re.compile(r"\d+-[0-9a-f]{4}")
-_RING_OF_NODE = re.compile(r"agent-\d+-.*|live-loop-.*|.*\.(results|measure)")
+_RING_OF_NODE = re.compile(r"agent-\d+-.*|live-loop-.*|.*\.(results|measure|packets)")
 
 
 class OwnCamera(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import tomlkit
 from msgspec.structs import replace
 
-from edgesdk.capture import parse_source
+from edgesdk.capture import Kind, parse_source
 from edgesdk.cluster.administration import ask_own_node
 from edgesdk.cluster.enrolment.join import Enrolment, JoinToken, enrol
 from edgesdk.cluster.pki.authority import Authority
@@ -222,6 +222,8 @@ def why_local(camera: CameraConfig) -> str:
     """Returns why another machine should not run *camera*; empty if it can."""
     if not parse_source(camera.uri).is_shareable:
         return "it is not an RTSP or HTTP camera, nor a client"
+    if camera.substream and parse_source(camera.substream).kind is Kind.RING:
+        return "its sub-stream is a ring of this machine"
     if is_loopback_url(camera.uri) or is_loopback_url(camera.substream or ""):
         return "its address means this machine"
     if camera.frames != "cluster":

@@ -27,6 +27,7 @@ import numpy as np
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
+from edgesdk.capture.firmware.main_stream_images import MainStreamImages
 from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
 from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingReader
@@ -64,6 +65,7 @@ _LONG_MISSING_NS = 10 * SECOND
 _CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
+_MAX_PAUSE_LATENCY_NS = SECOND
 _MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
 _WRITER_SLOTS = 4
@@ -138,6 +140,7 @@ class CameraFeed:
             camera.
         reader: The reader of the camera's ring; None while the ring does not exist.
         polled_ns: When the dispatcher last polled it.
+        main_stream_images: Those of the encoded video beside a firmware's ring.
         interval_ns: How soon the dispatcher polls it again, unless it signals.
     """
 
@@ -173,11 +176,12 @@ class CameraFeed:
         self.status = CameraStatus()
         self.polled_ns = 0
         self.interval_ns = 0
+        self.main_stream_images = MainStreamImages(supervisor, name, source.max_pixels)
 
         self._source = source
         self._supervisor = supervisor
         self._history = history
-        self._may_record = history is not None and source.is_raw()
+        self._may_record = history is not None and (source.is_raw() or bool(source.main_stream))
         self._incarnation_offset = incarnations_before
         self._frame_limit = frames
         self._on_incarnation = on_incarnation
@@ -207,6 +211,8 @@ class CameraFeed:
         self._is_idle = False
         self._decode_limit: DecodeLimit | None = None
         self._demand_lock = threading.Lock()
+        self._demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
+        self._pause_demand: FrameDemand | None = None  # for which the ring's reader has paused
 
         # Polling.
         self._is_tagged = False
@@ -370,6 +376,7 @@ class CameraFeed:
             self._count_trailing_unpublished(self._read_status())
         self._close_ring()
         self._details.close()
+        self.main_stream_images.close()
 
     def _must_abandon(self, now_ns: int) -> bool:
         if now_ns < self._abandon_at_ns:
@@ -414,6 +421,7 @@ class CameraFeed:
             demand = demand_of(
                 self._source, graph, watched=self._is_watched, full_frames=self._needs_full_frames
             )
+            self._demand = demand
             may_idle = self._is_idle and not self._is_watched
             self._supervisor.request(
                 self.name,
@@ -526,6 +534,10 @@ class CameraFeed:
         if self.pipeline.graph.has_custom_operators and not self.pipeline.lossless:
             self._held_frames.is_shared_with_code = True
 
+        if self._pause_demand not in (None, self._demand):
+            self._pause_demand = None
+            self.reader.pause(0, 0)
+
         room = self._room_for_frames(is_suspended)
         frames: list[Frame] = []
         if room > 0:
@@ -604,6 +616,8 @@ class CameraFeed:
         self.frames += 1
         self.analysed_until_ns = frame.properties.capture_mono_ns
         info = self._frame_info(frame, tag)
+        if self._source.kind is Kind.RING:
+            self._pause_writer(info, frame.properties, now_ns)
 
         is_from_substream = bool(tag.full_width)
         lease = self._held_frames.keep(frame, copy=is_from_substream)
@@ -621,6 +635,20 @@ class CameraFeed:
         finally:
             lease.release()
 
+    def _pause_writer(self, info: FrameInfo, properties: FrameProperties, now_ns: int) -> None:
+        """Tells firmware until when no frame is needed after this one."""
+        assert self.reader is not None
+        capture_ns = info.capture_mono_ns
+        has_own_time = properties.capture_mono_ns in (0, capture_ns)
+        if not has_own_time or abs(now_ns - capture_ns) > _MAX_PAUSE_LATENCY_NS:
+            return  # its clock says nothing about the frames that the samplers will pick
+
+        # A longer pause would look like a stalled camera.
+        latest_ns = capture_ns + round(self._source.timeout * SECOND / 2)
+        self._pause_demand = self._demand
+        due_ns = self._pause_demand.next_due_ns(capture_ns, info.frame_rate)
+        self.reader.pause(capture_ns, min(due_ns, latest_ns))
+
     def _verdict_counts(self) -> _VerdictCounts:
         all_counts = [stream.channel.counts for stream in self.pipeline.result_streams.values()]
         passed = sum(counts.passed for counts in all_counts)
@@ -630,10 +658,16 @@ class CameraFeed:
     def _record(
         self, info: FrameInfo, view: FrameView, properties: FrameProperties, before: _VerdictCounts
     ) -> None:
-        """Records a raw camera's frame, if the pipeline has passed or held it since *before*."""
+        """Records a raw camera's frame, if the pipeline has passed or held it since *before*. Of a
+        frame beside encoded video, it stores only the identity."""
         verdicts = self._verdict_counts()
+        if verdicts == before or self._history is None:
+            return
+        if self._source.main_stream is not None:
+            self._history.keep_frame(self.name, info)
+
         recorder = self._supervisor.raw_recorder(self.name)
-        if verdicts == before or recorder is None or self._history is None:
+        if recorder is None:
             return
 
         is_still = verdicts.passed == before.passed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.firmware.main_stream_images import MainStreamImage
 from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
@@ -53,6 +54,7 @@ class LivePreview:
         on_close: Called with the preview when it is closed.
         is_small: Shows a sub-stream's frames at about their own size.
         recorded_frame: Returns the frame to show instead while the camera is not decoded.
+        main_image: Returns the image to show in place of a firmware's small frame.
     """
 
     def __init__(
@@ -61,11 +63,14 @@ class LivePreview:
         *,
         is_small: bool = False,
         recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
+        main_image: Callable[[], MainStreamImage | None] = lambda: None,
     ) -> None:
         self.is_small = is_small
         self.frame: PreviewFrame | None = None
         self._on_close = on_close
         self._recorded_frame = recorded_frame
+        self._main_image = main_image
+        self._large_frame: PreviewFrame | None = None  # with the last main image
         self._results_by_app: dict[str, _LatestResults] = {}
         self._last_result_ns = -_FREQUENT_RESULTS_NS
         self._are_results_frequent = False
@@ -73,7 +78,15 @@ class LivePreview:
 
     def latest(self) -> PreviewFrame | None:
         self._is_image_fetched = True
-        return self._recorded_frame() or self.frame
+        frame = self.frame
+        image = None if self.is_small else self._main_image()
+        if frame is None or image is None:
+            self._large_frame = None
+            return self._recorded_frame() or frame
+
+        if self._large_frame is None or self._large_frame.pixels is not image.pixels:
+            self._large_frame = _on_main_image(frame, image)
+        return self._large_frame
 
     def close(self) -> None:
         self._on_close(self)
@@ -185,10 +198,13 @@ class Previews:
         *,
         small: bool = False,
         recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
+        main_image: Callable[[], MainStreamImage | None] = lambda: None,
     ) -> LivePreview:
         """Opens a preview of *camera*; see :class:`LivePreview`."""
         on_close = partial(self._forget, camera)
-        preview = LivePreview(on_close, is_small=small, recorded_frame=recorded_frame)
+        preview = LivePreview(
+            on_close, is_small=small, recorded_frame=recorded_frame, main_image=main_image
+        )
         with self._lock:
             self._previews.setdefault(camera, set()).add(preview)
             self._announce(camera)
@@ -230,6 +246,31 @@ class Previews:
         """Stops updating all previews."""
         with self._lock:
             self._previews.clear()
+
+
+def _on_main_image(frame: PreviewFrame, image: MainStreamImage) -> PreviewFrame:
+    """Returns the results of a small *frame* on *image*, which may have another aspect ratio."""
+    if image.capture_utc_ns - frame.capture_utc_ns > _MAX_BOX_AGE_NS:  # the ring has stopped
+        frame = replace(frame, detections={}, regions=())
+
+    y_scale, x_scale = np.divide(image.pixels.shape[:2], frame.pixels.shape[:2]).tolist()
+    stretch = y_scale / x_scale
+    return replace(
+        frame,
+        capture_utc_ns=image.capture_utc_ns,
+        pixels=image.pixels,
+        detections={name: _stretched(boxes, stretch) for name, boxes in frame.detections.items()},
+        regions=[_stretched(boxes, stretch) for boxes in frame.regions],
+        scale=x_scale,
+    )
+
+
+def _stretched(detections: Detections, y_scale: float) -> Detections:
+    boxes = detections.boxes * np.array([1, y_scale, 1, y_scale], np.float32)
+    keypoints = detections.keypoints
+    if keypoints is not None:
+        keypoints = keypoints * np.array([1, y_scale, 1], np.float32)
+    return replace(detections, boxes=boxes, keypoints=keypoints)
 
 
 def _copy_pixels(view: FrameView, is_small: bool) -> NDArray[np.uint8]:

@@ -15,6 +15,7 @@ Kind = Literal[
     "unanalysed",
     "unrecorded",
     "slow",
+    "stream",
     "listed_node",
     "disk",
     "certificate",
@@ -82,6 +83,11 @@ KINDS: dict[Kind, KindRule] = {
     ),
     "slow": KindRule(
         "A camera is analysed at well under its rate", _ALARM | Outlet.READYZ | Outlet.TOP, "camera"
+    ),
+    "stream": KindRule(
+        "Either a firmware's small frames or its encoded video have stopped",
+        _CLUSTER_ADVICE | Outlet.READYZ,
+        "camera",
     ),
     "listed_node": KindRule("A node could not take over a shared camera", _LOSS, "peer"),
     "disk": KindRule("The history or the state cannot be written", _LOSS),

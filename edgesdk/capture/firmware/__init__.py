@@ -1,0 +1,1 @@
+"""Reads the encoded video that firmware hands over beside its small frames."""
