@@ -298,6 +298,10 @@ class LiveHistory(BlankHistory):
         if camera in self._recorded:
             self._writer.keep_gate(camera, operator, info, passed)
 
+    def keep_frame(self, camera: str, info: FrameInfo) -> None:
+        if camera in self._recorded:
+            self._writer.keep_frame(camera, info)
+
     def close(self) -> None:
         """Flushes pending data for up to a second. Idempotent."""
         self._loop.stop()

@@ -24,3 +24,6 @@ class BlankHistory:
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
         return None
+
+    def keep_frame(self, camera: str, info: FrameInfo) -> None:
+        pass

@@ -56,6 +56,13 @@ CREATE TABLE IF NOT EXISTS replayed(
     operator TEXT, incarnation INTEGER, sequence INTEGER,
     PRIMARY KEY(operator, incarnation, sequence)) WITHOUT ROWID;
 """
+# Only the files of a camera that is analysed from small frames beside its video have this table.
+_SMALL_FRAMES_SCHEMA = """
+CREATE TABLE IF NOT EXISTS small_frames(
+    utc_ns INTEGER, incarnation INTEGER, sequence INTEGER, mono_ns INTEGER, origin_ns INTEGER,
+    width INTEGER, height INTEGER, rate REAL,
+    PRIMARY KEY(utc_ns, incarnation, sequence)) WITHOUT ROWID
+"""
 # The limit on values waiting to be written. Further ones are dropped and counted.
 _WAITING = 20_000
 # Each transaction rewrites its pages and their log, so short batches wear out flash storage. With
@@ -86,8 +93,8 @@ class StoredValue(NamedTuple):
 
 
 class KeptValue(NamedTuple):
-    """Holds a pending write: values (or their packed bytes from a peer) with provenance, or a gate
-    decision. None deletes a value.
+    """Holds a pending write: values (or their packed bytes from a peer) with provenance, a gate
+    decision, or a small frame's identity. None deletes a value.
     """
 
     camera: str
@@ -95,7 +102,7 @@ class KeptValue(NamedTuple):
     incarnation: int
     sequence: int
     operator: str
-    content: tuple[Sequence[Any] | bytes, Sequence[Provenance]] | bool | None
+    content: tuple[Sequence[Any] | bytes, Sequence[Provenance]] | bool | FrameInfo | None
 
 
 class ValueWriter:
@@ -139,6 +146,10 @@ class ValueWriter:
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
         """Stores whether a gate passed a frame. Never blocks or raises."""
         self._put(camera, operator, info, passed)
+
+    def keep_frame(self, camera: str, info: FrameInfo) -> None:
+        """Stores the identity of a small frame beside the video. Never blocks or raises."""
+        self._put(camera, "", info, info)
 
     def delete(self, camera: str, operator: str, info: FrameInfo) -> None:
         """Deletes a value that cannot be read. Never blocks or raises."""
@@ -263,6 +274,10 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
         database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
         return False
 
+    if isinstance(entry.content, FrameInfo):
+        _store_small_frame(database, entry.content)
+        return True
+
     if isinstance(entry.content, bool):
         # Keep the live decision: a gate started at another frame may decide differently.
         sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
@@ -273,6 +288,13 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
     numbers = ",".join(str(_execution_id(database, execution)) for execution in provenance)
     database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
     return True
+
+
+def _store_small_frame(database: sqlite3.Connection, info: FrameInfo) -> None:
+    key = info.capture_utc_ns, info.incarnation, info.sequence
+    facts = info.capture_mono_ns, info.origin_ns, info.width, info.height, info.frame_rate
+    database.execute(_SMALL_FRAMES_SCHEMA)
+    database.execute("INSERT OR IGNORE INTO small_frames VALUES(?,?,?,?,?,?,?,?)", (*key, *facts))
 
 
 @contextlib.contextmanager

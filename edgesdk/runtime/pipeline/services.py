@@ -96,6 +96,8 @@ class FrameHistory(Protocol):
       None if they must be computed. ``keep`` stores them.
     - ``gate`` returns whether a gate passed a frame, or None if that is not stored. ``keep_gate``
       stores it.
+    - ``keep_frame`` stores the identity of an analysed frame that is not itself recorded: a small
+      one beside a firmware's video.
     """
 
     @property
@@ -113,6 +115,7 @@ class FrameHistory(Protocol):
     ) -> None: ...
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None: ...
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None: ...
+    def keep_frame(self, camera: str, info: FrameInfo) -> None: ...
     def close(self) -> None: ...
 
 
