@@ -1,0 +1,135 @@
+"""A firmware's small frames and its encoded video, as one camera of a node."""
+
+import os
+import threading
+import time
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import edgesdk as edge
+from edgesdk.capture.demand import FrameDemand, FramePicker, Rate
+from edgesdk.config import CameraConfig, Config, NodeConfig
+from edgesdk.core.packets import PacketWriter
+from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
+from edgesdk.runtime.node_spec import resolve
+from tests.capture.firmware.encoded_video import FRAME_NS, encode
+from tests.waiting import wait_for
+
+NAME = f"test.outputs.{os.getpid()}"
+
+
+@edge.operator(version=1)
+def width(frame) -> edge.Measurement:
+    return edge.Measurement("width", {"pixels": frame.shape[1]})
+
+
+@edge.app(deadline="30s")
+def widths(camera: edge.Camera):
+    return {"width": camera.sample(fps=1).apply(width)}
+
+
+@given(
+    rates=st.lists(st.floats(0.05, 60), min_size=1, max_size=3),
+    sensor_fps=st.sampled_from([5, 12.5, 30]),
+    is_rate_stated=st.booleans(),
+    start_ns=st.integers(1, 10**16),
+)
+def test_pauses_leave_out_exactly_what_no_sampler_picks(
+    rates, sensor_fps, is_rate_stated, start_ns
+):
+    demand = FrameDemand(rates=tuple(map(Rate, rates)))
+    picker = FramePicker()
+    picker.follow(demand)
+    frame_rate = sensor_fps if is_rate_stated else 0
+    due_ns = 0
+    for number in range(60):
+        capture_ns = start_ns + round(number * 1e9 / sensor_fps)
+        samplers = picker.due(capture_ns, 1, frame_rate, 0)
+        if samplers:
+            assert capture_ns >= due_ns
+            due_ns = demand.next_due_ns(capture_ns, frame_rate)
+        else:
+            assert capture_ns < due_ns + 1000
+        for sampler in samplers:
+            sampler.picked(capture_ns, 1)
+
+
+@pytest.mark.parametrize(
+    ("uri", "nodes", "is_pair"),
+    [
+        ("packets:door", (), True),
+        ("rtsp://127.0.0.1/main", (), True),
+        ("rtsp://127.0.0.1/main", ("a", "b"), False),
+        ("ring:large", (), False),
+    ],
+)
+def test_a_ring_is_the_substream_only_of_local_encoded_video(uri, nodes, is_pair):
+    camera = CameraConfig(uri=uri, substream="ring:door", nodes=nodes)
+    source = resolve(Config(cameras={"door": camera}), [widths]).sources["door"]
+    assert (source.redacted == "ring:door") == is_pair
+    assert (source.main_stream or source).redacted == uri
+
+
+class MockFirmware(threading.Thread):
+    """Publishes 64x64 frames when they are wanted, beside video of 128x96."""
+
+    def __init__(self):
+        super().__init__(daemon=True)
+        self.outputs = {"frames", "packets"}
+        self.left_out = 0
+        self.is_stopped = False
+
+    def run(self):
+        pixels = np.zeros((64, 64), np.uint8)
+        with RingWriter(NAME, slot_bytes=pixels.size) as ring, PacketWriter(NAME, "h264") as video:
+            while not self.is_stopped:
+                for data, _ in encode()[:10]:
+                    now_ns = time.monotonic_ns()
+                    if not ring.is_wanted(now_ns):
+                        self.left_out += 1
+                    elif "frames" in self.outputs:
+                        ring.publish(
+                            pixels, FrameProperties(64, 64, PixelFormat.GRAY, 64, now_ns, 0)
+                        )
+                    if "packets" in self.outputs:
+                        video.publish(data, now_ns)
+                    time.sleep(FRAME_NS / 1e9)
+
+
+@pytest.mark.slow
+def test_the_ring_is_analysed_the_video_is_shown_and_a_stopped_stream_is_listed(tmp_path):
+    camera = CameraConfig(uri=f"packets:{NAME}?timeout=1s", substream=f"ring:{NAME}?timeout=1s")
+    config = Config(node=NodeConfig(state=str(tmp_path)), cameras={"door": camera})
+    firmware = MockFirmware()
+
+    with edge.start_node(config, apps=[widths]) as running:
+        node = running.node
+
+        def stream_problems():
+            return [each.text for each in node.snapshot().problems() if each.kind == "stream"]
+
+        def shown_size(preview):
+            frame = preview.latest()
+            return frame and frame.pixels.shape[:2]
+
+        firmware.start()
+        try:
+            assert next(running.results())["outputs"]["width"]["pixels"] == 64
+            firmware.left_out = 0
+            wait_for(lambda: firmware.left_out > 5)
+
+            small = node.preview("door", small=True)
+            large = node.preview("door")
+            wait_for(lambda: shown_size(large) == (96, 128) and shown_size(small) == (64, 64))
+
+            for output, stream in ("frames", "main stream"), ("packets", "sub-stream"):
+                firmware.outputs = {output}
+                wait_for(lambda stream=stream: f"the {stream} has failed" in str(stream_problems()))
+            firmware.outputs = {"frames", "packets"}
+            wait_for(lambda: not stream_problems())
+        finally:
+            firmware.is_stopped = True
+            firmware.join()
