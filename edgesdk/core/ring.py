@@ -118,7 +118,10 @@ class RingWriter:
         return np.frombuffer(ffi.buffer(self._frame.data, nbytes), np.uint8)
 
     def commit(self, properties: FrameProperties, nbytes: int | None = None) -> int:
-        """Publishes the begun frame, or its first *nbytes*, and returns its sequence number."""
+        """Publishes the begun frame, or its first *nbytes*, and returns its sequence number.
+
+        Raises ValueError if the ``chroma_offset`` is not within the frame.
+        """
         if not self._has_begun_frame:
             raise ValueError(f"ring {self.name!r}: commit without begin")
 
@@ -135,6 +138,14 @@ class RingWriter:
         frame.colour_range = properties.colour_range
         frame.frame_rate_mhz = round(properties.frame_rate * 1000)  # millihertz
         frame.qp = properties.qp
+
+        offset = properties.chroma_offset
+        if offset and not 0 < offset < frame.bytes:
+            raise ValueError(
+                f"ring {self.name!r}: the chroma offset {offset} is not within the frame's "
+                f"{frame.bytes} bytes; expected the stride times the padded height"
+            )
+        self._check(lib.edge_ring_set_chroma_offset(self._pointer(), frame, offset))
 
         self._check(lib.edge_ring_commit(self._pointer(), frame))
         self._has_begun_frame = False

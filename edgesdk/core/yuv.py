@@ -14,7 +14,7 @@ Plane = NDArray[np.uint8]
 
 
 class YuvImage:
-    """Holds views of the planes of an I420 or NV12 image, and never writes to them. The views keep
+    """Holds views of the planes of a YUV image, and never writes to them. The views keep
     their memory, such as a ring slot, alive. Raises ValueError if the planes do not fit together.
 
     Attributes:
@@ -48,27 +48,36 @@ class YuvImage:
         stride: int,
         *,
         nv12: bool = False,
+        is_v_first: bool = False,
+        chroma_offset: int = 0,
         colour_space: int = 0,
         colour_range: int = 0,
     ) -> YuvImage:
         """Wraps *data*, uint8 ``[n]`` in the ring's layout: *height* luma rows of *stride* bytes,
         then U and V with ``stride / 2`` bytes per row, or with *nv12* interleaved in *stride*.
 
-        Raises ValueError if *stride* or *data* is too short.
+        NV21 is *nv12* with *is_v_first*. The chroma starts at *chroma_offset*, unless that is 0,
+        and a separate U plane is then padded like the luma. Raises ValueError if *stride* or *data*
+        is too short, or if the planes overlap.
         """
         chroma_rows = (height + 1) // 2
         chroma_columns = (width + 1) // 2
         row_step = stride if nv12 else stride // 2
         column_step = 2 if nv12 else 1
 
-        u_offset = height * stride
-        v_offset = u_offset + 1 if nv12 else u_offset + chroma_rows * row_step
+        luma_bytes = height * stride
+        u_offset = chroma_offset or luma_bytes
+        u_bytes = max(chroma_rows * row_step, chroma_offset // 4)
+        v_offset = u_offset + 1 if nv12 else u_offset + u_bytes
         last_offset = v_offset + (chroma_rows - 1) * row_step + (chroma_columns - 1) * column_step
-        if min(width, height) < 1 or stride < 2 * chroma_columns or last_offset >= data.nbytes:
+        has_overlap = stride < 2 * chroma_columns or u_offset < luma_bytes
+        if min(width, height) < 1 or has_overlap or last_offset >= data.nbytes:
             raise ValueError(
                 f"{data.nbytes} bytes do not match {width}x{height} {'NV12' if nv12 else 'I420'} "
                 f"with {stride} bytes per row"
             )
+        if is_v_first:
+            u_offset, v_offset = v_offset, u_offset
 
         chroma_shape = chroma_rows, chroma_columns
         chroma_strides = row_step, column_step
@@ -77,6 +86,35 @@ class YuvImage:
         v: Plane = np.ndarray(chroma_shape, np.uint8, data, v_offset, chroma_strides)
         image = cls(luma, u, v, colour_space, colour_range)
         image._buffer = data, u_offset, v_offset
+        return image
+
+    @classmethod
+    def from_yuyv(
+        cls,
+        data: Plane,
+        width: int,
+        height: int,
+        stride: int,
+        colour_space: int = 0,
+        colour_range: int = 0,
+    ) -> YuvImage:
+        """Wraps *data*, uint8 ``[n]`` with *height* rows of *stride* bytes in the order Y, U, Y, V.
+        The odd rows' chroma is not used. Raises ValueError if *stride* or *data* is too short.
+        """
+        chroma_shape = (height + 1) // 2, (width + 1) // 2
+        row_bytes = 4 * chroma_shape[1]
+        needed_bytes = (height - 1) * stride + row_bytes
+        if min(width, height) < 1 or stride < row_bytes or needed_bytes > data.nbytes:
+            raise ValueError(
+                f"{data.nbytes} bytes do not match {width}x{height} YUYV "
+                f"with {stride} bytes per row"
+            )
+
+        luma: Plane = np.ndarray((height, width), np.uint8, data, 0, (stride, 2))
+        u: Plane = np.ndarray(chroma_shape, np.uint8, data, 1, (2 * stride, 4))
+        v: Plane = np.ndarray(chroma_shape, np.uint8, data, 3, (2 * stride, 4))
+        image = cls(luma, u, v, colour_space, colour_range)
+        image._buffer = data, 1, 3
         return image
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -1,12 +1,14 @@
-"""Frames whose writer sets one capture time or none."""
+"""Frames whose writer sets one capture time, none, or wrong ones."""
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 
 import pytest
 
-from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
+from edgesdk.capture.firmware.packet_times import PacketTimes
+from edgesdk.capture.policies.capture_times import CaptureTimeEstimator, CaptureTimes
 from edgesdk.core.ring import FrameProperties, PixelFormat
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -72,3 +74,97 @@ def test_an_old_frame_does_not_age_the_next_ones() -> None:
     estimator = CaptureTimeEstimator()
     complete(estimator, START, START - 60 * SECOND)
     assert complete(estimator, START + PERIOD)[0] == START + PERIOD
+
+
+Clock = Callable[[int], int]
+ARRIVALS = range(START, START + 8 * SECOND, PERIOD)
+
+
+def play(
+    estimator: CaptureTimeEstimator, mono: Clock, utc: Clock = lambda now_ns: 0
+) -> list[CaptureTimes]:
+    """Returns the times of frames that are read on arrival, and stamped by the two clocks."""
+    times = []
+    for now_ns in ARRIVALS:
+        properties = FrameProperties(4, 4, PixelFormat.GRAY, 4, mono(now_ns), utc(now_ns))
+        times.append(estimator.times_of(properties, 0, now_ns, now_ns + TO_UTC, now_ns - PERIOD))
+    return times
+
+
+BROKEN_CLOCKS: dict[str, Clock] = {
+    "repeated": lambda now_ns: START,
+    "microseconds": lambda now_ns: now_ns // 1000,
+    "milliseconds": lambda now_ns: now_ns // MILLISECOND,
+    "seconds": lambda now_ns: now_ns // SECOND,
+    "whole seconds": lambda now_ns: now_ns // SECOND * SECOND,
+    "only the fraction": lambda now_ns: now_ns % SECOND + 1,
+    "backwards": lambda now_ns: 2 * START - now_ns,
+    "negative": lambda now_ns: (now_ns - TO_UTC) % (1 << 64),
+}
+
+
+@pytest.mark.parametrize("name", BROKEN_CLOCKS)
+def test_times_that_do_not_advance_are_replaced(name: str) -> None:
+    estimator = CaptureTimeEstimator()
+    times = play(estimator, BROKEN_CLOCKS[name])
+    assert times[-100:] == [(now_ns, now_ns + TO_UTC, now_ns) for now_ns in ARRIVALS[-100:]]
+    assert "timestamps" in estimator.advice
+    assert not estimator.is_on_node_clock
+
+
+@pytest.mark.parametrize("offset_ns", [-20 * SECOND, -3 * SECOND, 2 * SECOND, TO_UTC])
+def test_frames_on_another_clock_are_dated_by_their_arrival(offset_ns: int) -> None:
+    estimator = CaptureTimeEstimator()
+    times = play(estimator, lambda now_ns: now_ns + offset_ns)
+    assert times == [(now_ns + offset_ns, now_ns + TO_UTC, now_ns) for now_ns in ARRIVALS]
+    assert "another clock" in estimator.advice
+    assert not estimator.is_on_node_clock
+
+
+@pytest.mark.parametrize("speed", [0.2, 1, 10])
+@pytest.mark.parametrize("length_ns", [2 * SECOND, 1000 * SECOND])
+def test_recorded_video_keeps_its_times(speed: float, length_ns: int) -> None:
+    def position(now_ns: int) -> int:
+        return round((now_ns - START) / PERIOD) * PERIOD % length_ns + 1
+
+    estimator = CaptureTimeEstimator()
+    for now_ns in ARRIVALS:
+        read_ns = START + round((now_ns - START) / speed)
+        stamps = position(now_ns), TO_UTC // 2 + position(now_ns)
+        properties = FrameProperties(4, 4, PixelFormat.GRAY, 4, *stamps)
+        assert estimator.times_of(properties, 0, read_ns, read_ns + TO_UTC) == (*stamps, read_ns)
+        assert not estimator.advice
+
+
+def test_a_latency_and_one_repeated_time_are_not_corrected() -> None:
+    def clock(now_ns: int) -> int:
+        return now_ns - 2 * SECOND - (PERIOD if now_ns == ARRIVALS[50] else 0)
+
+    estimator = CaptureTimeEstimator()
+    assert play(estimator, clock) == [(t, t + TO_UTC, t) for t in map(clock, ARRIVALS)]
+    assert (estimator.advice, estimator.is_on_node_clock) == ("", True)
+
+
+def test_a_frame_that_has_waited_in_the_ring_stays_old() -> None:
+    properties = FrameProperties(4, 4, PixelFormat.GRAY, 4, START, 0)
+    now_ns = START + 60 * SECOND
+    times = CaptureTimeEstimator().times_of(properties, 0, now_ns, now_ns + TO_UTC, START)
+    assert times == (START, START + TO_UTC, START)
+
+
+@pytest.mark.parametrize("utc", [lambda now_ns: TO_UTC, lambda now_ns: (now_ns + TO_UTC) // 1000])
+def test_utc_that_repeats_or_has_another_unit_is_replaced(utc: Clock) -> None:
+    estimator = CaptureTimeEstimator()
+    assert play(estimator, lambda now_ns: now_ns, utc)[-1].utc_ns == ARRIVALS[-1] + TO_UTC
+    assert "capture_utc_ns" in estimator.advice
+
+
+@pytest.mark.parametrize("offset_s", [0, -5, -20, 3, 10**9, None])
+def test_frames_and_packets_with_the_same_clock_get_the_same_time(offset_s: int | None) -> None:
+    def clock(now_ns: int) -> int:
+        return now_ns // 1000 if offset_s is None else now_ns + offset_s * SECOND
+
+    estimator = CaptureTimeEstimator(derives_utc=True, has_packets=True)
+    packets = PacketTimes(0)
+    frame_times = [times.utc_ns for times in play(estimator, clock, lambda now_ns: 7)]
+    assert frame_times == [packets.presentation_time(clock(t), t) + TO_UTC for t in ARRIVALS]

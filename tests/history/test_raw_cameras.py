@@ -97,6 +97,8 @@ def frame_data(pixel_format, width, height, stride):
         "RGB": plane(ORANGE[::-1], width, height, stride),
         "GRAY": luma,
         "NV12": luma + plane([80, 190], *chroma_size, stride),
+        "NV21": luma + plane([190, 80], *chroma_size, stride),
+        "YUYV": plane([140, 80, 140, 190], chroma_size[0], height, stride),
         "I420": luma + u + v,
         "JPEG": cv2.imencode(".jpg", np.full((height, width, 3), ORANGE, np.uint8))[1].tobytes(),
     }[pixel_format.name]

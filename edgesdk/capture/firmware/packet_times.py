@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import heapq
 
-from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
+from edgesdk.capture.policies.capture_times import MAX_ENCODER_LATENCY_NS, MAX_LEAD_NS, MIN_STEP_NS
+from edgesdk.support.time_units import MICROSECOND, MILLISECOND
 
-# An encoder with a look-ahead holds a frame for seconds.
-_MAX_LATENCY_NS = 10 * SECOND
-# No two frames are this close, unless the times repeat or have another unit.
-_MIN_STEP_NS = MILLISECOND // 2
+_MAX_DRIFT_NS = 50 * MICROSECOND  # of another clock, per packet
 _MAX_REORDER_DEPTH = 16  # packets; H.264 and H.265 reorder no further
 
 
@@ -35,13 +33,19 @@ class PacketTimes:
             self.are_estimated = False
             return published_ns
 
-        is_stuck = abs(capture_ns - self._last_capture_ns) < _MIN_STEP_NS
-        self._last_capture_ns = capture_ns
         latency_ns = published_ns - capture_ns
-        if not is_stuck and abs(latency_ns) <= _MAX_LATENCY_NS:
+        is_stuck = abs(capture_ns - self._last_capture_ns) < MIN_STEP_NS
+        # Times that only get ahead later are those of a burst, and keep their spacing.
+        is_ahead = latency_ns < -MAX_LEAD_NS and (not self._last_capture_ns or self._offset_ns < 0)
+        self._last_capture_ns = capture_ns
+
+        error_ns = latency_ns - self._offset_ns
+        if not is_stuck and not is_ahead and abs(latency_ns) <= MAX_ENCODER_LATENCY_NS:
             self._offset_ns = 0
-        elif is_stuck or abs(latency_ns - self._offset_ns) > _MAX_LATENCY_NS:
+        elif is_stuck or not self._offset_ns or abs(error_ns) > MAX_ENCODER_LATENCY_NS:
             self._offset_ns = latency_ns
+        else:  # the small frames of such a writer are dated by their arrival, so follow that
+            self._offset_ns += max(-_MAX_DRIFT_NS, min(error_ns, _MAX_DRIFT_NS))
         self.are_estimated = bool(self._offset_ns)
         return capture_ns + self._offset_ns
 

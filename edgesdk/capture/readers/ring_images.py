@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.jpeg import read_header
-from edgesdk.core.frames import Frame, PixelFormat
+from edgesdk.core.frames import Frame, PixelFormat, undeclared_padding
 from edgesdk.core.yuv import YuvImage
-from edgesdk.errors import CaptureError, RingInvalid
+from edgesdk.errors import CaptureError
 
 RingImage: TypeAlias = "NDArray[np.uint8] | YuvImage"
 
@@ -26,25 +26,21 @@ def image_of(frame: Frame, max_pixels: int) -> RingImage:
         return frame.pixels()
     if properties.format is PixelFormat.JPEG:
         return _decode_image(frame.data, max_pixels)
+    return frame.planes()
 
-    try:
-        has_pixels = properties.width > 0 and properties.height != 0
-        if not has_pixels or properties.width > properties.stride:
-            raise ValueError("no pixels, or overlapping rows")
-        return YuvImage.from_buffer(
-            frame.data,
-            properties.width,
-            properties.height,
-            properties.stride,
-            nv12=properties.format is PixelFormat.NV12,
-            colour_space=properties.colour_space,
-            colour_range=properties.colour_range,
-        )
-    except (ValueError, TypeError):
-        raise RingInvalid(
-            f"frame {frame.sequence}: {frame.data.nbytes} bytes do not match {properties.width}x"
-            f"{properties.height} {properties.format.name} with {properties.stride} bytes per row"
-        ) from None
+
+def padding_advice(frame: Frame) -> str:
+    """Returns what firmware should correct if the chroma of *frame* may be misread, or else ""."""
+    properties = frame.properties
+    padding = undeclared_padding(frame.data, properties)
+    if padding is None or padding.is_certain:
+        return ""
+    return (
+        f"the size of its frames suggests that their {properties.height} rows are padded to "
+        f"{padding.rows}, which would displace the colours; state where the chroma plane starts "
+        f"with edge_ring_set_chroma_offset(): at {padding.rows * properties.stride} if they are "
+        f"padded, and otherwise at {properties.height * properties.stride}"
+    )
 
 
 def _decode_image(data: NDArray[np.uint8], max_pixels: int) -> NDArray[np.uint8]:

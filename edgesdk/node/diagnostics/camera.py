@@ -7,13 +7,13 @@ import signal
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from edgesdk.errors import RingError, RingStale, UsageError
+from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import UDP_ADVICE, StreamProbe, at_host, login_of, open_ports
 from edgesdk.support.child import (
@@ -31,8 +31,10 @@ if TYPE_CHECKING:
     from edgesdk.capture import Source
     from edgesdk.capture.frames import Reader
     from edgesdk.capture.onvif import OnvifCamera
+    from edgesdk.core.ring import Frame, RingReader
 
 WATCH_SECONDS = 5.0
+_RING_WATCH_S = 1.0  # after a first frame whose times look right
 _PROCESS_START_S = 120.0
 # A reader needs up to three of the source's timeouts to report damaged frames by itself.
 _DEVICE_TIMEOUTS = 4
@@ -75,8 +77,9 @@ def diagnose_camera(uri: str) -> CameraDoctorDocument:
             "running nodes; start the agent, and see edgesdk top"
         )
     if source.kind is Kind.RING:
-        step = _check_ring(source.location)
-        return CameraDoctorDocument(camera=source.redacted, ready=step.state == "ok", steps=[step])
+        steps = _check_ring(source)
+        is_ready = all(step.state != "broken" for step in steps)
+        return CameraDoctorDocument(camera=source.redacted, ready=is_ready, steps=steps)
     if source.kind in (Kind.V4L2, Kind.GST):
         return _examine_device(source)
     return _Examination(source).run()
@@ -156,29 +159,65 @@ def _prepare_child(request: bytes) -> Source:
     return source
 
 
-def _check_ring(name: str) -> Check:
-    """Waits for a frame from a running writer of the ring *name*."""
+def _check_ring(source: Source) -> list[Check]:
+    """Examines the frames of a running writer of the ring."""
     from edgesdk.core.ring import RingReader
 
     advice = "start the program that publishes the frames, as the same user"
-    end_s = time.monotonic() + WATCH_SECONDS
     try:
-        with closing(RingReader(name)) as reader:
-            while reader.writer_alive and not reader.ended and time.monotonic() < end_s:
-                try:
-                    reader.wait(max(0.0, end_s - time.monotonic()))
-                    frames = reader.take(latest=True)
-                except RingStale:
-                    reader.reopen()
-                    continue
-                if frames:
-                    properties = frames[0].properties
-                    frames[0].release()
-                    size = f"{properties.width}x{properties.height}"
-                    return Check("stream", "ok", f"{properties.format.name}, {size}")
+        with closing(RingReader(source.location)) as reader:
+            steps = _examine_frames(reader, source.max_pixels)
     except RingError as error:
-        return Check("stream", "broken", str(error), advice)
-    return Check("stream", "broken", "no program is publishing frames in this ring", advice)
+        return [Check("stream", "broken", str(error), advice)]
+    return steps or [
+        Check("stream", "broken", "no program is publishing frames in this ring", advice)
+    ]
+
+
+def _examine_frames(reader: RingReader, max_pixels: int) -> list[Check]:
+    """Checks the layout and the times of a ring's frames. Returns [] if there are none."""
+    from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
+    from edgesdk.capture.readers.ring_images import image_of, padding_advice
+
+    estimator = CaptureTimeEstimator()
+    steps: list[Check] = []
+    ring_empty_ns = 0
+    start_s = time.monotonic()
+    for frame in _newest_frames(reader, start_s + WATCH_SECONDS):
+        if frame is not None:
+            properties = frame.properties
+            size = f"{properties.width}x{properties.height}"
+            steps = [Check("stream", "ok", f"{properties.format.name}, {size}")]
+            try:
+                image_of(frame, max_pixels)
+            except (RingError, CaptureError) as error:
+                advice = "correct the frame's size, format and stride in the firmware"
+                return [*steps, Check("pictures", "broken", str(error), advice)]
+            if advice := padding_advice(frame):
+                steps.append(Check("pictures", "limited", advice))
+            frame.release()
+            estimator.times_of(properties, 0, time.monotonic_ns(), time.time_ns(), ring_empty_ns)
+
+        ring_empty_ns = time.monotonic_ns()
+        if estimator.advice:
+            return [*steps, Check("times", "limited", estimator.advice)]
+        if not steps:
+            start_s = time.monotonic()
+        elif estimator.is_on_node_clock and time.monotonic() > start_s + _RING_WATCH_S:
+            break
+    return steps
+
+
+def _newest_frames(reader: RingReader, end_s: float) -> Iterator[Frame | None]:
+    """Yields the frames of a running writer until *end_s*, and None after a wait without one."""
+    while reader.writer_alive and not reader.ended and time.monotonic() < end_s:
+        try:
+            reader.wait(_RING_WATCH_S)
+            frames = reader.take(latest=True)
+        except RingStale:
+            reader.reopen()
+            continue
+        yield frames[0] if frames else None
 
 
 class _Examination:

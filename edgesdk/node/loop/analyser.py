@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.node.loop.images import MAX_PIXELS, as_bgr
+from edgesdk.node.loop.array_format import as_bgr
+from edgesdk.node.loop.images import MAX_PIXELS
 from edgesdk.node.loop.private_node import CAMERA, private_config, private_folder, sole_application
 from edgesdk.node.loop.progress import ProgressLines
 from edgesdk.node.loop.result import RunResult

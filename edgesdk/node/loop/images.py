@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.pipe import HEADER, JOURNAL_SUFFIX
 from edgesdk.errors import CaptureError, UsageError
+from edgesdk.node.loop.array_format import ArrayFormat
 from edgesdk.node.loop.sources import is_image, is_video
 from edgesdk.node.loop.video_files import PlayedVideos, refusing_rewrites
 from edgesdk.support.images.files import read_image
@@ -66,6 +67,7 @@ class ImageFeeder:
         fps: float,
         check_video: Callable[[Any], Path] | None = None,
         video_fps: float = 0.0,
+        array_format: ArrayFormat | None = None,
     ) -> None:
         self.uri = f"pipe:{quote(str(pipe))}?fps={fps:f}"
         self.error: BaseException | None = None
@@ -75,6 +77,7 @@ class ImageFeeder:
         self._check_video = check_video
         self._video_fps = video_fps
         self._images = images
+        self._array_format = array_format or ArrayFormat()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="images", daemon=True)
         os.mkfifo(pipe, 0o600)
@@ -146,7 +149,7 @@ class ImageFeeder:
             return False
 
         if loaded.image is None:
-            frame = as_bgr(item, f"frame {index}")
+            frame = self._array_format.to_bgr(item, f"frame {index}")
         else:
             frame = loaded.image
             self.paths[index] = Path(item)
@@ -174,15 +177,3 @@ def _load(item: Any) -> _LoadedItem:
         return _LoadedItem(item, read_image(path, MAX_PIXELS))
     except CaptureError as error:
         return _LoadedItem(item, problem=str(error))
-
-
-def as_bgr(image: Any, name: str) -> NDArray[np.uint8]:
-    """Returns a grey, BGR or BGRA array as contiguous BGR. Raises UsageError with its *name*."""
-    expected = "expected a uint8 array: BGR [height, width, 3], or grey [height, width]"
-    if not isinstance(image, np.ndarray):
-        raise UsageError(f"{name} is a {type(image).__name__}; {expected}")
-    has_channels = image.ndim == 2 or (image.ndim == 3 and image.shape[2] in (1, 3, 4))
-    if image.dtype != np.uint8 or not has_channels or not image.size:
-        raise UsageError(f"{name} is {image.dtype} {list(image.shape)}; {expected}")
-    channels = np.atleast_3d(image)[..., :3]
-    return np.ascontiguousarray(np.broadcast_to(channels, (*image.shape[:2], 3)))

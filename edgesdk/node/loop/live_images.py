@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +21,10 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.demand import ring_slots
 from edgesdk.capture.source import LOOP_RING_PREFIX
-from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
+from edgesdk.core.ring import FrameProperties, RingWriter
 from edgesdk.errors import CaptureError, RingBusy, RingError
-from edgesdk.node.loop.images import STOP_S, as_bgr
+from edgesdk.node.loop.array_format import ArrayFormat
+from edgesdk.node.loop.images import STOP_S
 from edgesdk.node.loop.private_node import CAMERA
 from edgesdk.support.time_units import SECOND
 
@@ -52,11 +54,12 @@ class LiveFeeder:
         error: What ended the stream early, or None.
     """
 
-    def __init__(self, images: Iterable[Any]) -> None:
+    def __init__(self, images: Iterable[Any], array_format: ArrayFormat | None = None) -> None:
         self._ring = f"{LOOP_RING_PREFIX}{secrets.token_hex(8)}"
         self.uri = f"ring:{self._ring}"
         self.error: BaseException | None = None
         self._images = images
+        self._array_format = array_format or ArrayFormat()
         self._arrivals_ns: deque[int] = deque(maxlen=_RATE_FRAMES)
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -97,7 +100,8 @@ class LiveFeeder:
         try:
             for index, image in enumerate(images):
                 arrival_ns = time.monotonic_ns()
-                self._publish(as_bgr(image, f"frame {index}"), arrival_ns)
+                frame, properties = self._array_format.describe(image, f"frame {index}")
+                self._publish(frame, properties, arrival_ns)
                 if index == 0:  # the node counts lost frames only once it has opened the ring
                     self._wait_until_read(node)
                 # The pause keeps an iterable that never waits from starving the analysis.
@@ -110,13 +114,11 @@ class LiveFeeder:
         if not self._arrivals_ns:
             raise CaptureError("the source is empty; expected at least one frame")
 
-    def _publish(self, frame: NDArray[np.uint8], arrival_ns: int) -> None:
-        height, width, channels = frame.shape
-        properties = FrameProperties(
-            width=width,
-            height=height,
-            format=PixelFormat.BGR,
-            stride=width * channels,
+    def _publish(
+        self, frame: NDArray[np.uint8], properties: FrameProperties, arrival_ns: int
+    ) -> None:
+        properties = replace(
+            properties,
             capture_mono_ns=arrival_ns,
             capture_utc_ns=arrival_ns + time.time_ns() - time.monotonic_ns(),
             frame_rate=self._frame_rate(),
@@ -124,18 +126,19 @@ class LiveFeeder:
         with self._writer_lock:
             while not self._stopping.is_set():
                 with suppress(RingBusy):  # the ring's monitor holds the last slot for a moment
-                    self._writer_for(frame).publish(frame, properties)
+                    self._writer_for(frame, properties).publish(frame, properties)
                     self._slot_bytes = max(self._slot_bytes, frame.nbytes)
                     self._arrivals_ns.append(arrival_ns)
                     return
                 self._stopping.wait(_POLL_S)
 
-    def _writer_for(self, frame: NDArray[np.uint8]) -> RingWriter:
+    def _writer_for(self, frame: NDArray[np.uint8], properties: FrameProperties) -> RingWriter:
         """Returns a writer whose ring holds *frame*, or can grow to it. Raises RingError."""
         if self._writer is not None and frame.nbytes <= self._slot_bytes:
             return self._writer
 
-        height, width = frame.shape[:2]
+        width = properties.width
+        height = properties.height
         slots = _SLOTS
         if _AMPLE_RINGS * _SLOTS * frame.nbytes > _free_bytes():
             slots = ring_slots(_SLOTS, 0, frame.nbytes, width * height)

@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.source import parse_source
 from edgesdk.capture.status import END_OF_FILE, NEXT_TRY, CameraState, CameraStatus
+from edgesdk.core.frames import PixelFormat
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph import parameters as check
+from edgesdk.node.loop.array_format import ArrayFormat
 from edgesdk.node.loop.camera_pace import warn_if_camera
 from edgesdk.node.loop.camera_videos import CameraVideos
 from edgesdk.node.loop.images import ImageFeeder
@@ -59,6 +61,8 @@ def run(
     fps: float | None = None,
     progress: bool = True,
     live: bool | None = None,
+    pixel_format: str | PixelFormat = "BGR",
+    width: int | None = None,
 ) -> Run:
     """Runs *app* on *source*. Iterating yields a :class:`RunResult` per analysed frame, in order.
 
@@ -79,6 +83,9 @@ def run(
         live: Whether an iterable of arrays is a camera. If so, each frame gets the time of its
             arrival, the deadline applies, and a generator is closed when the loop ends. By default
             it is read as a file, with a warning if its pace is that of a camera.
+        pixel_format: That of arrays: ``BGR``, ``RGB``, ``YUYV`` (``[height, width, 2]``), or
+            ``YUV420``, ``I420``, ``NV12`` or ``NV21`` (``[height * 3 / 2, width]``).
+        width: The width of the images in YUV arrays whose rows are padded, as picamera2's may be.
 
     Raises:
         EdgeError: An argument is invalid. Errors of models and of the source's content are raised
@@ -91,6 +98,9 @@ def run(
     application = sole_application(app, "run")
     frames = resolve_source(source)
     has_fps = fps is not None
+    array_format = ArrayFormat.parse(pixel_format, width)
+    if array_format != ArrayFormat() and isinstance(source, str | os.PathLike | int):
+        raise UsageError("run: pixel_format is for arrays; files and cameras state their own")
 
     video_path = None if video is None else Path(video)
     check_video: Callable[[Any], Path] | None
@@ -111,7 +121,16 @@ def run(
         check_video_path(video_path, [frames] if isinstance(frames, str) else [])
     return Run(
         _Loop(
-            application, frames, video_path, every_frame, fps, has_fps, progress, live, check_video
+            application,
+            frames,
+            video_path,
+            every_frame,
+            fps,
+            has_fps,
+            progress,
+            live,
+            check_video,
+            array_format,
         )
     )
 
@@ -237,6 +256,7 @@ class _Loop:
     shows_progress: bool
     is_live: bool | None
     check_video: Callable[[Any], Path] | None
+    array_format: ArrayFormat
     node: RunningNode | None = None
     tap: FrameTap | None = None
     feeder: ImageFeeder | None = None
@@ -291,7 +311,7 @@ class _Loop:
         folder = private_folder(resources)
         live_feeder = None
         if self.is_live and not isinstance(self.source, str):
-            live_feeder = LiveFeeder(self.source)
+            live_feeder = LiveFeeder(self.source, self.array_format)
             resources.callback(live_feeder.close)
             uri = live_feeder.uri
         else:
@@ -334,7 +354,9 @@ class _Loop:
         if self.is_live is None and not isinstance(images, Sized):
             images = warn_if_camera(images, self.fps)
         video_fps = self.fps if self.is_fps_given else 0.0
-        self.feeder = ImageFeeder(images, folder / "frames", self.fps, self.check_video, video_fps)
+        self.feeder = ImageFeeder(
+            images, folder / "frames", self.fps, self.check_video, video_fps, self.array_format
+        )
         resources.callback(self.feeder.close)
         return self.feeder.uri
 

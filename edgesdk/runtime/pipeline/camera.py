@@ -23,12 +23,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+import msgspec
 import numpy as np
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
 from edgesdk.capture.firmware.main_stream_images import MainStreamImages
-from edgesdk.capture.policies.capture_times import CaptureTimeEstimator
+from edgesdk.capture.policies.capture_times import CaptureTimeEstimator, CaptureTimes
+from edgesdk.capture.readers.ring_images import padding_advice
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
 from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
@@ -66,6 +68,7 @@ _CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
 _MAX_PAUSE_LATENCY_NS = SECOND
+_PAUSE_OVERDUE_NS = 200 * MILLISECOND
 _MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
 _WRITER_SLOTS = 4
@@ -213,6 +216,7 @@ class CameraFeed:
         self._demand_lock = threading.Lock()
         self._demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
         self._pause_demand: FrameDemand | None = None  # for which the ring's reader has paused
+        self._pause_expires_ns = 0
 
         # Polling.
         self._is_tagged = False
@@ -225,7 +229,13 @@ class CameraFeed:
 
         # Capture times.
         self._origin_ns: int | None = None
-        self._time_estimator = CaptureTimeEstimator() if source.kind is Kind.RING else None
+        self._time_estimator = CaptureTimeEstimator(
+            derives_utc=source.main_stream is not None,
+            has_packets=source.main_stream is not None and source.main_stream.kind is Kind.PACKETS,
+        )
+        self._ring_empty_ns = 0  # when it last had no unread frame
+        self._advice: tuple[str, ...] = ()  # about another program's frames
+        self._logged_advice: set[str] = set()
         self._recorded_frames: RecordedFrames | None = None
         if source.kind is Kind.RECORDING:
             from edgesdk.capture.readers.recordings import RecordedFrames
@@ -433,7 +443,10 @@ class CameraFeed:
 
     def _read_status(self) -> CameraStatus:
         with contextlib.suppress(UsageError):  # the supervisor is closing
-            self.status = self._supervisor.status(self.name)
+            status = self._supervisor.status(self.name)
+            if self._advice:
+                status = msgspec.structs.replace(status, advice=status.advice + self._advice)
+            self.status = status
         return self.status
 
     def _check_status(self, now_ns: int, *, is_ring_empty: bool) -> None:
@@ -495,6 +508,7 @@ class CameraFeed:
 
     def _on_ring_missing(self, now_ns: int) -> None:
         self._ring_missing_since_ns = self._ring_missing_since_ns or now_ns
+        self._ring_empty_ns = now_ns
         self._check_status(now_ns, is_ring_empty=True)
 
     def _missing_ring_interval_ns(self) -> int:
@@ -534,9 +548,9 @@ class CameraFeed:
         if self.pipeline.graph.has_custom_operators and not self.pipeline.lossless:
             self._held_frames.is_shared_with_code = True
 
-        if self._pause_demand not in (None, self._demand):
-            self._pause_demand = None
-            self.reader.pause(0, 0)
+        # Firmware whose times stand still within a pause would never publish again.
+        if self._pause_demand != self._demand or now_ns > self._pause_expires_ns:
+            self._resume_writer()
 
         room = self._room_for_frames(is_suspended)
         frames: list[Frame] = []
@@ -556,6 +570,8 @@ class CameraFeed:
                 self._advance_to(frame, self._tag_of(frame))
             else:
                 self._process(frame, entered_ns)
+        if len(frames) < room:
+            self._ring_empty_ns = now_ns
 
         is_pipeline_full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
         self._has_more_frames = room > 0 and len(frames) == room and not is_pipeline_full
@@ -615,9 +631,17 @@ class CameraFeed:
 
         self.frames += 1
         self.analysed_until_ns = frame.properties.capture_mono_ns
-        info = self._frame_info(frame, tag)
+        times = self._capture_times(frame, now_ns)
+        info = self._frame_info(frame, tag, times)
+        delay_ns = tag.delay_ns + times.local_ns - times.mono_ns
+        may_record = self._may_record
         if self._source.kind is Kind.RING:
-            self._pause_writer(info, frame.properties, now_ns)
+            self._pause_writer(info, now_ns)
+            self._note_advice(frame)
+            # An old frame from before the start may be on another clock, and so at a wrong time.
+            is_old = now_ns - times.local_ns > _MAX_PAUSE_LATENCY_NS
+            if is_old and not self._ring_empty_ns and not frame.properties.capture_utc_ns:
+                may_record = False
 
         is_from_substream = bool(tag.full_width)
         lease = self._held_frames.keep(frame, copy=is_from_substream)
@@ -628,26 +652,42 @@ class CameraFeed:
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
-            verdicts_before = self._verdict_counts() if self._may_record else None
-            self.pipeline.frame(info, view, now_ns, lease, tag.delay_ns)
+            verdicts_before = self._verdict_counts() if may_record else None
+            self.pipeline.frame(info, view, now_ns, lease, delay_ns)
             if verdicts_before is not None:
                 self._record(info, view, frame.properties, verdicts_before)
         finally:
             lease.release()
 
-    def _pause_writer(self, info: FrameInfo, properties: FrameProperties, now_ns: int) -> None:
+    def _pause_writer(self, info: FrameInfo, now_ns: int) -> None:
         """Tells firmware until when no frame is needed after this one."""
         assert self.reader is not None
         capture_ns = info.capture_mono_ns
-        has_own_time = properties.capture_mono_ns in (0, capture_ns)
-        if not has_own_time or abs(now_ns - capture_ns) > _MAX_PAUSE_LATENCY_NS:
-            return  # its clock says nothing about the frames that the samplers will pick
+        latency_ns = now_ns - capture_ns
+        if not self._time_estimator.is_on_node_clock or abs(latency_ns) > _MAX_PAUSE_LATENCY_NS:
+            self._resume_writer()  # its clock says nothing about the frames that samplers will pick
+            return
 
         # A longer pause would look like a stalled camera.
         latest_ns = capture_ns + round(self._source.timeout * SECOND / 2)
         self._pause_demand = self._demand
         due_ns = self._pause_demand.next_due_ns(capture_ns, info.frame_rate)
-        self.reader.pause(capture_ns, min(due_ns, latest_ns))
+        end_ns = min(due_ns, latest_ns)
+        self.reader.pause(capture_ns, end_ns)
+        self._pause_expires_ns = end_ns + latency_ns + _PAUSE_OVERDUE_NS
+
+    def _resume_writer(self) -> None:
+        if self._pause_demand is not None and self.reader is not None:
+            self._pause_demand = None
+            self.reader.pause(0, 0)
+
+    def _note_advice(self, frame: Frame) -> None:
+        """Notes what firmware should correct about *frame*, and logs each text once."""
+        self._advice = tuple(filter(None, (self._time_estimator.advice, padding_advice(frame))))
+        for advice in self._advice:
+            if advice not in self._logged_advice:
+                self._logged_advice.add(advice)
+                log.warning("camera %s: %s", self.name, advice)
 
     def _verdict_counts(self) -> _VerdictCounts:
         all_counts = [stream.channel.counts for stream in self.pipeline.result_streams.values()]
@@ -684,17 +724,16 @@ class CameraFeed:
             if stage.planned.kind == "gate":
                 self._history.keep_gate(self.name, stage.planned.id, info, False)
 
-    def _frame_info(self, frame: Frame, tag: FrameTag) -> FrameInfo:
+    def _frame_info(self, frame: Frame, tag: FrameTag, times: CaptureTimes) -> FrameInfo:
         properties = frame.properties
         if self._recorded_frames is not None:
             return FrameInfo(**self._recorded_frames.identify(properties.capture_mono_ns))
 
-        capture_mono_ns, capture_utc_ns = self._capture_times(frame)
         return FrameInfo(
             tag.sequence,
             self.incarnation,
-            capture_mono_ns,
-            capture_utc_ns,
+            times.mono_ns,
+            times.utc_ns,
             tag.full_width or properties.width,
             tag.full_height or properties.height,
             properties.frame_rate,
@@ -702,14 +741,17 @@ class CameraFeed:
             tag.keyframe_interval_ns,
         )
 
-    def _capture_times(self, frame: Frame) -> tuple[int, int]:
-        """Returns the monotonic and UTC capture times, estimated if firmware has left them out."""
+    def _capture_times(self, frame: Frame, now_ns: int) -> CaptureTimes:
+        """Returns the capture times, estimated if firmware has left them out or got them wrong."""
         properties = frame.properties
-        if self._time_estimator is None or self.reader is None:
-            return properties.capture_mono_ns, properties.capture_utc_ns
-        newer_frames = 0 if properties.capture_mono_ns else self.reader.sequence - frame.sequence
-        return self._time_estimator.complete(
-            properties, newer_frames, time.monotonic_ns(), time.time_ns()
+        mono_ns = properties.capture_mono_ns
+        if self._source.kind is not Kind.RING or self.reader is None:
+            return CaptureTimes(mono_ns, properties.capture_utc_ns, mono_ns)
+
+        newer_frames = max(0, self.reader.sequence - frame.sequence)
+        now_utc_ns = now_ns + time.time_ns() - time.monotonic_ns()
+        return self._time_estimator.times_of(
+            properties, newer_frames, now_ns, now_utc_ns, self._ring_empty_ns
         )
 
     def _reduced_view(self, small_view: FrameView, tag: FrameTag) -> FrameView:
