@@ -91,8 +91,19 @@ static int store_set(struct parameter_sets *sets, uint32_t key, const unsigned c
 
     sets->set[index].key = key;
     sets->set[index].bytes = (uint32_t)bytes;
+    sets->set[index].is_in_unit = 1;
     memcpy(sets->set[index].data, nal, bytes);
     return 1;
+}
+
+static int lacks_any(const struct parameter_sets *sets)
+{
+    for (uint32_t i = 0; i < sets->count; i++) {
+        if (!sets->set[i].is_in_unit) {
+            return 1;
+        }
+    }
+    return 0;
 }
 
 int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
@@ -100,6 +111,13 @@ int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
 {
     const struct syntax *syntax = codec == EDGE_CODEC_H264 ? &h264 : &h265;
     *unit = (struct access_unit){0};
+    for (uint32_t i = 0; i < sets->count; i++) {
+        sets->set[i].is_in_unit = 0;
+    }
+    if (bytes == 0) { /* an encoder has skipped a frame */
+        return 0;
+    }
+
     size_t position = 0;
     while (position < bytes && data[position] == 0) {
         position++;
@@ -114,6 +132,7 @@ int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
         if (contains(syntax->slices, type)) {
             unit->has_slice = 1;
             unit->is_keyframe |= contains(syntax->keyframes, type);
+            unit->lacks_sets = lacks_any(sets);
             return 0;
         }
 
@@ -125,7 +144,7 @@ int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
             }
             size_t payload_bytes = end - begin - syntax->header_bytes;
             uint32_t id = type == syntax->sets.last ? read_id(payload, payload_bytes) : 0;
-            unit->sets += (uint32_t)store_set(sets, type << KEY_ID_BITS | id, nal, end - begin);
+            unit->has_sets |= store_set(sets, type << KEY_ID_BITS | id, nal, end - begin);
         } else if (syntax == &h264 && type == H264_SEI && payload[0] == SEI_RECOVERY_POINT) {
             unit->is_keyframe = 1; /* an open GOP, which may never have another IDR frame */
         }

@@ -12,6 +12,7 @@
 struct parameter_set {
     uint32_t key; /* its type and, for a picture parameter set, its id */
     uint32_t bytes;
+    int is_in_unit; /* whether the last access unit that was read has it */
     unsigned char data[ANNEX_B_SET_BYTES];
 };
 
@@ -24,11 +25,12 @@ struct parameter_sets {
 struct access_unit {
     int has_slice;
     int is_keyframe;
-    uint32_t sets; /* how many parameter sets it has */
+    int has_sets;
+    int lacks_sets; /* it does not repeat all of the stream's parameter sets */
 };
 
 /* Describes `data` of an EDGE_CODEC_*, and stores its parameter sets in *sets. Reads only up to the
- * first slice. Returns 0, or -EBADMSG if `data` does not begin with a start code. */
+ * first slice. Returns 0, or -EBADMSG if `data` is not empty and begins without a start code. */
 int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
                  struct parameter_sets *sets, struct access_unit *unit);
 

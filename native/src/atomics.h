@@ -204,7 +204,8 @@ static inline uint32_t order_bell_read(const edge_word *serial)
 }
 
 /* Packets are copied without holds, as under a sequence lock, so these two sites need fences.
- * ThreadSanitizer does not model those, and sees no race between two mappings either. */
+ * No test detects their mutants: x86-64 reorders neither two stores nor two loads, and
+ * ThreadSanitizer does not model fences, and sees no race between two mappings either. */
 #if defined(__SANITIZE_THREAD__) && !defined(__clang__) && __GNUC__ >= 11
 #pragma GCC diagnostic ignored "-Wtsan"
 #endif

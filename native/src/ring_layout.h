@@ -71,13 +71,13 @@ struct ring_place {
 };
 
 struct ring_control {
-    edge_word places;   /* bit i: place i is taken */
-    edge_word sleepers; /* bit i: the reader in place i sleeps on state.word */
-    edge_word paced;    /* 1: the writer may wait for readers, so they increment `taken` */
-    edge_word taken;    /* futex word of that writer */
-    edge_word waiting;  /* 1: the writer sleeps on `taken` */
-    edge_word released; /* futex word of readers that wait until others hold fewer slots */
-    edge_word blocked;  /* bit i: the reader in place i sleeps on it */
+    edge_word places;          /* bit i: place i is taken */
+    edge_word sleepers;        /* bit i: the reader in place i sleeps on state.word */
+    edge_word paced;           /* 1: the writer may wait for readers, so they increment `taken` */
+    edge_word taken;           /* futex word of that writer */
+    edge_word waiting;         /* 1: the writer sleeps on `taken` */
+    edge_word released;        /* futex word of readers that wait until others hold fewer slots */
+    edge_word blocked;         /* bit i: the reader in place i sleeps on it */
     edge_word keyframe_wanted; /* 1: a reader of packets waits for one */
     uint32_t reserved[8];
     struct ring_place place[EDGE_RING_READERS_MAX];

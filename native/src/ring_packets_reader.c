@@ -116,6 +116,10 @@ int edge_packets_take(edge_packets_reader *reader, edge_packet *packet, void *da
 
     const struct ring_mapping *at = ring_reader_mapping(reader->ring);
     uint64_t head = order_head_read(&at->state->head);
+    if (head < reader->position) { /* it is or was damaged, and might never get here again */
+        return -ESTALE;
+    }
+
     struct packet_record record;
     while (next_record(reader, head, &record)) {
         if (record.epoch != reader->epoch || record.number != reader->number + 1) {

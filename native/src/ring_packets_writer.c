@@ -71,7 +71,7 @@ static void make_room(edge_ring_writer *ring, uint64_t bytes)
     while (tail != ring->head) {
         struct packet_record record;
         if (!packets_read_record(at, tail, ring->head, &record)) {
-            tail = ring->head; /* as in a new segment */
+            tail = ring->head; /* the buffer is damaged */
         } else if (ring->head - tail + bytes > packets_capacity(at)) {
             tail += sizeof record + record.bytes;
         } else {
@@ -124,7 +124,7 @@ int edge_packets_publish(edge_packets_writer *writer, const void *data, uint64_t
     struct access_unit unit;
     int error = annex_b_read(writer->codec, data, (size_t)bytes, &writer->sets, &unit);
     if (error == 0 && !unit.has_slice) {
-        writer->has_unsent_sets |= unit.sets != 0;
+        writer->has_unsent_sets |= unit.has_sets;
         return 0;
     }
     writer->number++;
@@ -142,9 +142,8 @@ int edge_packets_publish(edge_packets_writer *writer, const void *data, uint64_t
         .codec = (uint16_t)writer->codec,
         .keyframe = (uint16_t)unit.is_keyframe,
     };
-    int lacks_sets = unit.is_keyframe && unit.sets < writer->sets.count;
-    uint32_t sets = lacks_sets || writer->has_unsent_sets ? writer->sets.count : 0;
-    error = append_packet(writer, &record, sets, data, bytes);
+    int needs_sets = unit.lacks_sets && (unit.is_keyframe || writer->has_unsent_sets);
+    error = append_packet(writer, &record, needs_sets ? writer->sets.count : 0, data, bytes);
     writer->has_unsent_sets = 0;
 
     if (error == 0 && unit.is_keyframe) {
@@ -157,6 +156,9 @@ int edge_packets_keyframe_wanted(const edge_packets_writer *writer)
 {
     if (writer == NULL) {
         return -EINVAL;
+    }
+    if (shm_guard_forked(&writer->ring->guard)) {
+        return -EDGE_E_FORKED;
     }
     return plain_word(&writer->ring->at.control->keyframe_wanted) != 0;
 }

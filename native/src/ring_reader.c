@@ -306,7 +306,9 @@ int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *fr
             head = order_head_read(&reader->at.state->head);
             got = hold(reader, head, frames);
         }
-        if (got > 0 || got == -EBADMSG) {
+        /* edge_ring_wanted() may have discarded it while this reader was joining. */
+        int is_discarded = got == 0 && order_head_read(&reader->at.state->head) == head;
+        if (got > 0 || got == -EBADMSG || is_discarded) {
             reader->seen = head;
             publish_seen(reader);
         }

@@ -31,6 +31,7 @@ int writer_make_segment(edge_ring_writer *writer, const struct ring_header *head
         return error;
     }
     plain_set_long(&made.state->head, writer->head);
+    plain_set_long(&made.state->tail, writer->head); /* it has no packets yet */
     plain_set_word(&made.state->epoch, writer->epoch);
     struct ring_header *shared = (void *)made.base;
     *shared = *header;

@@ -35,7 +35,7 @@ struct edge_ring_writer {
     uint64_t begun;     /* one bit per slot */
     uint64_t begun_bytes[EDGE_RING_SLOTS_MAX];
     uint32_t chroma_offset[EDGE_RING_SLOTS_MAX]; /* of the begun frames */
-    uint64_t in_slot[EDGE_RING_SLOTS_MAX]; /* sequence of the frame in each slot; 0 none */
+    uint64_t in_slot[EDGE_RING_SLOTS_MAX];       /* sequence of the frame in each slot; 0 none */
     edge_ns reaped;
     struct writer_bell bell[EDGE_RING_READERS_MAX];
     struct writer_bell earlier_bell[EDGE_RING_READERS_MAX]; /* of the previous segment */

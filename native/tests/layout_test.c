@@ -1,7 +1,7 @@
 /* The segment's offsets match layout.golden on every machine. After a deliberate change, regenerate
  * that file with `layout_test --print`. */
 #include "../src/bell_segment.h"
-#include "../src/ring_layout.h"
+#include "../src/ring_packets.h"
 #include "check.h"
 
 #define FIELD(type, field)                                                                         \
@@ -40,16 +40,20 @@ static void describe(void)
     FIELD(ring_control, waiting)
     FIELD(ring_control, released)
     FIELD(ring_control, blocked)
+    FIELD(ring_control, keyframe_wanted)
     FIELD(ring_control, place)
     FIELD(ring_place, holds)
     FIELD(ring_place, seen)
     FIELD(ring_place, bell_serial)
     FIELD(ring_place, bell_tag)
+    FIELD(ring_place, pause_after)
+    FIELD(ring_place, pause_before)
     FIELD(ring_place, bell_name)
     FIELD(ring_state, head)
     FIELD(ring_state, word)
     FIELD(ring_state, flags)
     FIELD(ring_state, epoch)
+    FIELD(ring_state, tail)
     FIELD(ring_state, trail)
     FIELD(ring_slot, generation)
     FIELD(ring_slot, bytes)
@@ -64,6 +68,16 @@ static void describe(void)
     FIELD(ring_slot, frame_rate_mhz)
     FIELD(ring_slot, qp)
     FIELD(ring_slot, epoch)
+    FIELD(ring_slot, chroma_offset)
+    FIELD(ring_slot, chroma_epoch)
+    FIELD(packet_record, position)
+    FIELD(packet_record, capture_mono_ns)
+    FIELD(packet_record, published_mono_ns)
+    FIELD(packet_record, bytes)
+    FIELD(packet_record, number)
+    FIELD(packet_record, epoch)
+    FIELD(packet_record, codec)
+    FIELD(packet_record, keyframe)
     FIELD(bell_segment, magic)
     FIELD(bell_segment, major)
     FIELD(bell_segment, word)
@@ -100,6 +114,14 @@ static void describe(void)
     PUBLIC(edge_value, truncated)
     PUBLIC(edge_value, name)
     PUBLIC(edge_value, text)
+    PUBLIC(edge_packet, bytes)
+    PUBLIC(edge_packet, capture_mono_ns)
+    PUBLIC(edge_packet, published_mono_ns)
+    PUBLIC(edge_packet, lost)
+    PUBLIC(edge_packet, codec)
+    PUBLIC(edge_packet, keyframe)
+    PUBLIC(edge_packet, follows_gap)
+    PUBLIC(edge_packet, epoch)
     snprintf(text + length, sizeof text - length, "sizes: %zu %zu %zu %zu %zu %zu %zu\n",
              sizeof(struct ring_header), sizeof(struct ring_control), sizeof(struct ring_place),
              sizeof(struct ring_state), sizeof(struct ring_slot), sizeof(edge_result),

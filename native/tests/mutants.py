@@ -38,6 +38,8 @@ EXPLAINED = {
     "is kept for that",
     26: "as 25",
     21: "as 20; the header is read by a system call",
+    27: "x86-64 does not reorder two stores, and ThreadSanitizer does not model fences",
+    28: "as 27, for two loads",
 }
 
 

@@ -2,8 +2,8 @@
  *
  * Packets lie one after another in the circular buffer NAME.packets, so a keyframe takes only its
  * own size. They are copied in and out. The writer never waits: a reader that is more than a buffer
- * behind loses packets, and resumes at a keyframe. Readers receive only video that can be decoded,
- * with the parameter sets before every keyframe.
+ * behind loses packets, and resumes at a keyframe. Readers receive only unbroken runs of packets
+ * that begin at a keyframe, with the parameter sets before every keyframe.
  *
  * The rules of ring.h for crashes, deletion, fork() and trust apply. Use a handle from one thread
  * at a time. A NULL argument returns -EINVAL unless stated otherwise.
@@ -40,7 +40,8 @@ EDGE_API int edge_packets_create(edge_packets_writer **out, const char *name,
  * which that frame was captured, or 0 for now; B-frames need it. Does not block.
  *
  * Parameter sets may come once, with each keyframe, or in calls of their own. The writer keeps the
- * newest, up to 16 of 1,024 bytes each. Other data without a slice is ignored.
+ * newest, up to 16 of 1,024 bytes each. A new writer needs them again. Other data without a slice,
+ * also an empty buffer, is ignored.
  *
  * Errors: -EBADMSG if the data does not begin with a start code; -EMSGSIZE if it does not fit into
  * the buffer. Both lose the video up to the next keyframe. */
@@ -74,7 +75,8 @@ EDGE_API int edge_packets_open(edge_packets_reader **out, const char *name, uint
 /* Copies the next packet to `data`, which has room for `capacity` bytes. Returns 1, or 0 if there
  * is none yet; a reader that needs a keyframe then tells the writer. Does not block.
  * Errors: -EMSGSIZE if `capacity` is below packet->bytes, in which case the packet stays unread;
- * -ESTALE if the buffer has moved or was removed and no packets remain (reopen it). */
+ * -ESTALE if the buffer is damaged, or has moved or was removed and no packets remain (reopen
+ * it). */
 EDGE_API int edge_packets_take(edge_packets_reader *reader, edge_packet *packet, void *data,
                                uint64_t capacity);
 

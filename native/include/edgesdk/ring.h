@@ -206,7 +206,8 @@ EDGE_API uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const 
 
 /* Tells edge_ring_wanted() that this reader needs no frame that is captured after `after_mono_ns`
  * and before `before_mono_ns`. It replaces the previous pause, and two zeros end that. The reader
- * still receives whatever is published. */
+ * still receives whatever is published. Keep a pause to a few seconds: only begin() notices that
+ * a reader has died, or that the file of a ring with readers was deleted. */
 EDGE_API int edge_ring_pause(edge_ring_reader *reader, edge_ns after_mono_ns,
                              edge_ns before_mono_ns);
 
