@@ -68,6 +68,7 @@ _CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
 _MAX_PAUSE_LATENCY_NS = SECOND
+_MAX_FIRST_FRAME_AGE_NS = SECOND
 _PAUSE_OVERDUE_NS = 200 * MILLISECOND
 _MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
@@ -639,7 +640,7 @@ class CameraFeed:
             self._pause_writer(info, now_ns)
             self._note_advice(frame)
             # An old frame from before the start may be on another clock, and so at a wrong time.
-            is_old = now_ns - times.local_ns > _MAX_PAUSE_LATENCY_NS
+            is_old = now_ns - times.local_ns > _MAX_FIRST_FRAME_AGE_NS
             if is_old and not self._ring_empty_ns and not frame.properties.capture_utc_ns:
                 may_record = False
 
