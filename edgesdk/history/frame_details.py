@@ -56,16 +56,17 @@ class FrameDetails:
 
     def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame as a JPEG; None without recordings. Raises CaptureError."""
-        rows = self._nearby_frames(camera, utc_ns)
-        if not len(rows):
+        nearest_ns = self._archive.nearest(camera, utc_ns)
+        if nearest_ns is None:
             return None
+        rows = self._archive.video_rows(camera, nearest_ns, nearest_ns + 1)
         with self._decoders:
-            return jpeg_of(self._archive.root / camera, _nearest(rows, utc_ns))
+            return jpeg_of(self._archive.root / camera, rows[0]) if len(rows) else None
 
     def thumbnail(self, camera: str, utc_ns: int, box: Box | None) -> bytes | None:
         """Returns a small JPEG of *box* and its surroundings; None if that time is not recorded.
         Raises CaptureError."""
-        rows = self._archive.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
+        rows = self._archive.video_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
         if not len(rows):
             return None
         with self._decoders:

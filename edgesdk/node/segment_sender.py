@@ -19,6 +19,7 @@ from edgesdk.cluster.transport.pacing import BulkPacer
 from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.history.replay.segment_messages import (
+    NOT_AN_HOUR,
     REQUEST_FILE,
     SEGMENT_VERB,
     FillAnswer,
@@ -57,7 +58,7 @@ class SegmentSender:
             try:
                 return self._exchange(segment, request, check_permission)
             except (EdgeError, OSError) as error:
-                if UNKNOWN_VERB in str(error):
+                if UNKNOWN_VERB in str(error) or NOT_AN_HOUR in str(error):
                     raise UsageError("it runs an earlier release of edgesdk; upgrade it") from None
                 self._cancel(segment)
                 raise

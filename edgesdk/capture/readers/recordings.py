@@ -6,6 +6,7 @@ A ``recording:`` source names a *selection*: a file with one row for each frame 
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
 from operator import itemgetter
@@ -25,19 +26,37 @@ if TYPE_CHECKING:
 
 __all__ = [
     "SELECTED_ROW",
+    "SMALL_FRAME_SUFFIX",
     "VIDEO_FOLDER",
     "RecordedFrames",
     "RecordingReader",
+    "file_of",
     "frame_of",
+    "is_small_frame",
     "read_selection",
 ]
 
 SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
 """A frame to read: its hour directory (``2026-12-17/15``), and whether its pixels are needed."""
 
+SMALL_FRAME_SUFFIX = b"s"
+"""Follows the hour of a small frame that was analysed beside the video. Its pixels are those of the
+video, scaled to the row's size. Peers up to release 0.9, which would not scale, refuse such a row.
+"""
 
 VIDEO_FOLDER = "video"
 """The name, beside a selection's file, of the camera's folder or of a link to it."""
+
+
+def is_small_frame(row: np.void) -> bool:
+    """Returns whether the hour of *row* has the :data:`SMALL_FRAME_SUFFIX`."""
+    return bool(row["hour"].endswith(SMALL_FRAME_SUFFIX))
+
+
+def file_of(camera: Path, row: np.void) -> Path:
+    """Returns the video file of the frame in *row* (SELECTED_ROW), in the folder *camera*."""
+    hour: bytes = row["hour"].removesuffix(SMALL_FRAME_SUFFIX)
+    return camera / hour.decode() / video_name(int(row["file_ms"]))
 
 
 def read_selection(source: Source) -> NDArray[np.void]:
@@ -73,7 +92,8 @@ def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, 
     """Returns the FrameInfo fields stored in *row*. *keyframes* has seen the rows before it."""
     mono_ns = int(row["mono_ns"])
     incarnation = int(row["incarnation"])
-    interval_ns = keyframes.observe(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
+    is_key = bool(row["key"]) or is_small_frame(row)  # that was raw, without inter-frame coding
+    interval_ns = keyframes.observe(mono_ns, incarnation, key=is_key) if keyframes else 0
 
     return {
         "sequence": int(row["sequence"]),
@@ -106,19 +126,15 @@ class RecordingReader:
     def __iter__(self) -> Iterator[DecodedFrame]:
         # A new incarnation may go back to an earlier part of the same file.
         parts = itertools.groupby(self._rows, key=itemgetter("hour", "file_ms", "incarnation"))
-        for (hour, file_ms, _), group in parts:
+        for _, group in parts:
             rows = list(group)
             if any(row["decode"] for row in rows):
-                path = self._folder / hour.decode() / video_name(int(file_ms))
-                yield from self._decode_frames(path, {int(row["file_us"]): row for row in rows})
+                yield from self._decode_frames(file_of(self._folder, rows[0]), rows)
             else:
                 yield from map(_blank_frame, rows)
 
-    def _decode_frames(
-        self, path: Path, rows_by_time: dict[int, np.void]
-    ) -> Iterator[DecodedFrame]:
-        """Yields the selected frames of one file. *rows_by_time* has their rows by ``file_us``;
-        those that are left in it at the end count as damaged."""
+    def _decode_frames(self, path: Path, rows: list[np.void]) -> Iterator[DecodedFrame]:
+        """Yields the frames of *rows* in one file. Small frames may share a frame of the video."""
         from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
 
         file_source = Source(
@@ -128,8 +144,9 @@ class RecordingReader:
             max_pixels=self._source.max_pixels,
             threads=self._source.threads,
         )
-        needs_keyframes_only = all(row["key"] for row in rows_by_time.values())
-        first_us = min(rows_by_time)
+        needs_keyframes_only = all(row["key"] and not is_small_frame(row) for row in rows)
+        remaining = deque(rows)
+        first_us = min(int(row["file_us"]) for row in rows)
         start_us = first_us + 1 if first_us else 0  # the times are rounded
         try:
             reader = FFmpegReader(
@@ -140,35 +157,46 @@ class RecordingReader:
                 qp=False,
             )
         except CaptureError as error:
-            self.damaged += len(rows_by_time)
+            self.damaged += len(remaining)
             self.note = str(error)
             return
 
         try:
             for frame in reader:
                 file_us = round((frame.media_ns or 0) / 1000)
-                row = rows_by_time.pop(file_us, None)
-                if row is not None:
-                    frame.media_ns = None
-                    frame.taken_ns = int(row["mono_ns"])
-                    yield _without_padding(frame, row)
+                while remaining and remaining[0]["file_us"] <= file_us:
+                    row = remaining.popleft()
+                    if row["file_us"] == file_us:
+                        yield _as_analysed(frame, row)
+                    elif row["decode"]:
+                        self.damaged += 1
+                    else:
+                        yield _blank_frame(row)
+
                 # A peer may have finished the rest meanwhile.
-                if not any(row["decode"] for row in reversed(rows_by_time.values())):
-                    yield from map(_blank_frame, rows_by_time.values())
-                    rows_by_time.clear()
+                if not any(row["decode"] for row in reversed(remaining)):
+                    yield from map(_blank_frame, remaining)
+                    remaining.clear()
                     break
         except CaptureError as error:
             self.note = str(error)
         finally:
-            self.damaged += len(rows_by_time)
+            self.damaged += len(remaining)
             reader.close()
 
     def close(self) -> None:
         """Does nothing: each file is closed at its end."""
 
 
+def _as_analysed(frame: DecodedFrame, row: np.void) -> DecodedFrame:
+    """Returns *frame* with the capture time and the size that *row* had live."""
+    if is_small_frame(row):
+        assert frame.resized is not None
+        frame = frame.resized((int(row["width"]), int(row["height"])))
+    return replace(_without_padding(frame, row), media_ns=None, taken_ns=int(row["mono_ns"]))
+
+
 def _without_padding(frame: DecodedFrame, row: np.void) -> DecodedFrame:
-    """Returns *frame* at the size that it had live."""
     from edgesdk.capture.frames import SPARE_BYTES, row_bytes
 
     width, height = unpadded_size(row, *frame.size)

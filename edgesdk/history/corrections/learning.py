@@ -118,7 +118,7 @@ def learn_from_marks(
 
 
 def _require_memory(archive: Archive, mark: Verdict) -> None:
-    rows = archive.frame_rows(mark.camera, mark.utc_ns - SECOND, mark.utc_ns + SECOND)
+    rows = archive.video_rows(mark.camera, mark.utc_ns - SECOND, mark.utc_ns + SECOND)
     pixels = int(rows["width"].max(initial=0)) * int(rows["height"].max(initial=0))
     needed_mb = _NEEDED_MB + pixels * _BYTES_PER_PIXEL // 10**6
     available_mb = available_bytes() // 10**6

@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 
 from edgesdk.capture import Kind, Source
 from edgesdk.capture.readers.geometry import recorded_geometry, recorded_rotation
+from edgesdk.capture.readers.recordings import file_of, is_small_frame
 from edgesdk.capture.recording.files import video_ms
 from edgesdk.errors import CaptureError
-from edgesdk.history.video.frames import file_of
 from edgesdk.history.video.reader import open_video, upright_pixels
 
 _Thumbnail = NDArray[Any]
@@ -59,6 +59,8 @@ class Rotations:
         """Examines the incarnations of *rows* (SELECTED_ROW). Each has one rotation throughout."""
         for incarnation in np.unique(rows["incarnation"]).tolist():
             own_rows = rows[rows["incarnation"] == incarnation]
+            if is_small_frame(own_rows[0]):
+                continue  # the option rotates only the video beside them
             if incarnation not in self.degrees:
                 files = {file_of(self._folder, own_rows[i]) for i in _spread(len(own_rows))}
                 self._examine(incarnation, sorted(files))

@@ -11,6 +11,8 @@ from edgesdk.support.records import Provenance
 SEGMENT_VERB = "history.segment"
 REQUEST_FILE = "request"
 """The name under which a segment's FillRequest is uploaded, as MessagePack, beside its video."""
+NOT_AN_HOUR = "is not an hour"
+"""Part of the error with which releases up to 0.9 refuse the rows of small frames."""
 
 _ShortText = Annotated[str, msgspec.Meta(max_length=64)]
 

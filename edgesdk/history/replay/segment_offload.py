@@ -20,8 +20,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.readers.recordings import SELECTED_ROW
-from edgesdk.capture.recording.recorder import video_name
+from edgesdk.capture.readers.recordings import SELECTED_ROW, file_of
 from edgesdk.errors import EdgeError
 from edgesdk.history.replay.segment_messages import FillAnswer, FilledValue, FillRequest
 from edgesdk.history.replay.updates import UpdatedValues
@@ -205,12 +204,9 @@ class Helpers:
         self._unclaimed.append((begin, middle))
         return middle, end
 
-    def _video(self, row: np.void) -> Path:
-        return self._folder / str(row["hour"].decode()) / video_name(int(row["file_ms"]))
-
     def _file_size(self, row: int) -> int:
         try:
-            return self._video(self._rows[row]).stat().st_size
+            return file_of(self._folder, self._rows[row]).stat().st_size
         except OSError:  # it has expired
             return 0
 
@@ -226,7 +222,7 @@ class Helpers:
         body = msgspec.to_builtins(request, builtin_types=(bytes,))
         for begin, _ in _pending_files(rows):
             row = rows[begin]
-            video = self._video(row)
+            video = file_of(self._folder, row)
             name = f"{row['hour'].decode()}/{row['file_ms']}"
             body["files"][name] = video if self._sends_paths else video.read_bytes()
         return body

@@ -17,11 +17,15 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER
-from edgesdk.capture.recording.recorder import video_name
+from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER, file_of
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.history.replay.segment_applications import prepared_plan
-from edgesdk.history.replay.segment_messages import FillAnswer, FillRequest, SegmentStep
+from edgesdk.history.replay.segment_messages import (
+    NOT_AN_HOUR,
+    FillAnswer,
+    FillRequest,
+    SegmentStep,
+)
 from edgesdk.history.replay.segment_messages import FilledValue as FilledValue
 from edgesdk.history.replay.segment_pipeline import process_segment
 from edgesdk.history.replay.segment_uploads import SegmentUpload, SegmentUploads
@@ -139,15 +143,16 @@ def _unpack(request: FillRequest, folder: Path, upload: SegmentUpload | None = N
         raise WireError("malformed list of frames") from None
 
     uploaded = {} if upload is None else upload.paths()
-    for hour, file_ms in {
-        (row["hour"].decode("ascii", "replace"), int(row["file_ms"])) for row in rows
-    }:
+    row_by_file = {
+        (row["hour"].decode("ascii", "replace"), int(row["file_ms"])): row for row in rows
+    }
+    for (hour, file_ms), row in row_by_file.items():
         # A peer chose the name, and it becomes a path.
-        if not re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}/[0-9]{2}", hour):
-            raise WireError(f"{hour!r} is not an hour such as 2026-12-17/15")
+        if not re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}/[0-9]{2}s?", hour):
+            raise WireError(f"{hour!r} {NOT_AN_HOUR} such as 2026-12-17/15")
 
         name = f"{hour}/{file_ms}"
-        video = folder / VIDEO_FOLDER / hour / video_name(file_ms)
+        video = file_of(folder / VIDEO_FOLDER, row)
         video.parent.mkdir(parents=True, exist_ok=True)
         if name in uploaded:
             video.symlink_to(uploaded[name])

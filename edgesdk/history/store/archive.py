@@ -20,7 +20,13 @@ from edgesdk.history.store.frame_annotations import VERDICTS_FILE
 from edgesdk.history.store.hour_files import read_rows
 from edgesdk.history.store.hour_folders import days_of, hours_of, names_in, results_of
 from edgesdk.history.store.ownership import HISTORY_VERSION, MARK_FILE
-from edgesdk.history.store.values import VALUES_FILE, last_incarnation, sample_incarnations
+from edgesdk.history.store.small_frames import joined_with_video
+from edgesdk.history.store.values import (
+    VALUES_FILE,
+    last_incarnation,
+    sample_incarnations,
+    small_frames,
+)
 from edgesdk.support.durations import parse_time
 from edgesdk.support.stores import check_document, check_folder
 from edgesdk.support.time_units import HOUR, MILLISECOND, SECOND
@@ -100,16 +106,14 @@ class Archive:
 
     def incarnation(self, camera: str) -> int:
         """Returns the last incarnation of *camera* that has stored data, or 0."""
-        files = [*self.root.glob(f"{camera}/????-??-??/??/{FRAMES_FILE}")]
-        files += self.root.glob(f"{camera}/????-??-??/??/{VALUES_FILE}")
 
-        last = 0
-        # By when they were written: the clock may have been set back.
-        for file in sorted(files, key=_written_ns)[-2:]:
-            if file.name == FRAMES_FILE:
-                last = max(last, *read_rows(file.parent)["incarnation"].tolist(), 0)
-            else:
-                last = max(last, last_incarnation(file))
+        def latest_files(name: str) -> list[Path]:
+            # By when they were written: the clock may have been set back.
+            return sorted(self.root.glob(f"{camera}/????-??-??/??/{name}"), key=_written_ns)[-2:]
+
+        last = max(map(last_incarnation, latest_files(VALUES_FILE)), default=0)
+        for file in latest_files(FRAMES_FILE):
+            last = max(last, *read_rows(file.parent)["incarnation"].tolist(), 0)
         return last
 
     def results(self, start_ns: int = 0, end_ns: int = _FOREVER_NS) -> list[Path]:
@@ -156,7 +160,7 @@ class Archive:
 
     def nearest(self, camera: str, utc_ns: int) -> int | None:
         """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
-        nearby_times = self.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
+        nearby_times = self.video_rows(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
         if len(nearby_times):
             return _nearest_time(nearby_times, utc_ns)
 
@@ -194,7 +198,24 @@ class Archive:
     def frame_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
         """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
         in the order of their numbers.
+
+        Where the period was analysed from small frames beside the video, these replace the video's
+        own, because stored values and results refer to them.
         """
+        parts = [
+            small_frames(hour.folder / VALUES_FILE, max(start_ns, 0), min(end_ns, _FOREVER_NS))
+            for hour in self._hours_of(camera, start_ns, end_ns)
+            if start_ns < hour.begins_ns + HOUR
+        ]
+        if not any(map(len, parts)):
+            return self.video_rows(camera, start_ns, end_ns)
+
+        video = self.video_rows(camera, start_ns - _GAP_NS, end_ns + _GAP_NS)
+        rows = joined_with_video(np.concatenate(parts), video, _GAP_NS)
+        return _by_number(rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)])
+
+    def video_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
+        """Returns the video's own frames, as :meth:`frame_rows` does."""
         # Whole hours, because frames outside the period may have the same ids.
         hours = self._hours_of(camera, start_ns, end_ns)
         indexes = {hour: _plausible_rows(hour) for hour in hours if _reaches(hour, start_ns)}
@@ -216,14 +237,17 @@ class Archive:
             part["incarnation"] = hour_incarnations[positions]
             parts.append(part)
 
-        selected = np.concatenate(parts)
-        return selected[np.lexsort((selected["sequence"], selected["incarnation"]))]
+        return _by_number(np.concatenate(parts))
 
     def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
         """Returns the hours whose files may reach into the period."""
         since_ns = start_ns - HOUR - _OVERLAP_NS
         hours = sorted(entry for entry in self.hour_paths(camera) if since_ns < entry[0] < end_ns)
         return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in hours]
+
+
+def _by_number(rows: NDArray[np.void]) -> NDArray[np.void]:
+    return rows[np.lexsort((rows["sequence"], rows["incarnation"]))]
 
 
 def _nearest_time(times_ns: NDArray[np.int64], utc_ns: int) -> int:

@@ -23,6 +23,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.readers.recordings import SELECTED_ROW
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
@@ -63,6 +64,16 @@ CREATE TABLE IF NOT EXISTS small_frames(
     width INTEGER, height INTEGER, rate REAL,
     PRIMARY KEY(utc_ns, incarnation, sequence)) WITHOUT ROWID
 """
+_SMALL_FRAME_COLUMNS = (
+    "utc_ns",
+    "incarnation",
+    "sequence",
+    "mono_ns",
+    "origin_ns",
+    "width",
+    "height",
+    "rate",
+)
 # The limit on values waiting to be written. Further ones are dropped and counted.
 _WAITING = 20_000
 # Each transaction rewrites its pages and their log, so short batches wear out flash storage. With
@@ -371,6 +382,9 @@ def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]
         tables = _tables(database)
         for table in tables & {"vals", "gates"}:
             counts.update(database.execute(f"SELECT incarnation, sequence FROM {table}"))  # noqa: S608
+        if "small_frames" in tables:
+            for frame in database.execute("SELECT incarnation, sequence FROM small_frames"):
+                counts.setdefault(frame, 0)
         rows = database.execute("SELECT * FROM frame_times") if "frame_times" in tables else ()
         return counts, {(incarnation, sequence): utc_ns for incarnation, sequence, utc_ns in rows}
 
@@ -385,7 +399,8 @@ def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
             )
             with database:
                 database.executemany("INSERT INTO gone VALUES(?,?)", frames)
-                for table in ("vals", "gates", "frame_times", "replayed"):
+                tables = {"vals", "gates", "frame_times", "replayed", "small_frames"}
+                for table in tables & _tables(database):
                     where = "(incarnation, sequence) IN (SELECT * FROM gone)"
                     database.execute(f"DELETE FROM {table} WHERE {where}")  # noqa: S608
             database.execute("VACUUM")  # pages that were freed before hold old copies
@@ -421,10 +436,27 @@ def last_incarnation(file: Path) -> int:
     """Returns the highest incarnation in a file of values; 0 where it has none."""
     try:
         with contextlib.closing(_open_to_read(file)) as database:
-            cursor = database.execute("SELECT max(incarnation) FROM vals").fetchone()
+            table = "frame_times" if "small_frames" in _tables(database) else "vals"
+            cursor = database.execute(f"SELECT max(incarnation) FROM {table}").fetchone()  # noqa: S608
             return int(cursor[0] or 0)
     except (sqlite3.Error, HistoryError):
         return 0
+
+
+def small_frames(file: Path, start_ns: int, end_ns: int) -> NDArray[np.void]:
+    """Returns the small frames of a period in a file of values, in time order, as rows of
+    SELECTED_ROW without a place in the video. Empty if it has none, or cannot be read."""
+    sql = "SELECT * FROM small_frames WHERE utc_ns >= ? AND utc_ns < ? ORDER BY utc_ns"
+    frames = []
+    with (
+        contextlib.suppress(sqlite3.Error, HistoryError),
+        contextlib.closing(_open_to_read(file)) as database,
+    ):
+        frames = database.execute(sql, (start_ns, end_ns)).fetchall()
+
+    rows = np.zeros(len(frames), SELECTED_ROW)
+    rows[list(_SMALL_FRAME_COLUMNS)] = frames
+    return rows
 
 
 class ValueReader:

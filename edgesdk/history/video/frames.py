@@ -13,7 +13,9 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
-from edgesdk.capture.recording.files import unpadded_size, video_name
+from edgesdk.capture.readers.recordings import file_of as file_of
+from edgesdk.capture.readers.recordings import is_small_frame
+from edgesdk.capture.recording.files import unpadded_size
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels
 
@@ -22,19 +24,16 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
     """Returns the BGR pixels of the frame in *row* (SELECTED_ROW), from the folder *camera*. Raises
     CaptureError if it can no longer be read.
     """
-    return _unpadded(pixels_in(file_of(camera, row), int(row["file_us"])), row)
-
-
-def file_of(camera: Path, row: np.void) -> Path:
-    """Returns the video file of the frame in *row* (SELECTED_ROW), in the folder *camera*."""
-    return camera / str(row["hour"].decode()) / video_name(int(row["file_ms"]))
+    return _as_analysed(pixels_in(file_of(camera, row), int(row["file_us"])), row)
 
 
 def decoded_rows(
     camera: Path, rows: NDArray[np.void]
 ) -> Iterator[tuple[np.void, NDArray[np.uint8]]]:
     """Yields those of *rows*, which are of one file, that can be decoded, with their BGR pixels."""
-    remaining = {int(row["file_us"]): row for row in rows}
+    remaining: dict[int, list[np.void]] = {}
+    for row in rows:
+        remaining.setdefault(int(row["file_us"]), []).append(row)
     if not remaining:
         return
     with (
@@ -44,14 +43,20 @@ def decoded_rows(
     ):
         for frame in container.decode(stream):
             time_us = -1 if frame.pts is None else presentation_us(frame, stream)
-            if (row := remaining.pop(time_us, None)) is not None:
+            for row in remaining.pop(time_us, ()):
                 pixels = converter.pixels(frame, aspect=stated_pixel_aspect(stream))
-                yield row, _unpadded(pixels, row)
+                yield row, _as_analysed(pixels, row)
             if not remaining:
                 return
 
 
-def _unpadded(pixels: NDArray[np.uint8], row: np.void) -> NDArray[np.uint8]:
+def _as_analysed(pixels: NDArray[np.uint8], row: np.void) -> NDArray[np.uint8]:
+    if is_small_frame(row):
+        import cv2
+
+        size = int(row["width"]), int(row["height"])
+        return np.asarray(cv2.resize(pixels, size, interpolation=cv2.INTER_AREA), np.uint8)
+
     width, height = unpadded_size(row, pixels.shape[1], pixels.shape[0])
     return pixels[:height, :width]
 

@@ -1,0 +1,50 @@
+"""Joins the small frames from which a firmware's camera was analysed with its video. Pure."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.readers.recordings import SMALL_FRAME_SUFFIX
+from edgesdk.support.time_units import MILLISECOND
+
+# A video frame this near shows the same moment. So does one within the video's usual interval.
+_SAME_MOMENT_NS = 100 * MILLISECOND
+
+
+def joined_with_video(
+    small: NDArray[np.void], video: NDArray[np.void], max_gap_ns: int
+) -> NDArray[np.void]:
+    """Returns the *small* frames, each with the place of the nearest frame in *video*, and the
+    incarnations of *video* that have none. All are rows of SELECTED_ROW; *small* is in time order.
+
+    A small frame without video is left out, except in a gap of at most *max_gap_ns*. A recount
+    needs it there, so it gets a place at which no frame can be decoded. ``key`` marks the first
+    small frame from each keyframe on, which is the cheapest to decode.
+    """
+    if not len(video):
+        return video
+    video = video[video["utc_ns"].argsort(kind="stable")]  # B-frames are indexed out of order
+    video_ns = video["utc_ns"]
+    small_ns = small["utc_ns"]
+
+    following = np.searchsorted(video_ns, small_ns)
+    before = np.maximum(following - 1, 0)
+    after = np.minimum(following, len(video) - 1)
+    nearest = np.where(small_ns - video_ns[before] <= video_ns[after] - small_ns, before, after)
+
+    interval_ns = np.median(np.diff(video_ns)) if len(video) > 1 else 0
+    has_frame = abs(video_ns[nearest] - small_ns) <= max(_SAME_MOMENT_NS, interval_ns)
+    is_in_short_gap = (before < after) & (video_ns[after] - video_ns[before] <= max_gap_ns)
+    nearest = np.where(has_frame, nearest, before)
+
+    rows = small.copy()
+    rows["hour"] = np.char.add(video["hour"][nearest], SMALL_FRAME_SUFFIX)
+    rows["file_ms"] = video["file_ms"][nearest]
+    rows["file_us"] = video["file_us"][nearest] + ~has_frame  # no frame is a microsecond later
+    keyframe_counts = np.cumsum(video["key"])[nearest]
+    rows["key"] = has_frame & (np.diff(keyframe_counts, prepend=0) > 0)
+
+    is_kept = has_frame | is_in_short_gap
+    is_analysed = np.isin(video["incarnation"], video["incarnation"][nearest[is_kept]])
+    return np.concatenate([rows[is_kept], video[~is_analysed]])
