@@ -82,6 +82,8 @@ export class Look {
       failed: (message) => this.#pause(message),
     });
     video.addEventListener("resize", () => video.videoHeight && this.#setAspect(video.videoWidth / video.videoHeight));
+    // The analysed frames may have another aspect ratio than the recording.
+    part("img").addEventListener("load", () => this.#setAspect(part("img").naturalWidth / part("img").naturalHeight));
     part("img").addEventListener("load", () => this.#player.isPlaying || section.classList.remove("rolling"));
     part("img").addEventListener("error", () => this.#note("This frame cannot be read: its file is damaged or has expired."));
     for (const target of [part("#play"), video]) target.addEventListener("click", () => this.#toggle());
@@ -165,7 +167,6 @@ export class Look {
       const image = this.#part("img");
       image.src = cameraAddress(source, `${Math.round(moment.ms)}.jpg`);
       image.alt = `${nameOf(source)} at ${localTime(moment.ms)}`;
-      this.#setAspect(moment.width / moment.height);
       if (!this.#player.isPlaying) await renumber(source, moment);
       if (request !== this.#request) return;
       this.#inspector.show(source, moment);

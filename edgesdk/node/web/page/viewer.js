@@ -314,6 +314,10 @@ for (const copyButton of viewer.querySelectorAll(".copy")) {
   });
 }
 
+// A firmware's video may have another aspect ratio than its analysed frames.
+image.addEventListener("load", () => {
+  part(".frame").style.setProperty("--aspect", String(image.naturalWidth / image.naturalHeight));
+});
 viewer.addEventListener("pointerdown", (event) => {
   if (event.target === viewer) viewer.close();
 });
