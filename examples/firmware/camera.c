@@ -1,11 +1,15 @@
-/* A camera's firmware app: publishes NV12 frames in a ring, and reads the agent's results.
+/* A camera's firmware app: publishes NV12 frames and H.264 video, and reads the agent's results.
  *
- *   camera NAME [-d /dev/video0 | -f FRAMES.nv12] [-s 640x480] [-r FPS] [-n FRAMES]
+ *   camera NAME [-d /dev/video0 | -f FRAMES.nv12] [-e VIDEO.h264] [-s 640x480] [-r FPS] [-n FRAMES]
  *   camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d ...]
  *
- * Without a device or file it draws a bright square moving over grey. The frame is copied once,
- * into the ring's slot, where the agent reads it. Results come back in the same loop, in ring
- * NAME.results. Either side may be stopped, killed or upgraded while the other runs.
+ * Without a device or file it draws a bright square moving over grey. A frame is copied only if a
+ * reader wants it, and then once, into the slot of ring NAME. Results come back in the same loop,
+ * in ring NAME.results. Either side may be stopped, killed or upgraded while the other runs.
+ * -n ends the program after so many captured frames, whether they were wanted or not.
+ *
+ * With -e, a mock encoder gives one access unit of that file for each captured frame. All of them
+ * go to NAME.packets, which the agent records. Both files then restart at their end.
  *
  * With -b, the camera runs no agent: offload.c sends the frames to a cluster and counts people.
  * With -c, the cluster's applications count, and the camera prints their measurements.
@@ -13,6 +17,7 @@
 #include "capture.h"
 #include "offload.h"
 
+#include <edgesdk/packets.h>
 #include <edgesdk/results.h>
 #include <edgesdk/ring.h>
 
@@ -73,52 +78,117 @@ static void print_results(edge_results_reader **results, const char *name)
     fflush(stdout);
 }
 
-/* Returns the exit code. */
-static int publish(const char *name, struct capture *capture, unsigned rate, uint64_t frames)
-{
-    uint64_t bytes = (uint64_t)capture->stride * capture->height * 3 / 2;
-    edge_ring_config config = {.slot_bytes = bytes, .slots = 6};
+struct outputs {
     edge_ring_writer *ring;
-    int error = edge_ring_create(&ring, name, &config);
-    if (error == -EACCES || error == -EPERM || error == -EDGE_E_OWNER) {
-        fprintf(stderr,
-                "camera: %s: %s; if another user has left the ring's file, remove it: "
-                "sudo rm /dev/shm/edgesdk.ring.%s\n",
-                name, edge_strerror(error), name);
-        return 1;
-    }
-    if (error < 0)
-        return fail(name, error);
+    edge_packets_writer *video; /* NULL without an encoder */
+    bool has_asked_for_keyframe;
+};
 
+static uint64_t frame_bytes(const struct capture *capture)
+{
+    return (uint64_t)capture->stride * capture->height * 3 / 2;
+}
+
+/* Returns the exit code. */
+static int open_outputs(struct outputs *outputs, const char *name, const struct capture *capture,
+                        bool has_video)
+{
+    const char *suffix = "";
+    edge_ring_config config = {.slot_bytes = frame_bytes(capture), .slots = 6};
+    int error = edge_ring_create(&outputs->ring, name, &config);
+    if (error == 0 && has_video) {
+        suffix = ".packets";
+        edge_packets_config video_config = {.codec = EDGE_CODEC_H264};
+        error = edge_packets_create(&outputs->video, name, &video_config);
+    }
+    if (error == 0)
+        return 0;
+
+    edge_ring_writer_close(outputs->ring, 0);
+    if (error != -EACCES && error != -EPERM && error != -EDGE_E_OWNER)
+        return fail(name, error);
+    fprintf(stderr,
+            "camera: %s: %s; if another user has left the ring's file, remove it: "
+            "sudo rm /dev/shm/edgesdk.ring.%s%s\n",
+            name, edge_strerror(error), name, suffix);
+    return 1;
+}
+
+/* Copies the frame to the ring if it is wanted, and releases it. Returns 0 or an error. */
+static int publish_frame(edge_ring_writer *ring, struct capture *capture,
+                         const struct planes *planes, uint64_t captured_ns, unsigned rate)
+{
+    if (edge_ring_wanted(ring, captured_ns) == 0) {
+        capture_skip(capture);
+        return 0;
+    }
+
+    edge_frame frame;
+    int error = edge_ring_begin(ring, frame_bytes(capture), &frame);
+    if (error < 0) {
+        capture_skip(capture);
+        return error == -EAGAIN ? 0 : error; /* readers momentarily hold every free slot */
+    }
+    capture_copy(capture, planes, frame.data);
+    capture_release(capture);
+
+    frame.capture_mono_ns = captured_ns;
+    frame.capture_utc_ns = now_ns(CLOCK_REALTIME) - (now_ns(CLOCK_MONOTONIC) - captured_ns);
+    frame.width = capture->width;
+    frame.height = capture->height;
+    frame.stride = capture->stride;
+    frame.format = EDGE_FORMAT_NV12;
+    frame.colour_space = EDGE_COLOUR_BT601;
+    frame.colour_range = EDGE_RANGE_LIMITED;
+    frame.frame_rate_mhz = rate * 1000;
+    return edge_ring_commit(ring, &frame);
+}
+
+/* A real encoder returns the access unit later, together with the capture time of its frame. */
+static void publish_video(struct outputs *outputs, struct mock_encoder *encoder,
+                          uint64_t captured_ns)
+{
+    const uint8_t *unit;
+    size_t bytes = mock_encoder_next(encoder, &unit);
+    int error = edge_packets_publish(outputs->video, unit, bytes, captured_ns);
+    if (error < 0) /* the recording resumes at the next keyframe */
+        fprintf(stderr, "camera: a packet of %zu bytes: %s\n", bytes, edge_strerror(error));
+
+    bool is_wanted = edge_packets_keyframe_wanted(outputs->video) == 1;
+    if (is_wanted && !outputs->has_asked_for_keyframe) {
+        /* Ask a real encoder for an IDR frame here, as with V4L2_CID_MPEG_VIDEO_FORCE_KEY_FRAME.
+         * The mock cannot make one, so the reader waits for the file's next. */
+        printf("keyframe wanted\n");
+        fflush(stdout);
+    }
+    outputs->has_asked_for_keyframe = is_wanted;
+}
+
+/* Returns the exit code. `encoder` may be NULL. */
+static int publish(const char *name, struct capture *capture, struct mock_encoder *encoder,
+                   unsigned rate, uint64_t frames)
+{
+    struct outputs outputs = {0};
+    if (open_outputs(&outputs, name, capture, encoder != NULL) != 0)
+        return 1;
+
+    int error = 0;
     edge_results_reader *results = NULL;
     uint64_t due = now_ns(CLOCK_MONOTONIC);
-    while (!stopped && frames > 0) {
-        edge_frame frame;
-        error = edge_ring_begin(ring, bytes, &frame);
-        if (error == -EAGAIN) /* readers momentarily hold every free slot */
-            continue;
-        if (error < 0)
+    while (!stopped && frames > 0 && error == 0) {
+        struct planes planes;
+        int capture_error = capture_next(capture, &planes);
+        if (capture_error == -ENODATA)
             break;
-        int capture_error = capture_frame(capture, frame.data);
-        if (capture_error < 0) {
-            edge_ring_abort(ring, &frame);
-            if (capture_error == -ENODATA)
-                break;
-        } else {
-            frame.capture_mono_ns = now_ns(CLOCK_MONOTONIC);
-            frame.capture_utc_ns = now_ns(CLOCK_REALTIME);
-            frame.width = capture->width;
-            frame.height = capture->height;
-            frame.stride = capture->stride;
-            frame.format = EDGE_FORMAT_NV12;
-            frame.colour_space = EDGE_COLOUR_BT601;
-            frame.colour_range = EDGE_RANGE_LIMITED;
-            frame.frame_rate_mhz = rate * 1000;
-            error = edge_ring_commit(ring, &frame);
-            if (error < 0)
-                break;
+        if (capture_error == 0) {
+            /* One time for both outputs aligns the results with the video. */
+            uint64_t captured_ns = now_ns(CLOCK_MONOTONIC);
+            error = publish_frame(outputs.ring, capture, &planes, captured_ns, rate);
+            if (encoder)
+                publish_video(&outputs, encoder, captured_ns);
             frames--;
         }
+
         print_results(&results, name);
         due += 1000000000u / rate;
         struct timespec t = {(time_t)(due / 1000000000u), (long)(due % 1000000000u)};
@@ -126,14 +196,17 @@ static int publish(const char *name, struct capture *capture, unsigned rate, uin
     }
     print_results(&results, name);
     edge_results_reader_close(results);
-    edge_ring_end(ring);
-    edge_ring_writer_close(ring, 0); /* the next process (e.g. an upgrade) continues the ring */
+
+    /* The next process (e.g. an upgrade) continues both outputs. */
+    edge_ring_end(outputs.ring);
+    edge_ring_writer_close(outputs.ring, 0);
+    edge_packets_writer_close(outputs.video, 0);
     return error < 0 ? fail(name, error) : 0;
 }
 #endif
 
 static int run(const char *name, const struct offload *offload, struct capture *capture,
-               unsigned rate, uint64_t frames)
+               struct mock_encoder *encoder, unsigned rate, uint64_t frames)
 {
 #ifdef WITH_CLIENT
     if (offload->bundle)
@@ -141,9 +214,9 @@ static int run(const char *name, const struct offload *offload, struct capture *
 #endif
 #ifndef EDGE_WITHOUT_RING
     if (name)
-        return publish(name, capture, rate, frames);
+        return publish(name, capture, encoder, rate, frames);
 #endif
-    (void)offload, (void)capture, (void)rate, (void)frames;
+    (void)offload, (void)capture, (void)encoder, (void)rate, (void)frames;
     fprintf(stderr, name ? "camera: this system cannot have a frame ring: use -b BUNDLE\n"
                          : "camera: -b needs the client library: build with `make CLIENT=1`\n");
     return 2;
@@ -151,16 +224,18 @@ static int run(const char *name, const struct offload *offload, struct capture *
 
 int main(int argc, char **argv)
 {
-    const char *device = NULL, *file = NULL;
+    const char *device = NULL, *file = NULL, *video = NULL;
     unsigned width = 640, height = 480, rate = 25;
     uint64_t frames = UINT64_MAX;
     struct offload offload = {.model = "detect, has class person", .stopped = &stopped};
     int option;
-    while ((option = getopt(argc, argv, "d:f:s:r:n:b:m:tca:")) != -1) {
+    while ((option = getopt(argc, argv, "d:f:e:s:r:n:b:m:tca:")) != -1) {
         if (option == 'd')
             device = optarg;
         else if (option == 'f')
             file = optarg;
+        else if (option == 'e')
+            video = optarg;
         else if (option == 's' && sscanf(optarg, "%ux%u", &width, &height) == 2)
             continue;
         else if (option == 'r')
@@ -181,10 +256,12 @@ int main(int argc, char **argv)
             break;
     }
     if (option != -1 || optind + !offload.bundle != argc || rate == 0 || width % 2 || height % 2 ||
-        width < 64 || height < 64 || width > 16384 || height > 16384 || (device && file)) {
+        width < 64 || height < 64 || width > 16384 || height > 16384 || (device && file) ||
+        (video && offload.bundle)) {
         fprintf(
             stderr,
-            "usage: camera NAME [-d DEVICE | -f FILE] [-s WxH, even] [-r FPS] [-n FRAMES]\n"
+            "usage: camera NAME [-d DEVICE | -f FILE] [-e H264_FILE] [-s WxH, even] [-r FPS]"
+            " [-n FRAMES]\n"
             "       camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d, -f, -s, -r, -n]\n");
         return 2;
     }
@@ -192,12 +269,25 @@ int main(int argc, char **argv)
     sigaction(SIGINT, &action, NULL);
     sigaction(SIGTERM, &action, NULL);
 
+    struct mock_encoder encoder = {0};
+    int error = video ? mock_encoder_open(&encoder, video) : 0;
+    if (error == -EBADMSG) {
+        fprintf(stderr, "camera: %s is not a file of raw H.264; make one with ffmpeg -f h264\n",
+                video);
+        return 1;
+    }
+    if (error < 0)
+        return fail(video, error);
+
     struct capture capture;
-    int error = file ? capture_open_file(&capture, file, width, height)
-                     : capture_open(&capture, device, width, height);
+    error = file ? capture_open_file(&capture, file, width, height)
+                 : capture_open(&capture, device, width, height);
     if (error < 0)
         return fail(file ? file : device ? device : "the scene", error);
-    int code = run(argv[optind], &offload, &capture, rate, frames);
+    capture.loops = video != NULL;
+
+    int code = run(argv[optind], &offload, &capture, video ? &encoder : NULL, rate, frames);
     capture_close(&capture);
+    mock_encoder_close(&encoder);
     return code;
 }

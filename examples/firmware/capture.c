@@ -4,14 +4,18 @@
 #include <fcntl.h>
 #include <linux/videodev2.h>
 #include <poll.h>
-#include <stdbool.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 enum { GREY = 96, BRIGHT = 235, NO_COLOUR = 128, SIDE = 48 };
+
+/* The types of NAL units, from table 7-1 of H.264. */
+enum { NAL_SLICE = 1, NAL_IDR_SLICE = 5, NAL_SEI = 6, NAL_DELIMITER = 9, NAL_TYPE_MASK = 0x1f };
+enum { START_CODE_BYTES = 3, FIRST_MACROBLOCK_IS_0 = 0x80 };
 
 /* A buffer's description, in the form of either API. Must not be copied: it points to itself. */
 struct description {
@@ -218,6 +222,16 @@ static int dequeue(struct capture *c, struct planes *frame)
     return -EIO;
 }
 
+static int read_frame(struct capture *c)
+{
+    size_t bytes = (size_t)c->stride * c->height * 3 / 2;
+    if (fread(c->pixels, bytes, 1, c->file) == 1)
+        return 0;
+    if (!c->loops || fseek(c->file, 0, SEEK_SET) < 0)
+        return -ENODATA;
+    return fread(c->pixels, bytes, 1, c->file) == 1 ? 0 : -ENODATA;
+}
+
 int capture_next(struct capture *c, struct planes *frame)
 {
     frame->luma_stride = c->stride;
@@ -229,7 +243,7 @@ int capture_next(struct capture *c, struct planes *frame)
     frame->luma = c->pixels;
     frame->chroma = c->pixels + luma_bytes;
     if (c->file)
-        return fread(c->pixels, luma_bytes * 3 / 2, 1, c->file) == 1 ? 0 : -ENODATA;
+        return read_frame(c);
     draw(c, c->pixels);
     return 0;
 }
@@ -240,6 +254,22 @@ int capture_release(struct capture *c)
     return c->device < 0 ? 0 : request_buffer(c, VIDIOC_QBUF, c->taken, &reply);
 }
 
+int capture_skip(struct capture *c)
+{
+    if (c->drawn > 0)
+        c->drawn--;
+    return capture_release(c);
+}
+
+void capture_copy(const struct capture *c, const struct planes *frame, void *to)
+{
+    size_t luma_bytes = (size_t)c->stride * c->height;
+    memcpy(to, frame->luma, luma_bytes);
+    for (size_t row = 0; row < c->height / 2; row++)
+        memcpy((uint8_t *)to + luma_bytes + row * c->stride,
+               frame->chroma + row * frame->chroma_stride, c->width);
+}
+
 int capture_frame(struct capture *c, void *to)
 {
     struct planes frame;
@@ -247,11 +277,7 @@ int capture_frame(struct capture *c, void *to)
     if (error < 0)
         return error;
 
-    size_t luma_bytes = (size_t)c->stride * c->height;
-    memcpy(to, frame.luma, luma_bytes);
-    for (size_t row = 0; row < c->height / 2; row++)
-        memcpy((uint8_t *)to + luma_bytes + row * c->stride,
-               frame.chroma + row * frame.chroma_stride, c->width);
+    capture_copy(c, &frame, to);
     return capture_release(c);
 }
 
@@ -267,4 +293,77 @@ void capture_close(struct capture *c)
         fclose(c->file);
     free(c->pixels);
     *c = (struct capture){.device = -1};
+}
+
+/* Returns where the access unit at `begin` ends, or `begin` if no slice follows. After a slice, the
+ * next unit begins with a header, or with the first slice of a frame (H.264, 7.4.1.2.3). */
+static size_t end_of_unit(const struct mock_encoder *e, size_t begin)
+{
+    bool has_slice = false;
+    for (size_t at = begin; at + START_CODE_BYTES + 1 < e->bytes; at++) {
+        if (e->data[at] != 0 || e->data[at + 1] != 0 || e->data[at + 2] != 1)
+            continue;
+
+        const uint8_t *nal = e->data + at + START_CODE_BYTES;
+        unsigned type = nal[0] & NAL_TYPE_MASK;
+        bool is_slice = type == NAL_SLICE || type == NAL_IDR_SLICE;
+        bool is_header = type >= NAL_SEI && type <= NAL_DELIMITER;
+        if (has_slice && (is_header || (is_slice && (nal[1] & FIRST_MACROBLOCK_IS_0))))
+            return e->data[at - 1] == 0 ? at - 1 : at; /* a start code may have four bytes */
+        has_slice |= is_slice;
+    }
+    return has_slice ? e->bytes : begin;
+}
+
+static int map_file(struct mock_encoder *e, int file)
+{
+    struct stat status;
+    if (fstat(file, &status) < 0)
+        return -errno;
+    if (!S_ISREG(status.st_mode) || status.st_size <= START_CODE_BYTES)
+        return -EBADMSG;
+
+    void *data = mmap(NULL, (size_t)status.st_size, PROT_READ, MAP_PRIVATE, file, 0);
+    if (data == MAP_FAILED)
+        return -errno;
+    e->data = data;
+    e->bytes = (size_t)status.st_size;
+    return 0;
+}
+
+int mock_encoder_open(struct mock_encoder *e, const char *path)
+{
+    *e = (struct mock_encoder){0};
+    int file = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
+    if (file < 0)
+        return -errno;
+    int error = map_file(e, file);
+    close(file);
+    if (error < 0)
+        return error;
+
+    bool has_start_code = !memcmp(e->data, "\0\0\1", 3) || !memcmp(e->data, "\0\0\0\1", 4);
+    if (has_start_code && end_of_unit(e, 0) > 0)
+        return 0;
+    mock_encoder_close(e);
+    return -EBADMSG;
+}
+
+size_t mock_encoder_next(struct mock_encoder *e, const uint8_t **unit)
+{
+    size_t begin = e->position;
+    e->position = end_of_unit(e, begin);
+    if (e->position == begin) {
+        begin = 0;
+        e->position = end_of_unit(e, 0);
+    }
+    *unit = e->data + begin;
+    return e->position - begin;
+}
+
+void mock_encoder_close(struct mock_encoder *e)
+{
+    if (e->data)
+        munmap(e->data, e->bytes);
+    *e = (struct mock_encoder){0};
 }

@@ -1,7 +1,9 @@
-/* The frame source: a V4L2 device, a file or a synthetic scene. All sizes in pixels and bytes. */
+/* What a camera chip delivers: frames from a V4L2 device, a file or a synthetic scene, and encoded
+ * video from a mock encoder. All sizes are in pixels and bytes. */
 #ifndef CAPTURE_H
 #define CAPTURE_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -27,6 +29,7 @@ struct capture {
     } buffers[CAPTURE_BUFFERS][CAPTURE_PLANES];
 
     FILE *file;      /* NULL without one */
+    bool loops;      /* whether the file restarts at its end; a pipe cannot */
     uint8_t *pixels; /* of the file or the scene */
     uint64_t drawn;  /* frames drawn so far */
 };
@@ -43,10 +46,31 @@ int capture_open_file(struct capture *capture, const char *path, unsigned width,
 int capture_next(struct capture *capture, struct planes *frame);
 int capture_release(struct capture *capture);
 
-/* Copies the next frame to `to`, with capture->stride bytes per row. Returns like capture_next().
- */
+/* Releases a frame that was not used. The scene then shows it again, so that the square's position
+ * follows from the number of used frames. */
+int capture_skip(struct capture *capture);
+
+/* Copies `frame` to `to`, with capture->stride bytes per row. */
+void capture_copy(const struct capture *capture, const struct planes *frame, void *to);
+
+/* Waits for the next frame, copies it and releases it. Returns like capture_next(). */
 int capture_frame(struct capture *capture, void *to);
 
 void capture_close(struct capture *capture);
+
+/* Stands for a hardware encoder: it replays a file of H.264 in Annex B form, without B-frames. */
+struct mock_encoder {
+    uint8_t *data;
+    size_t bytes;
+    size_t position;
+};
+
+/* Returns 0 or -errno: -EBADMSG unless `path` is a regular file that begins with a frame. */
+int mock_encoder_open(struct mock_encoder *encoder, const char *path);
+
+/* Sets *unit to the next access unit, and returns its size. The file restarts at its end. */
+size_t mock_encoder_next(struct mock_encoder *encoder, const uint8_t **unit);
+
+void mock_encoder_close(struct mock_encoder *encoder);
 
 #endif

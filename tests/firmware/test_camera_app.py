@@ -12,8 +12,11 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import av
+import numpy as np
 import pytest
 
+from edgesdk.core.packets import EncodedFrame, PacketReader
 from edgesdk.core.ring import RingReader
 from tests.waiting import PATIENCE
 
@@ -91,8 +94,8 @@ class App:
 def ring() -> Iterator[str]:
     name = f"test.firmware.{os.getpid()}"
     yield name
-    for left in (f"edgesdk.ring.{name}", f"edgesdk.ring.{name}.results"):
-        Path("/dev/shm", left).unlink(missing_ok=True)
+    for suffix in ("", ".results", ".packets"):
+        Path("/dev/shm", f"edgesdk.ring.{name}{suffix}").unlink(missing_ok=True)
 
 
 @pytest.fixture
@@ -196,6 +199,85 @@ def test_the_app_survives_the_agents_death(
     agent()
     wait_for(lambda: len(app.results()) >= heard + 5, "results of the second agent")
     assert app.end() == 0
+
+
+def write_both_files(folder: Path, lumas: list[int]) -> list[str]:
+    """Writes frames of these *lumas*, small and encoded. Returns the app's options for them."""
+    images = [np.full((96, 64), luma, np.uint8) for luma in lumas]
+    (folder / "small.nv12").write_bytes(b"".join(image.tobytes() for image in images))
+
+    with av.open(str(folder / "large.h264"), "w", format="h264") as video:
+        stream = video.add_stream("libx264", options={"x264-params": "bframes=0:slices=3"})
+        stream.width, stream.height = 128, 128
+        for luma in lumas:
+            image = np.full((192, 128), luma, np.uint8)
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(image, "yuv420p")))
+        video.mux(stream.encode(None))
+    return ["-s", "64x64", "-f", str(folder / "small.nv12"), "-e", str(folder / "large.h264")]
+
+
+def test_the_app_loops_both_files_in_step_and_copies_only_wanted_frames(
+    camera_app: Path, ring: str, tmp_path: Path, wait_for: Callable[..., None]
+) -> None:
+    lumas = [40, 70, 100, 130, 160]
+    app = App([str(camera_app), ring, "-r", "100", *write_both_files(tmp_path, lumas)])
+    packets: list[EncodedFrame] = []
+    small: dict[int, int] = {}
+
+    def has_packets(count: int) -> bool:
+        packets.extend(iter(video.take, None))
+        return len(packets) >= count
+
+    def has_frames(count: int) -> bool:
+        for frame in reader.take():
+            small[frame.properties.capture_mono_ns] = int(frame.pixels()[0, 0])
+        return len(small) >= count
+
+    try:
+        wait_for(Path("/dev/shm", f"edgesdk.ring.{ring}.packets").exists, "the packets")
+        with PacketReader(ring, after_mono_ns=2**63) as waiting:
+            wait_for(lambda: not waiting.take() and "keyframe wanted" in app.lines, "the request")
+
+        with PacketReader(ring) as video:
+            wait_for(lambda: has_packets(2 * len(lumas)), "two loops")
+            with RingReader(ring) as reader:
+                wait_for(lambda: has_frames(len(lumas)), "frames")
+                assert app.end() == 0
+                published = reader.sequence
+            assert has_packets(published + 2 * len(lumas) - 1)
+    finally:
+        app.end()
+
+    decoder = av.CodecContext.create("h264", "r")
+    images = [image for packet in packets for image in decoder.decode(av.Packet(packet.data))]
+    images += decoder.decode(None)
+    large = [int(image.to_ndarray()[0, 0]) for image in images]
+    assert large == pytest.approx([lumas[n % len(lumas)] for n in range(len(packets))], abs=5)
+    large_at = dict(zip((packet.capture_mono_ns for packet in packets), large, strict=True))
+    assert small == pytest.approx({time: large_at[time] for time in small}, abs=5)
+
+
+def test_the_app_ends_after_its_frames_without_a_reader(
+    camera_app: Path, ring: str, tmp_path: Path
+) -> None:
+    options = write_both_files(tmp_path, [40, 70])
+    command = [str(camera_app), ring, "-r", "1000", "-n", "7", *options]
+    subprocess.run(command, check=True, timeout=PATIENCE)
+
+    with RingReader(ring) as reader, PacketReader(ring) as video:
+        assert reader.sequence == 0
+        assert len(list(iter(video.take, None))) == 7
+
+
+@pytest.mark.parametrize("content", [b"", b"\0\0\0\x20ftypisom", b"\0\0\0\1\x67sps"])
+def test_the_app_refuses_a_video_that_is_not_raw_h264(
+    camera_app: Path, ring: str, tmp_path: Path, content: bytes
+) -> None:
+    (tmp_path / "video").write_bytes(content)
+    command = [str(camera_app), ring, "-e", str(tmp_path / "video")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    assert done.returncode == 1
+    assert "is not a file of raw H.264" in done.stderr
 
 
 def test_the_app_for_arm_runs_against_a_reader_on_this_machine(
