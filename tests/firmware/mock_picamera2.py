@@ -1,0 +1,147 @@
+"""A mock of the parts of picamera2 that the example uses. A test delivers its frames.
+
+It follows raspberrypi/picamera2 at commit 3e6dff0 (version 0.3.36). The cited files are in that
+repository's folder ``picamera2``. The encoder's output is not real video.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+STRIDE_ALIGNMENT = 256  # chosen so that the example's rows are padded
+PADDING = 255
+PARAMETER_SETS = b"\0\0\0\1\x67sps\0\0\0\1\x68\x80pps"
+
+
+class MockOutput:
+    """Follows outputs/output.py:4. An encoder accepts only its subclasses (encoder.py:212)."""
+
+
+class MockOldEncoder:
+    """Follows encoders/h264_encoder.py:26 before version 0.3.32. As the hardware encoder does, it
+    outputs a frame later than it has received it (encoders/v4l2_encoder.py:267)."""
+
+    def __init__(
+        self,
+        bitrate: int | None = None,
+        repeat: bool = True,
+        iperiod: int = 30,
+        framerate: float = 30,
+    ) -> None:
+        self.firsttimestamp: int | None = None
+        self.output: Any = None
+        self.requested_keyframes = 0
+        self._repeat = repeat
+        self._iperiod = iperiod
+        self._frames = 0
+        self._pending: deque[tuple[bytes, bool, int]] = deque()
+
+    def encode(self, request: Any) -> None:
+        # encoders/encoder.py:364
+        sensor_us = request.get_metadata()["SensorTimestamp"] // 1000
+        if self.firsttimestamp is None:
+            self.firsttimestamp = sensor_us
+
+        # Each request forces one keyframe (encoders/v4l2_encoder.py:303).
+        is_keyframe = self._frames % self._iperiod == 0 or self.requested_keyframes > 0
+        self.requested_keyframes = max(0, self.requested_keyframes - 1)
+        self._frames += 1
+        data = b"\0\0\0\1\x65idr" if is_keyframe else b"\0\0\0\1\x41slice"
+        if is_keyframe and self._repeat:  # encoders/libav_h264_encoder.py:115
+            data = PARAMETER_SETS + data
+
+        self.flush()
+        self._pending.append((data, is_keyframe, sensor_us - self.firsttimestamp))
+
+    def flush(self) -> None:
+        while self._pending:
+            self.output.outputframe(*self._pending.popleft(), None, False)  # encoder.py:359
+
+
+class MockEncoder(MockOldEncoder):
+    """Adds encoders/h264_encoder.py:124."""
+
+    def force_key_frame(self) -> None:
+        self.requested_keyframes += 1
+
+
+class MockSoftwareEncoder(MockEncoder):
+    """Follows encoders/libav_h264_encoder.py, the H264Encoder of a Pi 5 (encoders/__init__.py)."""
+
+    def encode(self, request: Any) -> None:
+        if self.requested_keyframes:  # line 155 sets pict_type to a string, which PyAV refuses
+            raise TypeError("an integer is required")
+        super().encode(request)
+        self.flush()  # line 158
+
+
+class MockPicamera2:
+    """Follows picamera2.py."""
+
+    def __init__(self) -> None:
+        self.post_callback: Any = None
+        self.encoder: Any = None
+        self._configuration: dict[str, Any] = {}
+
+    def create_video_configuration(
+        self, main: Any, lores: Any, *, colour_space: str, controls: Any
+    ) -> dict[str, Any]:
+        return {"main": main, "lores": lores, "colour_space": colour_space}  # line 881
+
+    def configure(self, configuration: dict[str, Any]) -> None:
+        # libcamera chooses the stride (line 1134).
+        lores = configuration["lores"]
+        lores["stride"] = -(-lores["size"][0] // STRIDE_ALIGNMENT) * STRIDE_ALIGNMENT
+        self._configuration = configuration
+
+    def camera_configuration(self) -> dict[str, Any]:
+        return self._configuration
+
+    def start_recording(self, encoder: MockOldEncoder, output: MockOutput) -> None:
+        assert isinstance(output, MockOutput)
+        self.encoder = encoder
+        encoder.output = output
+
+    def stop_recording(self) -> None:
+        self.encoder.flush()
+
+    def deliver(self, sensor_ns: int, yuv: tuple[int, int, int]) -> None:
+        """Gives a frame of one colour to the callback and then to the encoder (lines 1468-1473)."""
+        request = SimpleNamespace(
+            config=self._configuration,
+            get_metadata=lambda: {"SensorTimestamp": sensor_ns},
+            yuv=yuv,
+        )
+        self.post_callback(request)
+        self.encoder.encode(request)
+
+
+def mock_mapped_array(request: Any, stream: str) -> Any:
+    """Follows request.py:53 and 319: YUV420 has height * 3 / 2 rows, which keep their padding."""
+    width, height = request.config[stream]["size"]
+    stride = request.config[stream]["stride"]
+    planes = []
+    for value, divisor in zip(request.yuv, (1, 2, 2), strict=True):
+        plane = np.full((height // divisor, stride // divisor), PADDING, np.uint8)
+        plane[:, : width // divisor] = value
+        planes.append(plane.ravel())
+    return nullcontext(SimpleNamespace(array=np.concatenate(planes).reshape(-1, stride)))
+
+
+def mock_modules(encoder: type[MockOldEncoder]) -> dict[str, Any]:
+    """Returns the entries for ``sys.modules``."""
+    return {
+        "libcamera": SimpleNamespace(ColorSpace=SimpleNamespace(Rec709=lambda: "Rec709")),
+        "picamera2": SimpleNamespace(
+            CompletedRequest=SimpleNamespace, MappedArray=mock_mapped_array, Picamera2=MockPicamera2
+        ),
+        "picamera2.encoders": SimpleNamespace(
+            H264Encoder=encoder, LibavH264Encoder=MockSoftwareEncoder
+        ),
+        "picamera2.outputs": SimpleNamespace(Output=MockOutput),
+    }

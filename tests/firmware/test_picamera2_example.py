@@ -1,0 +1,135 @@
+"""The example for picamera2, against a mock of that library."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from edgesdk.core.packets import PacketReader
+from edgesdk.core.results import ResultWriter
+from edgesdk.core.ring import ColourRange, ColourSpace, RingReader
+from edgesdk.values import Detections
+
+from .mock_picamera2 import (
+    MockEncoder,
+    MockOldEncoder,
+    MockPicamera2,
+    MockSoftwareEncoder,
+    mock_modules,
+)
+
+EXAMPLE = Path(__file__).parents[2] / "examples/boards/raspberry-pi/picamera2_firmware.py"
+NAME = f"test.picamera2.{os.getpid()}"
+FIRST_NS = 5_000_000_123
+PERIOD_NS = 33_333_333
+YUV = (100, 90, 160)
+
+
+def load(monkeypatch: pytest.MonkeyPatch, encoder: type[MockOldEncoder] = MockEncoder) -> Any:
+    for name, module in mock_modules(encoder).items():
+        monkeypatch.setitem(sys.modules, name, module)
+    spec = importlib.util.spec_from_file_location("picamera2_firmware", EXAMPLE)
+    assert spec is not None
+    assert spec.loader is not None
+    example = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(example)
+    return example
+
+
+def while_recording(example: Any, scenario: Callable[[MockPicamera2], None]) -> None:
+    camera = MockPicamera2()
+    example.print_results = lambda name: scenario(camera)
+    example.run(NAME, camera)
+
+
+def sensor_ns(number: int) -> int:
+    return FIRST_NS + number * PERIOD_NS
+
+
+def test_wanted_frames_and_all_packets_arrive_with_equal_times(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def scenario(camera: MockPicamera2) -> None:
+        camera.deliver(sensor_ns(0), YUV)  # before there is a reader
+        with RingReader(NAME) as ring, PacketReader(NAME) as video:
+            ring.pause(sensor_ns(1), sensor_ns(3) + PERIOD_NS // 2)
+            for number in range(1, 6):
+                camera.deliver(sensor_ns(number), YUV)
+            camera.encoder.flush()
+            frames = ring.take()
+            times = [packet.capture_mono_ns for packet in iter(video.take, None)]
+
+        assert times == [sensor_ns(number) // 1000 * 1000 for number in range(6)]
+        assert [f.properties.capture_mono_ns for f in frames] == [times[1], times[4], times[5]]
+
+        properties = frames[0].properties
+        assert (properties.width, properties.height, properties.stride) == (640, 360, 768)
+        assert camera.camera_configuration()["colour_space"] == "Rec709"
+        assert properties.colour_space is ColourSpace.BT709
+        assert properties.colour_range is ColourRange.LIMITED
+        luma = frames[0].pixels()[:360, :640]
+        assert (luma == YUV[0]).all()
+
+    while_recording(load(monkeypatch), scenario)
+
+
+@pytest.mark.parametrize(
+    ("encoder", "keyframes"),
+    [(MockEncoder, [6, 60]), (MockOldEncoder, [60]), (MockSoftwareEncoder, [60])],
+)
+def test_a_waiting_reader_gets_one_forced_keyframe_if_the_library_can_force_it(
+    monkeypatch: pytest.MonkeyPatch, encoder: type[MockOldEncoder], keyframes: list[int]
+) -> None:
+    def scenario(camera: MockPicamera2) -> None:
+        for number in range(5):
+            camera.deliver(sensor_ns(number), YUV)
+        with PacketReader(NAME) as early:
+            first = early.take()
+        assert first is not None
+
+        with PacketReader(NAME, after_mono_ns=first.published_mono_ns) as video:
+            assert video.take() is None
+            for number in range(5, 62):
+                camera.deliver(sensor_ns(number), YUV)
+            times = [p.capture_mono_ns for p in iter(video.take, None) if p.is_keyframe]
+        assert [round((time - FIRST_NS) / PERIOD_NS) for time in times] == keyframes
+
+    while_recording(load(monkeypatch, encoder), scenario)
+
+
+def test_it_prints_the_results_of_a_node_that_starts_later_and_restarts(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    example = load(monkeypatch)
+    boxes = np.array([[1, 2, 30, 40]], np.float32)
+    person = Detections(boxes, np.ones(1, np.float32), np.zeros(1, np.int32), ("person",))
+    writers: list[ResultWriter] = []
+    print_result = example.print_result
+
+    def start_node(seconds: float) -> None:
+        writers.append(ResultWriter(NAME))
+        writers[-1].publish(len(writers), 0, "ok", person, measure=(1, 7), application="door")
+
+    def print_and_stop_node(result: Any) -> None:
+        print_result(result)
+        writers[-1].close()
+        if len(writers) == 2:
+            raise KeyboardInterrupt
+
+    example.time = SimpleNamespace(sleep=start_node)
+    example.print_result = print_and_stop_node
+    with pytest.raises(KeyboardInterrupt):
+        example.print_results(NAME)
+
+    assert capsys.readouterr().out.splitlines() == [
+        f"result app=door frame={frame} state=ok count=1 measure=1,7 person=1,2,30,40"
+        for frame in (1, 2)
+    ]
