@@ -128,6 +128,7 @@ nav:
           - reference/python/edgesdk.planner.md
           - reference/python/edgesdk.camera.md
           - reference/python/edgesdk.core.ring.md
+          - reference/python/edgesdk.core.packets.md
           - reference/python/edgesdk.core.results.md
           - reference/python/edgesdk.core.sched.md
           - reference/python/edgesdk.testing.md

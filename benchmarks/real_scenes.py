@@ -13,6 +13,9 @@ object and a duplicate in one scene cancel out. With several phases, the figures
 With --better, it compares the defaults with a list of that model and YOLOX-Nano instead. The better
 model gets all frames, and then every fifth one.
 
+With --ring, it compares frames of 360 rows from a file with the same frames through a ring, in real
+time.
+
 If the packages supervision and trackers are installed, ByteTrack counts the clips too.
 """
 
@@ -35,6 +38,7 @@ from edgesdk.programs import watch
 
 RATE = 5
 HEIGHT = 1080
+SMALL_HEIGHT = 360
 EARLY_S = 0.7  # how long a count may precede its crossing
 LATE_S = 1.5  # and how long it may follow it
 MARGIN_S = 0.6  # crossings this near to either end of a clip are optional
@@ -69,7 +73,9 @@ def find_footage(scene: Scene, folder: Path, clones: Path | None, scratch: Path)
     return footage
 
 
-def encode_clip(scene: Scene, footage: Path, clip: Path, delay_s: float = 0) -> None:
+def encode_clip(
+    scene: Scene, footage: Path, clip: Path, delay_s: float = 0, height: int = HEIGHT
+) -> None:
     """Writes the frames that watch gets if its sampling begins *delay_s* into the scene."""
     command = ["ffmpeg", "-nostdin", "-loglevel", "error", "-y"]
     if "images" in scene:
@@ -81,7 +87,7 @@ def encode_clip(scene: Scene, footage: Path, clip: Path, delay_s: float = 0) -> 
     if delay_s:
         filters = [f"setpts=PTS-{delay_s}/TB", f"fps={RATE}:round=up:start_time=0"]
     if not scene.get("unscaled"):
-        filters.append(f"scale=-2:{HEIGHT}")
+        filters.append(f"scale=-2:{height}")
 
     command += ["-i", str(footage), "-t", str(scene["seconds"]), "-vf", ",".join(filters), "-an"]
     command += ["-pix_fmt", "yuv420p", "-preset", "ultrafast", "-crf", "20", "-threads", "1"]
@@ -162,6 +168,7 @@ def measure_settings(
     better: str = "",
     *,
     substream: bool = False,
+    ring: bool = False,
 ) -> dict[str, Counter[str]]:
     """Returns the figures of each setting, summed over evenly spaced sampling phases."""
     clip = scratch / "clip.mp4"
@@ -169,8 +176,14 @@ def measure_settings(
     for phase in range(phases):
         # Numbered images have no frames between the sampled ones.
         delay_s = 0 if "images" in scene else phase / phases / RATE
-        encode_clip(scene, footage, clip, delay_s)
+        encode_clip(scene, footage, clip, delay_s, SMALL_HEIGHT if ring else HEIGHT)
         sums["defaults"] += measure(scene, clip, model, delay_s)
+        if ring:
+            from through_ring import played_in_ring
+
+            with played_in_ring(clip, RATE) as uri:
+                sums["ring"] += measure(scene, uri, model, delay_s)
+            continue
         if substream:
             sums["sub-stream"] += measure_with_substream(scene, clip, model, delay_s)
             continue
@@ -211,6 +224,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", default=[], metavar="SCENE")
     parser.add_argument("--jpeg", type=int, metavar="QUALITY", help="compress as for offloading")
     parser.add_argument("--substream", action="store_true", help="compare with a 360p sub-stream")
+    parser.add_argument("--ring", action="store_true", help="compare 360p from a file and a ring")
     parser.add_argument("--better", default="", metavar="MODEL", help="the first model of a list")
     parser.add_argument("--cache", type=Path, metavar="DIR", help="keep that model's outputs here")
     arguments = parser.parse_args()
@@ -263,6 +277,7 @@ def main() -> None:
                 scratch,
                 arguments.better,
                 substream=arguments.substream,
+                ring=arguments.ring,
             )
             for setting, sums in by_setting.items():
                 print_figures(name, setting, sums, arguments.phases)

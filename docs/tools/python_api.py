@@ -17,7 +17,7 @@ MODULES = (
     *("edgesdk", "edgesdk.node", "edgesdk.sinks", "edgesdk.values", "edgesdk.errors"),
     *("edgesdk.config", "edgesdk.models", "edgesdk.inference", "edgesdk.capture"),
     *("edgesdk.runtime", "edgesdk.planner", "edgesdk.camera", "edgesdk.core.ring"),
-    *("edgesdk.core.results", "edgesdk.core.sched", "edgesdk.testing"),
+    *("edgesdk.core.packets", "edgesdk.core.results", "edgesdk.core.sched", "edgesdk.testing"),
     "edgesdk.testing.conformance",
 )
 _WIDTH = 100

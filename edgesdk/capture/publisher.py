@@ -180,7 +180,8 @@ class Publisher:
     def publish(self, decoded: DecodedFrame) -> None:
         """Timestamps *decoded*, waits for that time or for the reader, and commits it if it is
         needed."""
-        self._control.raise_if_stopped()
+        if self._source.kind is not Kind.PACKETS or not self._config.copy:
+            self._control.raise_if_stopped()  # otherwise the reader does, after its last packets
         self._control.note_progress()
         if self._is_interrupted:
             self._end_interruption(decoded)

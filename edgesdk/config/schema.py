@@ -214,7 +214,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         uri: The source, such as ``"rtsp://host/stream"``. It may contain credentials.
         substream: The same camera's low-resolution stream. Motion is detected there, and ``uri`` is
-            recorded, but decoded only where detail is needed.
+            recorded, but decoded only where detail is needed. A ``ring:`` is analysed alone.
         idle: Without a ``substream``: what is decoded while nothing moves. ``"keyframes"`` costs
             less than ``"all"``, but can miss a brief visit.
         queue: Frames that may wait for each model. 1 keeps only the latest.

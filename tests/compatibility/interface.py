@@ -41,6 +41,7 @@ MODULES = (
     "edgesdk.capture",
     "edgesdk.config",
     "edgesdk.core.images",
+    "edgesdk.core.packets",
     "edgesdk.core.results",
     "edgesdk.core.ring",
     "edgesdk.core.sched",

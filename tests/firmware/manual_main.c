@@ -27,6 +27,25 @@ static void describe(const edge_frame *frame)
     printf("frame %ux%u\n", frame->width, frame->height);
 }
 
+/* Publishes both outputs until it is stopped. The video has only a slice's header. */
+static int publish_outputs(void)
+{
+    static unsigned char nv12[SMALL_BYTES];
+    static const unsigned char keyframe[] = {0, 0, 0, 1, 0x65, 0x88};
+    edge_ring_writer *ring = NULL;
+    edge_packets_writer *video = NULL;
+    int error = 0;
+    while (error >= 0) {
+        error = publish_small_frame(&ring, ring_name, nv12, 0);
+        if (error == 0) {
+            error = publish_packet(&video, ring_name, keyframe, sizeof keyframe, 0);
+        }
+        puts("published");
+        usleep(10000);
+    }
+    return 1;
+}
+
 int main(int argc, char **argv)
 {
     if (argc != 3) {
@@ -36,6 +55,9 @@ int main(int argc, char **argv)
     ring_name = argv[2];
     if (strcmp(argv[1], "publish") == 0) {
         return publish_frames(ring_name, WIDTH, HEIGHT, draw) != 0;
+    }
+    if (strcmp(argv[1], "outputs") == 0) {
+        return publish_outputs();
     }
     return read_frames(ring_name, describe) != -EDGE_E_ENDED;
 }

@@ -13,7 +13,8 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.config import Config, NodeConfig
-from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter, unlink
+from edgesdk.core.packets import PacketReader
+from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter, unlink
 from tests.waiting import PATIENCE, wait_for
 
 from . import square
@@ -80,6 +81,20 @@ def test_firmware_without_capture_times_receives_its_line_count(
     for captured in times:
         assert started[0] < captured["mono_ns"] < time.monotonic_ns()
         assert started[1] < captured["utc_ns"] < time.time_ns()
+
+
+def test_both_outputs_reach_their_readers(program: Path) -> None:
+    ring = f"test.manual.{os.getpid()}"
+    app = App([str(program), "outputs", ring])
+    try:
+        wait_for(lambda: "published" in app.lines)
+        with RingReader(ring) as frames, PacketReader(ring) as packets:
+            assert wait_for(frames.take)[0].properties.width == 640
+            assert packets.take().is_keyframe
+    finally:
+        app.end()
+        unlink(ring)
+        unlink(f"{ring}.packets")
 
 
 def test_the_reader_receives_frames_until_the_stream_ends(program: Path) -> None:

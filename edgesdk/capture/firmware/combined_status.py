@@ -15,7 +15,9 @@ def with_main_stream(ring: CameraStatus, main: CameraStatus, *, is_recorded: boo
     """Returns the camera's status: that of its *ring*, which is analysed, with the recording and
     the problems of its *main* stream. *ring* may be an earlier result."""
     if ring.state is CameraState.STREAMING:
-        problem = _main_stream_problem(main, is_recorded)
+        # A ring has no rate in its first seconds, in which the main stream may be starting too.
+        is_starting = not ring.fps and not ring.stream_problem
+        problem = "" if is_starting else _main_stream_problem(main, is_recorded)
         reason = problem or None
     else:
         problem = _ring_problem(ring, main, is_recorded)

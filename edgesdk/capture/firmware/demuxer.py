@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any
 
@@ -70,6 +71,8 @@ class FirmwareDemuxer:
             raise
         self._stream.time_base = _NANOSECONDS
         self.container = self._stream.container
+        self._codec = self._frames[0].codec
+        self._lag_policy = LagPolicy()
         self._times = PacketTimes(getattr(self._stream.codec_context, "reorder_depth", 0))
 
     @property
@@ -92,30 +95,15 @@ class FirmwareDemuxer:
     ) -> Iterator[ReceivedPacket[Packet[Any]]]:
         """Yields the packets. *batch_ns* returns for how long they may collect in the ring.
         Raises CaptureError."""
-        lag_policy = LagPolicy()
-        codec = self._frames[0].codec
-        is_first = True
         while True:
-            waiting_keyframes = sum(frame.is_keyframe for frame in self._frames)
-            while self._frames:
-                if self._frames[0].codec != codec:
-                    raise CaptureError(f"{self._source.redacted}: the codec has changed")
-                frame = self._use_frame()
-                waiting_keyframes -= frame.is_keyframe
-
-                received = self._wrap(frame, follows_gap=is_first or frame.follows_gap)
-                received.is_skipped = lag_policy.skips(
-                    time.monotonic_ns() - received.due_ns,
-                    is_key=received.is_key,
-                    has_newer_key=waiting_keyframes > 0,
-                )
-                is_first = False
-                yield received
-
-            self._end_s = time.monotonic() + self._source.timeout
-            self._has_unusable_data = False
-            self._sleep(batch_ns() / SECOND)
-            self._take_frames()
+            self._wait_for_frames()
+            yield from self._taken_packets()
+            try:
+                self._sleep(batch_ns() / SECOND)
+            except BaseException:  # a worker that is stopped still records what has collected
+                self._take_from_ring()
+                yield from self._taken_packets()
+                raise
 
     def close(self) -> None:
         """Closes the ring. Idempotent."""
@@ -126,8 +114,7 @@ class FirmwareDemuxer:
     def _first_stream(self) -> VideoStream:
         """Describes the video by its first usable keyframe, which is then the next frame."""
         while True:
-            if not self._frames:
-                self._take_frames()
+            self._wait_for_frames()
             frame = self._frames[0]
             if frame.is_keyframe:
                 # The stream is valid only while its parameter sets exist.
@@ -144,17 +131,36 @@ class FirmwareDemuxer:
                     f"{frame.codec}, and that the firmware publishes its parameter sets"
                 )
 
+    def _taken_packets(self) -> Iterator[ReceivedPacket[Packet[Any]]]:
+        waiting_keyframes = sum(frame.is_keyframe for frame in self._frames)
+        while self._frames:
+            if self._frames[0].codec != self._codec:
+                raise CaptureError(f"{self._source.redacted}: the codec has changed")
+            frame = self._use_frame()
+            waiting_keyframes -= frame.is_keyframe
+
+            received = self._wrap(frame)
+            received.is_skipped = self._lag_policy.skips(
+                time.monotonic_ns() - received.due_ns,
+                is_key=received.is_key,
+                has_newer_key=waiting_keyframes > 0,
+            )
+            yield received
+
+        self._end_s = time.monotonic() + self._source.timeout
+        self._has_unusable_data = False
+
     def _use_frame(self) -> EncodedFrame:
         frame = self._frames.popleft()
         _used_until_ns[self._source.location] = frame.published_mono_ns
         return frame
 
-    def _wrap(self, frame: EncodedFrame, *, follows_gap: bool) -> ReceivedPacket[Packet[Any]]:
+    def _wrap(self, frame: EncodedFrame) -> ReceivedPacket[Packet[Any]]:
         import av
 
         published_ns = frame.published_mono_ns
         presentation_ns = self._times.presentation_time(frame.capture_mono_ns, published_ns)
-        decoding_ns = self._times.decoding_time(presentation_ns, follows_gap=follows_gap)
+        decoding_ns = self._times.decoding_time(presentation_ns, follows_gap=frame.follows_gap)
 
         # Unlike a packet that wraps the bytes, this one has the padding that decoders read.
         packet: Packet[Any] = av.Packet(len(frame.data))
@@ -169,36 +175,37 @@ class FirmwareDemuxer:
             packet, packet.size, frame.is_keyframe, decoding_ns, decoding_ns, delay_ns
         )
 
-    def _take_frames(self) -> None:
-        """Waits for at least one packet, and takes all that there are. Raises CaptureError."""
+    def _wait_for_frames(self) -> None:
+        """Returns once there are frames to use. Raises CaptureError."""
         while True:
-            try:
-                self._take_from_ring()
-            except (RingMissing, RingStale):
-                self.close()
-            except RingError as error:
-                raise CaptureError(str(error)) from None
+            self._take_from_ring()
             if self._frames:
                 return
-
             if time.monotonic() > self._end_s:
                 raise Silent(f"{self._source.redacted}: {self._reason_for_silence()}")
+
             self._sleep(_POLL_S if self._reader is None else 0)
+            with suppress(RingStale):  # the next take reports it
+                if self._reader is not None and self._reader.wait(_POLL_S):
+                    self._has_unusable_data = True  # unless it gives a frame
 
     def _take_from_ring(self) -> None:
+        """Takes the packets that there are, unless some are still unused. Raises CaptureError."""
+        if self._frames:
+            return
         name = self._source.location
-        if self._reader is None:
-            self._reader = PacketReader(name, after_mono_ns=_used_until_ns[name])
-
-        lost_before = self._reader.lost
-        taken_bytes = 0
-        while taken_bytes < _MAX_TAKEN_BYTES and (frame := self._reader.take()):
-            self._frames.append(frame)
-            taken_bytes += len(frame.data)
-        self.damaged += self._reader.lost - lost_before
-
-        if not self._frames and self._reader.wait(_POLL_S):
-            self._has_unusable_data = True  # unless it gives a packet
+        try:
+            self._reader = self._reader or PacketReader(name, after_mono_ns=_used_until_ns[name])
+            lost_before = self._reader.lost
+            taken_bytes = 0
+            while taken_bytes < _MAX_TAKEN_BYTES and (frame := self._reader.take()):
+                self._frames.append(frame)
+                taken_bytes += len(frame.data)
+            self.damaged += self._reader.lost - lost_before
+        except (RingMissing, RingStale):
+            self.close()
+        except RingError as error:
+            raise CaptureError(str(error)) from None
 
     def _reason_for_silence(self) -> str:
         if self._reader is None or not self._reader.writer_alive:

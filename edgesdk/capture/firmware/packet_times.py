@@ -52,7 +52,7 @@ class PacketTimes:
     def decoding_time(self, presentation_ns: int, *, follows_gap: bool) -> int:
         """Returns the decoding time of the next packet. These are the presentation times in their
         own order, delayed by the reorder depth."""
-        if follows_gap:
+        if follows_gap or not self._last_decoding_ns:
             steps = range(self._reorder_depth, 0, -1)
             self._unused_times_ns = [presentation_ns - step * MILLISECOND for step in steps]
             self._last_decoding_ns = 0
