@@ -17,6 +17,7 @@ from edgesdk.capture.network.reachability import lan_address
 from edgesdk.capture.readers.ffmpeg_open import USB_BUS_FULL
 from edgesdk.cli.doctor import show_camera
 from edgesdk.cli.init_usb import as_mjpeg, fit_on_bus
+from edgesdk.core.ring import RingReader
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
 from edgesdk.node.diagnostics.probing import login_of, with_login
@@ -36,7 +37,7 @@ from edgesdk.node.host.camera_arguments import (
     split_title,
 )
 from edgesdk.node.host.first_config import NewCamera, new_camera
-from edgesdk.node.host.own_cameras import OwnCamera
+from edgesdk.node.host.own_cameras import OwnCamera, has_writer
 from edgesdk.support.redaction import redact_url, split_url
 
 if TYPE_CHECKING:
@@ -329,6 +330,10 @@ class CameraCollector:
         if source.is_network_camera and self._user and not split_url(uri).username:
             account = self._account(split_url(uri).hostname or "", None, None)
             uri = with_login(uri, account.in_url)
+
+        if source.kind is Kind.PACKETS and has_writer(RingReader, source.location):
+            self._add_channel(title, ChannelStreams(uri, f"ring:{source.location}"))
+            return
 
         camera = self._checked(title, ChannelStreams(uri))
         test = self._test(camera)

@@ -11,6 +11,7 @@ import numpy as np
 from edgesdk.cli import init
 from edgesdk.config import load_config
 from edgesdk.core.frames import FrameProperties, PixelFormat
+from edgesdk.core.packets import PacketWriter
 from edgesdk.core.ring import RingWriter
 from edgesdk.node.host.own_cameras import OwnCamera, own_cameras
 from edgesdk.node.site.setup import cameras_to_share
@@ -71,6 +72,18 @@ def test_only_the_live_rings_of_other_programs_are_listed(tmp_path):
     with closing(first), closing(second):
         assert uris(tmp_path) == [f"ring:{names[0]}"]
     assert uris(tmp_path) == []
+
+
+def test_the_two_outputs_of_firmware_become_one_camera(in_process, tmp_path):
+    name = f"both-{os.getpid()}"
+    (tmp_path / "dev/shm").mkdir(parents=True)
+    (tmp_path / f"dev/shm/edgesdk.ring.{name}").touch()
+    with RingWriter(name, slot_bytes=64), PacketWriter(name, "h264"):
+        assert uris(tmp_path) == [f"packets:{name}"]
+        assert in_process("init", "--no-test", f"packets:{name}")[0] == 0
+
+    (camera,) = load_config(tmp_path / "node.toml").cameras.values()
+    assert (camera.uri, camera.substream) == (f"packets:{name}", f"ring:{name}")
 
 
 def test_a_ring_passes_the_test_only_while_it_has_a_writer(in_process):

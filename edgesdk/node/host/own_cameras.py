@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from edgesdk.core.packets import PacketReader
 from edgesdk.core.ring import RingReader
 from edgesdk.core.ring_files import RING_PREFIX, ownership_problem
 from edgesdk.errors import EdgeError
@@ -169,11 +170,21 @@ def foreign_rings(root: Path = Path("/")) -> dict[str, str]:
     return problems
 
 
+def has_writer(reader_type: type[RingReader | PacketReader], name: str) -> bool:
+    """Returns whether a program publishes frames, or packets, as *name* for this user."""
+    with suppress(EdgeError), closing(reader_type(name)) as reader:
+        return reader.writer_alive
+    return False
+
+
 def _live_rings(root: Path) -> Iterator[OwnCamera]:
     for name, _ in _firmware_rings(root):
-        with suppress(EdgeError), closing(RingReader(name)) as reader:
-            if reader.writer_alive:
-                yield OwnCamera(f"ring:{name}", "Frames of another program")
+        if not has_writer(RingReader, name):
+            continue
+        if has_writer(PacketReader, name):
+            yield OwnCamera(f"packets:{name}", "Video and small frames of another program")
+        else:
+            yield OwnCamera(f"ring:{name}", "Frames of another program")
     for name in foreign_rings(root):
         yield OwnCamera(f"ring:{name}", "No permission; it belongs to another user")
 
