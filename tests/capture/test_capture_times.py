@@ -159,6 +159,15 @@ def test_utc_that_repeats_or_has_another_unit_is_replaced(utc: Clock) -> None:
     assert "capture_utc_ns" in estimator.advice
 
 
+def test_utc_of_a_clock_that_began_in_1970_at_the_boot_is_right() -> None:
+    estimator = CaptureTimeEstimator()
+    for now_ns in range(20 * SECOND, 100 * SECOND, SECOND):
+        capture_ns = now_ns - PERIOD
+        properties = FrameProperties(4, 4, PixelFormat.GRAY, 4, capture_ns, capture_ns)
+        assert estimator.complete(properties, 0, now_ns, now_ns) == (capture_ns, capture_ns)
+        assert not estimator.advice
+
+
 @pytest.mark.parametrize("offset_s", [0, -5, -20, 3, 10**9, None])
 def test_frames_and_packets_with_the_same_clock_get_the_same_time(offset_s: int | None) -> None:
     def clock(now_ns: int) -> int:

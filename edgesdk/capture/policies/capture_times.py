@@ -218,7 +218,9 @@ class CaptureTimeEstimator:
 
         is_stuck = abs(mono_ns - self._utc_changed_ns) > _MAX_AGE_NS
         errors_ns = (abs(utc_ns * unit_ns - now_utc_ns) for unit_ns in _OTHER_UNITS_NS)
-        return is_stuck or min(errors_ns) < _UNIT_TOLERANCE_NS
+        # On a clock that was never set, the right time is within the tolerance in another unit too.
+        tolerance_ns = min(_UNIT_TOLERANCE_NS, abs(utc_ns - now_utc_ns))
+        return is_stuck or min(errors_ns) < tolerance_ns
 
     def _from_arrival(self, frame_rate: float, newer_frames: int, now_ns: int) -> int:
         """Estimates a capture time from the time at which the frame is read."""
