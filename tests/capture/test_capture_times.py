@@ -112,7 +112,19 @@ def test_times_that_do_not_advance_are_replaced(name: str) -> None:
     assert not estimator.is_on_node_clock
 
 
-@pytest.mark.parametrize("offset_ns", [-20 * SECOND, -3 * SECOND, 2 * SECOND, TO_UTC])
+@pytest.mark.parametrize(
+    ("speed", "first_ns", "first_utc_ns"),
+    [(1, START - 3 * SECOND, START - 3 * SECOND), (3, 1, START), (0.5, 1, START)],
+)
+def test_utc_keeps_a_long_latency_and_the_pace_of_recorded_video(
+    speed: float, first_ns: int, first_utc_ns: int
+) -> None:
+    times = play(CaptureTimeEstimator(), lambda now_ns: first_ns + round(speed * (now_ns - START)))
+    for mono_ns, utc_ns, _ in times:
+        assert utc_ns - TO_UTC - first_utc_ns == mono_ns - first_ns
+
+
+@pytest.mark.parametrize("offset_ns", [-20 * SECOND, 2 * SECOND, TO_UTC])
 def test_frames_on_another_clock_are_dated_by_their_arrival(offset_ns: int) -> None:
     estimator = CaptureTimeEstimator()
     times = play(estimator, lambda now_ns: now_ns + offset_ns)

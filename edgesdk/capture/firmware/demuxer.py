@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import LocalClock
 from edgesdk.capture.firmware.packet_times import PacketTimes
@@ -24,6 +24,7 @@ from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from av import Packet
+    from av.container import InputContainer
     from av.video.stream import VideoStream
 
 _NANOSECONDS = Fraction(1, SECOND)
@@ -70,7 +71,7 @@ class FirmwareDemuxer:
             self.close()
             raise
         self._stream.time_base = _NANOSECONDS
-        self.container = self._stream.container
+        self.container = cast("InputContainer", self._stream.container)
         self._codec = self._frames[0].codec
         self._lag_policy = LagPolicy()
         self._times = PacketTimes(getattr(self._stream.codec_context, "reorder_depth", 0))

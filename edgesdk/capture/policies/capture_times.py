@@ -41,7 +41,7 @@ _STEPS_ADVICE = (
     f"times are estimated; {_MONO_REMEDY}"
 )
 _CLOCK_ADVICE = (
-    "the timestamps of its frames are on another clock than the node's, so deadlines count from "
+    "the timestamps of its frames are seconds old or on another clock, so deadlines count from "
     f"their arrival; unless it plays recorded video, {_MONO_REMEDY}"
 )
 _UTC_ADVICE = (
@@ -82,6 +82,14 @@ class _WriterClock:
     @property
     def is_broken(self) -> bool:
         return self.faults >= _MAX_FAULTS
+
+    def dated(self, time_ns: int, arrival_ns: int) -> int:
+        """Returns the moment of a time on another clock. Recorded video keeps its pace from its
+        first frame on, as a file does, and a live clock must not drift away."""
+        first_age_ns = self._run_read_ns - self._run_start_ns
+        if 0 <= first_age_ns <= MAX_ENCODER_LATENCY_NS and not self.faults:
+            return time_ns  # it may be a true latency
+        return arrival_ns if self.keeps_pace or self.faults else time_ns + first_age_ns
 
     def observe(self, time_ns: int, now_ns: int, published_after_ns: int) -> None:
         was_foreign = self.is_foreign
@@ -187,11 +195,13 @@ class CaptureTimeEstimator:
         is_utc_wrong = self._observe_utc(utc_ns, mono_ns, now_utc_ns) and not self._derives_utc
         is_recording = utc_ns > 0 and abs(utc_age_ns) > _MAX_AGE_NS and not self._derives_utc
         if self._derives_utc:
-            # The packets' times are accepted up to a greater age, and both must be treated alike.
+            # The packets' times are accepted up to that age, and both must be treated alike.
             is_like_packets = self._has_packets and 0 <= now_ns - mono_ns <= MAX_ENCODER_LATENCY_NS
             utc_ns = now_utc_ns - now_ns + (mono_ns if is_like_packets else local_ns)
         elif not utc_ns or is_utc_wrong or (is_replaced and not is_utc_plausible):
             utc_ns = now_utc_ns - max(0, now_ns - local_ns)
+            if clock.is_foreign and mono_ns != local_ns:
+                utc_ns = now_utc_ns - now_ns + clock.dated(mono_ns, local_ns)
 
         if is_replaced:
             self.advice = _STEPS_ADVICE
