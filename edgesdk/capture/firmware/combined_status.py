@@ -23,13 +23,13 @@ def with_main_stream(ring: CameraStatus, main: CameraStatus, *, is_recorded: boo
         problem = _ring_problem(ring, main, is_recorded)
         reason = ring.reason
 
+    # The main stream's damaged frames are left out, because they would count as lost to analysis.
     return replace(
         ring,
         reason=reason,
         stream_problem=problem,
         codec=main.codec,
         restarts=main.restarts,
-        damaged=main.damaged,
         recorded=main.recorded,
         unrecorded=main.unrecorded,
         unwritten=main.unwritten,
