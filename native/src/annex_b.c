@@ -10,6 +10,8 @@
 #define H264_SEI 6
 #define SEI_RECOVERY_POINT 6
 #define FORBIDDEN_BIT 0x80
+#define H264_RESERVED_BITS 0x03 /* after the constraint flags */
+#define MAX_LONE_PPS_BYTES 32
 #define MAX_ID_ZEROS 8 /* an id is at most 255 */
 #define KEY_ID_BITS 9
 
@@ -63,6 +65,23 @@ static uint32_t read_id(const unsigned char *payload, size_t bytes)
     }
     int zeros = __builtin_clz(bits);
     return zeros > MAX_ID_ZEROS ? 0 : bits >> (31 - 2 * zeros);
+}
+
+/* Returns whether a NAL unit looks like a parameter set. Random bytes must not replace sets that
+ * come only once. `bytes` includes the whole header. */
+static int is_plausible_set(const struct syntax *syntax, uint32_t type, const unsigned char *nal,
+                            size_t bytes, int follows_set)
+{
+    static const unsigned char h264_profiles[] = {44, 66, 77, 88, 100, 110, 122, 244};
+    if (type == syntax->sets.last && !follows_set && bytes > MAX_LONE_PPS_BYTES) {
+        return 0;
+    }
+    if (syntax == &h265) {
+        return (nal[0] & 1) == 0 && nal[1] == 1; /* the base layer */
+    }
+    return type == syntax->sets.last ||
+           (bytes > 2 && memchr(h264_profiles, nal[1], sizeof h264_profiles) != NULL &&
+            (nal[2] & H264_RESERVED_BITS) == 0);
 }
 
 /* Stores a set, unless it is invalid or the table is full. Returns whether it did. */
@@ -130,6 +149,7 @@ int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
         const unsigned char *nal = data + begin;
         uint32_t type = type_at(syntax, data, bytes, begin - START_CODE_BYTES);
         if (contains(syntax->slices, type)) {
+            sets->was_last_read = 0;
             unit->has_slice = 1;
             unit->is_keyframe |= contains(syntax->keyframes, type);
             unit->lacks_sets = lacks_any(sets);
@@ -138,7 +158,10 @@ int annex_b_read(uint32_t codec, const unsigned char *data, size_t bytes,
 
         size_t end = find_start_code(data, bytes, begin + syntax->header_bytes);
         const unsigned char *payload = nal + syntax->header_bytes;
-        if (contains(syntax->sets, type)) {
+        int is_set = contains(syntax->sets, type) &&
+                     is_plausible_set(syntax, type, nal, end - begin, sets->was_last_read);
+        sets->was_last_read = is_set;
+        if (is_set) {
             if (type == syntax->sets.first && type_at(syntax, data, bytes, end) == type + 1) {
                 sets->count = 0; /* all sets come again, so forget any damaged ones */
             }

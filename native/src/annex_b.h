@@ -19,6 +19,7 @@ struct parameter_set {
 /* The newest sets of a stream, in the order of their keys, in which a decoder needs them. */
 struct parameter_sets {
     uint32_t count;
+    int was_last_read; /* whether the last NAL unit, in any access unit, was a set */
     struct parameter_set set[ANNEX_B_SETS];
 };
 

@@ -6,8 +6,8 @@
 enum { BUFFER_BYTES = 12000, BYTES = 1000 };
 
 #define START "\0\0\0\1"
-#define SPS START "\x67sps"
-#define NEW_SPS START "\x67larger"
+#define SPS START "\x67\x42\xc0sps"
+#define NEW_SPS START "\x67\x4d\x40larger"
 #define PPS START "\x68\x80pps"
 #define NEW_PPS START "\x68\x80other"
 #define SECOND_PPS START "\x68\x40pps"

@@ -15,7 +15,7 @@ import numpy as np
 
 STRIDE_ALIGNMENT = 256  # chosen so that the example's rows are padded
 PADDING = 255
-PARAMETER_SETS = b"\0\0\0\1\x67sps\0\0\0\1\x68\x80pps"
+PARAMETER_SETS = b"\0\0\0\1\x67\x42\xc0sps\0\0\0\1\x68\x80pps"
 
 
 class MockOutput:

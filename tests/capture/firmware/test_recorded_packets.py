@@ -154,6 +154,19 @@ def test_damaged_packets_cost_only_a_part_of_the_video(tmp_path, seed):
     assert numbers[-2 * GOP :] == ALL_FRAMES[2 * GOP :]
 
 
+@pytest.mark.parametrize("codec", ["h264", "hevc"])
+def test_random_bytes_do_not_replace_parameter_sets_that_came_once(codec):
+    chance = random.Random(1)
+    sets, keyframe = split_sets(codec, encode(codec)[0][0])
+    with PacketWriter(NAME, codec) as writer:
+        writer.publish(b"".join(sets))
+        for _ in range(500):
+            writer.publish(b"\0\0\1" + chance.randbytes(chance.randrange(1, 1500)))
+        with PacketReader(NAME, after_mono_ns=time.monotonic_ns()) as reader:
+            writer.publish(keyframe)
+            assert reader.take().data == b"".join(sets) + keyframe
+
+
 def test_decoding_times_increase_although_the_stream_states_no_reordering():
     times = PacketTimes(reorder_depth=0)
     shown_ns = [(1 + number) * FRAME_NS for _, number in encode(b_frames=3)]
