@@ -10,7 +10,7 @@ from edgesdk.errors import RingError
 
 __all__ = ["RingMonitor"]
 
-# Nothing signals that a writer has died or stalled. Opening a ring of 25 MB takes milliseconds.
+# Nothing signals that a writer has died or stalled.
 POLL_SECONDS = 1.0
 MIN_POLL_SECONDS = 0.2
 RATE_WINDOW_SECONDS = 2.0
@@ -54,7 +54,7 @@ class RingMonitor:
         # At multiples of the interval, so that all rings share one wake-up.
         self.next_poll_at = (now // interval_s + 1) * interval_s
         try:
-            with RingReader(self._ring) as reader:
+            with RingReader(self._ring, prefault=False) as reader:
                 return self._read_status(reader, now, status)
         except RingMissing:
             if self._may_be_recovering(now, status):

@@ -203,7 +203,7 @@ class RingWriter:
         return self._writer
 
     def _check(self, code: int) -> int:
-        return check(code, f"ring {self.name!r}", self.name)
+        return code if code >= 0 else check(code, f"ring {self.name!r}", self.name)
 
 
 class RingReader:
@@ -211,13 +211,16 @@ class RingReader:
 
     With a *bell*, every commit also rings that bell. The first :meth:`take` starts at the oldest
     frame still in the ring. Raises RingMissing, RingInvalid, or RingBusy if the ring already has 32
-    readers.
+    readers. Without *prefault*, opening is quick, and the first look at each slot is slow.
     """
 
-    def __init__(self, name: str, *, bell: Bell | None = None, any_user: bool = False) -> None:
+    def __init__(
+        self, name: str, *, bell: Bell | None = None, any_user: bool = False, prefault: bool = True
+    ) -> None:
         self.name = name
         self._bell = bell
         self._flags = lib.EDGE_RING_ANY_USER if any_user else 0
+        self._flags |= 0 if prefault else lib.EDGE_RING_NO_PREFAULT
         self._tag = bell.admit(self) if bell is not None else 0
         self._handle: ReaderHandle | None = None
         self._earlier_overruns = 0  # before the last reopen()
@@ -262,10 +265,14 @@ class RingReader:
         """Tells the writer that this reader needs no frame that is captured between the two times.
 
         It replaces the previous pause; two zeros or :meth:`reopen` end that. The reader still
-        receives whatever is published.
+        receives such a frame if it is published, but its bell may stay silent for it.
         """
         handle = self._live_handle()
         self._check(lib.edge_ring_pause(handle.pointer, after_mono_ns, before_mono_ns))
+
+    def skip_paused(self) -> int:
+        """Skips the frames for which the bell has stayed silent, and returns their number."""
+        return self._check(lib.edge_ring_skip_paused(self._live_handle().pointer))
 
     def reopen(self, timeout: float = 0.2) -> None:
         """Reopens the ring after RingStale or a restart of its writer.
@@ -360,4 +367,4 @@ class RingReader:
         return self._info
 
     def _check(self, code: int) -> int:
-        return check(code, f"ring {self.name!r}", self.name)
+        return code if code >= 0 else check(code, f"ring {self.name!r}", self.name)

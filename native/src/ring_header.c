@@ -107,11 +107,13 @@ int ring_header_read(int fd, uint64_t file_bytes, uint32_t kind, struct ring_hea
     return ring_header_check(copy, file_bytes, kind);
 }
 
-int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *header, int writable)
+int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *header,
+             enum ring_access access)
 {
+    int writable = access == RING_WRITE;
     int protection = writable ? PROT_READ | PROT_WRITE : PROT_READ;
-    void *base =
-        mmap(NULL, (size_t)header->segment_bytes, protection, MAP_SHARED | MAP_POPULATE, fd, 0);
+    int flags = access == RING_READ_WITHOUT_PREFAULT ? MAP_SHARED : MAP_SHARED | MAP_POPULATE;
+    void *base = mmap(NULL, (size_t)header->segment_bytes, protection, flags, fd, 0);
     if (base == MAP_FAILED) {
         return -errno;
     }
@@ -179,6 +181,7 @@ void ring_place_clear(struct ring_control *control, uint32_t place)
     }
     order_hold_clear(&own->holds, UINT64_MAX);
     plain_set_long(&own->pause_before, 0);
+    plain_set_long(&own->last_paused, 0);
     plain_clear_bits(&control->sleepers, UINT32_C(1) << place);
     plain_clear_bits(&control->blocked, UINT32_C(1) << place);
     order_place_leave(&control->places, UINT32_C(1) << place);

@@ -66,7 +66,8 @@ struct ring_place {
     edge_word bell_tag;
     edge_long pause_after; /* see edge_ring_pause(); one that a dead reader has left expires */
     edge_long pause_before;
-    edge_long reserved[3];
+    edge_long last_paused; /* the writer's newest sequence for which it has not rung the bell */
+    edge_long reserved[2];
     char bell_name[SHM_NAME_MAX + 1];
 };
 
@@ -155,8 +156,11 @@ struct ring_mapping {
     struct ring_state *state;
 };
 
+enum ring_access { RING_READ, RING_WRITE, RING_READ_WITHOUT_PREFAULT };
+
 /* Maps `fd`, whose header was checked, and keeps both in *mapping. -errno; `fd` is still open. */
-int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *header, int writable);
+int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *header,
+             enum ring_access access);
 
 /* Unmaps the segment and closes its descriptor, if there are any. */
 void ring_unmap(struct ring_mapping *mapping);

@@ -4,12 +4,14 @@
 #include "ring_layout.h"
 
 #include <errno.h>
+#include <limits.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
 #include <unistd.h>
 
 #define REAP_PERIOD UINT64_C(100000000)
+#define OPEN_FLAGS ((uint32_t)(EDGE_RING_ANY_USER | EDGE_RING_NO_PREFAULT))
 
 /* The longest sleep before a blocked reader checks the holds again. A reader that died, or has an
  * older library, sends no wake-up. */
@@ -121,7 +123,7 @@ int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, ui
                      edge_bell *bell, uint32_t tag)
 {
     char path[SHM_PATH_MAX];
-    if (out == NULL || name == NULL || (flags & ~(uint32_t)EDGE_RING_ANY_USER) != 0 ||
+    if (out == NULL || name == NULL || (flags & ~OPEN_FLAGS) != 0 ||
         (bell != NULL && tag >= EDGE_BELL_TAGS)) {
         return -EINVAL;
     }
@@ -137,7 +139,8 @@ int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, ui
     struct ring_header header;
     struct ring_mapping mapping = {.fd = fd};
     error = ring_header_read(fd, bytes, kind, &header);
-    error = error != 0 ? error : ring_map(&mapping, fd, &header, 0);
+    enum ring_access mode = flags & EDGE_RING_NO_PREFAULT ? RING_READ_WITHOUT_PREFAULT : RING_READ;
+    error = error != 0 ? error : ring_map(&mapping, fd, &header, mode);
     if (error == 0 && (order_flags_read(&mapping.state->flags) & RING_STALE) != 0) {
         /* The segment is about to be replaced. */
         error = -ENOENT;
@@ -358,6 +361,24 @@ int edge_ring_pause(edge_ring_reader *reader, edge_ns after_mono_ns, edge_ns bef
         plain_set_long(&place->pause_before, before_mono_ns);
     }
     return error;
+}
+
+int edge_ring_skip_paused(edge_ring_reader *reader)
+{
+    int error = usable(reader);
+    if (error != 0) {
+        return error;
+    }
+    uint64_t last = plain_long(&reader->at.control->place[reader->place].last_paused);
+    if (last <= reader->seen || last - reader->seen > INT_MAX ||
+        last > order_head_read(&reader->at.state->head)) {
+        return 0;
+    }
+
+    int skipped = (int)(last - reader->seen);
+    reader->seen = last;
+    publish_seen(reader);
+    return skipped;
 }
 
 static int viewed(const edge_ring_reader *reader, const edge_frame *frame)

@@ -15,7 +15,7 @@ static int make(struct ring_mapping *made, const struct ring_header *header, uin
         return fd;
     }
     int error = shm_lock(fd, RING_WRITER_LOCK);
-    error = error != 0 ? error : ring_map(made, fd, header, 1);
+    error = error != 0 ? error : ring_map(made, fd, header, RING_WRITE);
     if (error != 0) {
         close(fd);
     }
@@ -167,7 +167,7 @@ static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
     }
     struct ring_header found;
     error = ring_header_read(fd, bytes, wanted->kind, &found);
-    error = error != 0 ? error : ring_map(&writer->at, fd, &found, 1);
+    error = error != 0 ? error : ring_map(&writer->at, fd, &found, RING_WRITE);
     error = error != 0 ? error : adopt(writer);
     if (error == 0 && fits(&found, wanted) && shm_set_mode(fd, writer->mode) == 0) {
         ring_reap(writer->at.control, fd, EDGE_RING_READERS_MAX);

@@ -17,6 +17,8 @@
 #define BEGIN_TRIES 64
 #define CLAIM_ROUNDS 8
 
+static void wake_for(edge_ring_writer *writer, edge_ns captured);
+
 int edge_ring_create(edge_ring_writer **out, const char *name, const edge_ring_config *config)
 {
     return ring_writer_open(out, name, RING_KIND_FRAMES, config);
@@ -173,6 +175,12 @@ static void idle(edge_ring_writer *writer, edge_ns now)
     }
 }
 
+static int is_paused(const struct ring_place *place, edge_ns captured)
+{
+    return plain_long(&place->pause_after) < captured &&
+           captured < plain_long(&place->pause_before);
+}
+
 int edge_ring_wanted(edge_ring_writer *writer, edge_ns capture_mono_ns)
 {
     if (writer == NULL) {
@@ -194,9 +202,7 @@ int edge_ring_wanted(edge_ring_writer *writer, edge_ns capture_mono_ns)
 
     edge_ns captured = capture_mono_ns != 0 ? capture_mono_ns : clock_now();
     for (; places != 0; places &= places - 1) {
-        const struct ring_place *place = &control->place[__builtin_ctz(places)];
-        if (captured <= plain_long(&place->pause_after) ||
-            captured >= plain_long(&place->pause_before)) {
+        if (!is_paused(&control->place[__builtin_ctz(places)], captured)) {
             return 1;
         }
     }
@@ -306,7 +312,8 @@ int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
     writer->head_slot = frame->slot;
     writer->in_slot[frame->slot] = sequence;
     writer->begun &= ~(UINT64_C(1) << frame->slot);
-    writer_wake(writer);
+    /* A writer that waits for its readers needs them awake. */
+    wake_for(writer, plain_word(&writer->at.control->paced) ? 0 : frame->capture_mono_ns);
     return 0;
 }
 
@@ -347,7 +354,8 @@ static void update_bell(edge_ring_writer *writer, int index, uint32_t serial)
     bell->serial = serial;
 }
 
-void writer_wake(edge_ring_writer *writer)
+/* Rings no bell of a reader that has paused for the newest frame's time, `captured`. */
+static void wake_for(edge_ring_writer *writer, edge_ns captured)
 {
     struct ring_mapping *at = &writer->at;
     order_wake_bump(&at->state->word);
@@ -362,10 +370,17 @@ void writer_wake(edge_ring_writer *writer)
         if (serial != bell->serial) {
             update_bell(writer, i, serial);
         }
-        if (bell->segment != NULL) {
+        if (is_paused(&at->control->place[i], captured)) {
+            plain_set_long(&at->control->place[i].last_paused, writer->head);
+        } else if (bell->segment != NULL) {
             bell_ring(bell->segment, bell->tag);
         }
     }
+}
+
+void writer_wake(edge_ring_writer *writer)
+{
+    wake_for(writer, 0);
 }
 
 void writer_retire_bells(edge_ring_writer *writer)
@@ -458,7 +473,8 @@ static void mark_stale(int fd, uint64_t bytes)
 {
     struct ring_header header;
     struct ring_mapping at;
-    if (ring_header_read(fd, bytes, 0, &header) == 0 && ring_map(&at, fd, &header, 1) == 0) {
+    if (ring_header_read(fd, bytes, 0, &header) == 0 &&
+        ring_map(&at, fd, &header, RING_WRITE) == 0) {
         order_flags_set(&at.state->flags, RING_STALE);
         order_wake_bump(&at.state->word);
         futex_wake_all(&at.state->word);

@@ -91,6 +91,35 @@ static void a_frame_is_wanted_if_either_reader_wants_it(void)
     edge_ring_writer_close(writer, 1);
 }
 
+static void a_pause_silences_the_bell_and_its_frames_can_be_skipped(void)
+{
+    edge_ring_writer *writer = make();
+    edge_bell *bell;
+    edge_ring_reader *reader;
+    uint32_t tag;
+    CHECK_EQ(edge_bell_create(&bell, name, 0), 0);
+    CHECK_EQ(edge_ring_open(&reader, name, EDGE_RING_NO_PREFAULT, bell, 0), 0);
+    CHECK_EQ(edge_ring_pause(reader, 100, 200), 0);
+
+    for (uint64_t captured = 110; captured < 200; captured += 10) {
+        publish_painted(writer, BYTES, captured);
+    }
+    CHECK_EQ(edge_bell_wait(bell, 0, &tag, 1), 0);
+    publish_painted(writer, BYTES, 200);
+    CHECK_EQ(edge_bell_wait(bell, 0, &tag, 1), 1);
+    CHECK_EQ(edge_ring_skip_paused(reader), 9);
+    CHECK_EQ(edge_ring_skip_paused(reader), 0);
+    expect_frame(reader, 200);
+
+    CHECK_EQ(edge_ring_wait_taken(writer, 0), 1);
+    publish_painted(writer, BYTES, 150);
+    CHECK_EQ(edge_bell_wait(bell, 0, &tag, 1), 1);
+
+    edge_ring_reader_close(reader);
+    edge_bell_close(bell);
+    edge_ring_writer_close(writer, 1);
+}
+
 static void leave_a_dead_reader_that_pauses(void)
 {
     pid_t child = fork();
@@ -278,6 +307,7 @@ int main(void)
 {
     unique_name(name, "wanted");
     a_reader_wants_every_frame_outside_its_pause();
+    a_pause_silences_the_bell_and_its_frames_can_be_skipped();
     a_frame_is_wanted_if_either_reader_wants_it();
     a_dead_reader_wants_nothing_after_the_next_frame();
     a_reader_does_not_inherit_the_pause_of_a_dead_one();

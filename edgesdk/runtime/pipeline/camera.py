@@ -29,6 +29,7 @@ import numpy as np
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
 from edgesdk.capture.firmware.main_stream_images import MainStreamImages
+from edgesdk.capture.firmware.writer_pause import WriterPause
 from edgesdk.capture.policies.capture_times import CaptureTimeEstimator, CaptureTimes
 from edgesdk.capture.readers.ring_images import padding_advice
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
@@ -67,9 +68,7 @@ _LONG_MISSING_NS = 10 * SECOND
 _CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
-_MAX_PAUSE_LATENCY_NS = SECOND
 _MAX_FIRST_FRAME_AGE_NS = SECOND
-_PAUSE_OVERDUE_NS = 200 * MILLISECOND
 _MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
 _WRITER_SLOTS = 4
@@ -216,8 +215,7 @@ class CameraFeed:
         self._decode_limit: DecodeLimit | None = None
         self._demand_lock = threading.Lock()
         self._demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
-        self._pause_demand: FrameDemand | None = None  # for which the ring's reader has paused
-        self._pause_expires_ns = 0
+        self._pause = WriterPause(source.timeout)
 
         # Polling.
         self._is_tagged = False
@@ -549,9 +547,9 @@ class CameraFeed:
         if self.pipeline.graph.has_custom_operators and not self.pipeline.lossless:
             self._held_frames.is_shared_with_code = True
 
-        # Firmware whose times stand still within a pause would never publish again.
-        if self._pause_demand != self._demand or now_ns > self._pause_expires_ns:
-            self._resume_writer()
+        if self._source.kind is Kind.RING:
+            self._pause.end_if_outdated(self.reader, self._demand, now_ns)
+            self._skip(self.reader.skip_paused(), is_counted=not is_suspended)
 
         room = self._room_for_frames(is_suspended)
         frames: list[Frame] = []
@@ -565,10 +563,13 @@ class CameraFeed:
             self._acknowledge(frames[-1].sequence)
 
         for frame in frames:
-            was_reported_elsewhere = 0 < frame.properties.capture_mono_ns <= self.lease.after_ns
+            capture_ns = frame.properties.capture_mono_ns
+            was_reported_elsewhere = 0 < capture_ns <= self.lease.after_ns
             entered_ns = time.monotonic_ns()  # the node may have been frozen since now_ns
             if is_suspended or was_reported_elsewhere or entered_ns >= self.lease.until_ns:
                 self._advance_to(frame, self._tag_of(frame))
+            elif self._pause.covers(capture_ns) and self._follows_directly(frame):
+                self._skip(1)  # the library of older firmware signals every frame
             else:
                 self._process(frame, entered_ns)
         if len(frames) < room:
@@ -579,6 +580,9 @@ class CameraFeed:
         self._check_status(now_ns, is_ring_empty=len(frames) < room)
         if self._source.idle or self._source.substream is not None:
             self._report_stillness()
+
+    def _follows_directly(self, frame: Frame) -> bool:
+        return self._ring_position == (frame.epoch, frame.sequence - 1)
 
     def _is_suspended(self, now_ns: int) -> bool:
         """Returns whether no frame may be analysed now: it is waiting, paused or has no lease."""
@@ -661,26 +665,21 @@ class CameraFeed:
             lease.release()
 
     def _pause_writer(self, info: FrameInfo, now_ns: int) -> None:
-        """Tells firmware until when no frame is needed after this one."""
         assert self.reader is not None
-        capture_ns = info.capture_mono_ns
-        latency_ns = now_ns - capture_ns
-        if not self._time_estimator.is_on_node_clock or abs(latency_ns) > _MAX_PAUSE_LATENCY_NS:
-            self._resume_writer()  # its clock says nothing about the frames that samplers will pick
-            return
+        if self._time_estimator.is_on_node_clock:
+            capture_ns = info.capture_mono_ns
+            self._pause.begin(self.reader, self._demand, capture_ns, info.frame_rate, now_ns)
+        else:  # its clock says nothing about the frames that samplers will pick
+            self._pause.end(self.reader)
 
-        # A longer pause would look like a stalled camera.
-        latest_ns = capture_ns + round(self._source.timeout * SECOND / 2)
-        self._pause_demand = self._demand
-        due_ns = self._pause_demand.next_due_ns(capture_ns, info.frame_rate)
-        end_ns = min(due_ns, latest_ns)
-        self.reader.pause(capture_ns, end_ns)
-        self._pause_expires_ns = end_ns + latency_ns + _PAUSE_OVERDUE_NS
-
-    def _resume_writer(self) -> None:
-        if self._pause_demand is not None and self.reader is not None:
-            self._pause_demand = None
-            self.reader.pause(0, 0)
+    def _skip(self, frames: int, *, is_counted: bool = True) -> None:
+        """Passes over the next *frames* of another program's ring, which no sampler picks."""
+        position = self._ring_position
+        if frames and position is not None:
+            self._ring_position = position._replace(sequence=position.sequence + frames)
+            self._counted_sequence += frames
+            if is_counted:
+                self._count_unpublished(frames, 0, 0)
 
     def _note_advice(self, frame: Frame) -> None:
         """Notes what firmware should correct about *frame*, and logs each text once."""

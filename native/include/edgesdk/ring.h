@@ -171,7 +171,8 @@ EDGE_API void edge_ring_writer_close(edge_ring_writer *writer, int unlink);
  */
 EDGE_API int edge_ring_unlink(const char *name);
 
-#define EDGE_RING_ANY_USER 1 /* open flag: accept segments of other users; see Trust above */
+#define EDGE_RING_ANY_USER 1    /* open flag: accept segments of other users; see Trust above */
+#define EDGE_RING_NO_PREFAULT 2 /* open flag: map pages on their first use, for a brief look */
 
 /* Opens the ring `name` for reading. The caller must close *out. The first take() starts at the
  * oldest frame still in the ring. If `bell` is not NULL, every commit rings it with `tag`, which
@@ -206,10 +207,15 @@ EDGE_API uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const 
 
 /* Tells edge_ring_wanted() that this reader needs no frame that is captured after `after_mono_ns`
  * and before `before_mono_ns`. It replaces the previous pause, and two zeros end that. The reader
- * still receives whatever is published. Keep a pause to a few seconds: only begin() notices that
- * a reader has died, or that the file of a ring with readers was deleted. */
+ * still receives such a frame if it is published, but its bell may stay silent for it. Keep a pause
+ * to a few seconds: only begin() notices that a reader has died, or that the file of a ring with
+ * readers was deleted. */
 EDGE_API int edge_ring_pause(edge_ring_reader *reader, edge_ns after_mono_ns,
                              edge_ns before_mono_ns);
+
+/* Skips the frames that were committed without ringing the bell because of a pause, also those that
+ * are overwritten by now. Returns their number. */
+EDGE_API int edge_ring_skip_paused(edge_ring_reader *reader);
 
 /* Skips all frames up to `sequence`, so that a reader can resume after reopening the ring. Skipping
  * backwards has no effect. */

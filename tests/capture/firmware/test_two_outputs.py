@@ -73,6 +73,30 @@ def test_a_ring_is_the_substream_only_of_local_encoded_video(uri, nodes, is_pair
     assert (source.main_stream or source).redacted == uri
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("signals_every_frame", [False, True])
+def test_firmware_that_publishes_every_frame_loses_none(tmp_path, signals_every_frame):
+    pixels = np.zeros((64, 64), np.uint8)
+    config = Config(node=NodeConfig(state=str(tmp_path)))
+    with (
+        RingWriter(NAME, slot_bytes=pixels.size, slots=64) as ring,
+        edge.start_node(config, apps=[widths], cameras={"door": f"ring:{NAME}"}) as running,
+    ):
+        wait_for(lambda: running.node.feeds["door"].reader)
+        if signals_every_frame:
+            ring.wait_taken(0)
+        first_ns = time.monotonic_ns() // 10**9 * 10**9 + 10**9
+        for number in range(30):
+            capture_ns = first_ns + number * FRAME_NS
+            time.sleep(max(0, capture_ns - time.monotonic_ns()) / 1e9)
+            ring.publish(pixels, FrameProperties(64, 64, PixelFormat.GRAY, 64, capture_ns, 0))
+        wait_for(lambda: running.node.feeds["door"].frames == 30)
+
+    counts = running.node.summary().applications["widths"].cameras["door"].frames
+    assert (counts.captured, counts.skipped_sample, counts.ok) == (30, 28, 2)
+    assert [record["sequence"] for record in running.results()] == [1, 25]
+
+
 class MockFirmware(threading.Thread):
     """Publishes 64x64 frames when they are wanted, beside video of 128x96."""
 
