@@ -1,6 +1,7 @@
 """Binds the box kernels: YOLO decoding, non-maximum suppression (NMS) and the mapping to the frame.
 
-native/kernels/include/edgesdk/boxes.h defines the results.
+It also binds those that unpack mosaics and merge regions. boxes.h and regions.h in
+native/kernels/include/edgesdk define the results.
 """
 
 from __future__ import annotations
@@ -18,7 +19,14 @@ from edgesdk.core.memory import check_sizes, dense, scratch
 FrameMapping = tuple[tuple[float, float], tuple[float, float], tuple[float, float]]
 """The frame's size, and the origin and step that map input pixels to it; each is x, y."""
 
+RegionFields = tuple[Sequence[float], float, int]
+"""A region's box, its scale, and the number of boxes that were found in it."""
+
 _BOX_COLUMNS = 4
+_POINT_COLUMNS = 3
+_FLOATS = ffi.typeof("float[]")
+_INTEGERS = ffi.typeof("int32_t[]")
+_MARKS = ffi.typeof("uint8_t[]")
 _SCORED_BOXES_DTYPES = np.float32, np.float32, np.int32, np.uint32
 # By YoloLayout.normalised.
 _UNITS = {
@@ -221,6 +229,129 @@ class BoxSelector:
         )
 
 
+class MergedBoxes(NamedTuple):
+    """Holds the objects of one frame, best first.
+
+    Attributes:
+        boxes: float32 ``[objects, 4]``.
+        best_rows: int32 ``[objects]``: the candidate that gives each its score and class.
+        owners: int32 ``[candidates]``: the object whose extent each defines, or -1.
+    """
+
+    boxes: NDArray[np.float32]
+    best_rows: NDArray[np.int32]
+    owners: NDArray[np.int32]
+
+
+class RegionMerger:
+    """Compares boxes with the regions of a frame. *rules* are the fields of ``edge_merge_rules``.
+    Thread-safe. Its methods raise ValueError if the shapes of their arrays do not fit."""
+
+    def __init__(self, **rules: float | Sequence[float]) -> None:
+        self._rules = ffi.new("edge_merge_rules *", rules)
+
+    def merge(
+        self, candidates: ScoredBoxes, regions: Sequence[RegionFields], examined_count: int
+    ) -> MergedBoxes:
+        """Joins the *candidates* of all *regions*, which are in that order. Regions after the first
+        *examined_count* hold repeated boxes."""
+        count = len(candidates.scores)
+        boxes = np.empty((count, _BOX_COLUMNS), np.float32)
+        best_rows = np.empty(count, np.int32)
+        owners = np.empty(count, np.int32)
+        fields = (
+            ffi.new("edge_region[]", regions),
+            len(regions),
+            examined_count,
+            count,
+            _c_array(candidates.boxes, boxes.shape),
+            _c_array(candidates.scores, (count,)),
+            _c_array(candidates.classes, (count,), np.int32),
+            ffi.from_buffer(_FLOATS, boxes),
+            ffi.from_buffer(_INTEGERS, best_rows),
+            ffi.from_buffer(_INTEGERS, owners),
+        )
+
+        pair_bytes = min(count, lib.EDGE_MERGE_CANDIDATES) ** 2 * lib.EDGE_MERGE_PAIR_SCRATCH
+        memory = scratch(count * lib.EDGE_MERGE_SCRATCH + pair_bytes)
+        code = lib.edge_regions_merge(self._rules, [fields], *memory)
+        object_count = check_sizes(code, "the boxes of regions")
+        return MergedBoxes(boxes[:object_count], best_rows[:object_count], owners)
+
+    def shown(
+        self, boxes: NDArray[Any], regions: Sequence[RegionFields], margin: float
+    ) -> NDArray[np.bool_]:
+        """Marks each of *boxes* ``[n, 4]`` that one of *regions* shows well."""
+        count = len(boxes)
+        c_boxes = _c_array(boxes, (count, _BOX_COLUMNS))
+        is_shown = np.empty(count, np.bool_)
+        marks = ffi.from_buffer(_MARKS, is_shown)
+        lib.edge_regions_show(self._rules, regions, len(regions), c_boxes, count, margin, marks)
+        return is_shown
+
+
+def unpack_boxes(
+    patches: Sequence[tuple[Sequence[float], Sequence[float]]],
+    min_share: float,
+    boxes: NDArray[Any],
+    keypoints: NDArray[Any] | None,
+) -> tuple[list[int], NDArray[np.float32], NDArray[np.float32] | None]:
+    """Returns the patch of each of a mosaic's *boxes* ``[n, 4]`` or -1, and copies of *boxes* and
+    *keypoints* ``[n, k, 3]`` in frame pixels. Each of *patches* is a box in the frame and its place
+    in the mosaic. Raises ValueError for other shapes."""
+    count = len(boxes)
+    boxes = boxes.astype(np.float32, "C")
+    c_boxes = _c_array(boxes, (count, _BOX_COLUMNS))
+    c_points = ffi.NULL
+    point_count = 0
+    if keypoints is not None:
+        keypoints = keypoints.astype(np.float32, "C")
+        point_count = keypoints.shape[1]
+        c_points = _c_array(keypoints, (count, point_count, _POINT_COLUMNS))
+
+    owners = ffi.new(_INTEGERS, count)
+    lib.edge_mosaic_unpack(
+        patches, len(patches), min_share, c_boxes, count, c_points, point_count, owners
+    )
+    return list(owners), boxes, keypoints
+
+
+def overlap_any(boxes: Sequence[Sequence[float]], others: Sequence[Sequence[float]]) -> list[int]:
+    """Returns 1 for each of *boxes* that shares an area with any of *others*, and otherwise 0. All
+    are lists or tuples."""
+    overlaps = ffi.new(_MARKS, len(boxes))
+    lib.edge_boxes_overlap(boxes, len(boxes), others, len(others), overlaps)
+    return list(overlaps)
+
+
+def measure_boxes(
+    boxes: NDArray[Any], scores: NDArray[Any], min_score: float
+) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+    """Returns the object size of each of *boxes* ``[n, 4]``, and that of the largest box around its
+    centre among those whose *scores* reach *min_score*. Raises ValueError for other shapes."""
+    count = len(boxes)
+    sizes = np.empty(count, np.float32)
+    enclosing_sizes = np.empty(count, np.float32)
+    lib.edge_boxes_measure(
+        _c_array(boxes, (count, _BOX_COLUMNS)),
+        count,
+        _c_array(scores, (count,)),
+        min_score,
+        ffi.from_buffer(_FLOATS, sizes),
+        ffi.from_buffer(_FLOATS, enclosing_sizes),
+    )
+    return sizes, enclosing_sizes
+
+
+def _c_array(
+    array: NDArray[Any], shape: tuple[int, ...], dtype: type[np.generic] = np.float32
+) -> Any:
+    """Returns *array* as C floats or int32, if it has this *shape*; a copy only if necessary."""
+    if array.shape != shape:
+        raise ValueError(f"expected an array of shape {shape}, not {array.shape}")
+    return ffi.from_buffer(_FLOATS if dtype is np.float32 else _INTEGERS, dense(array, dtype))
+
+
 def _c_yolo(
     layout: YoloLayout, shape: tuple[int, ...], is_transposed: bool, score: float
 ) -> tuple[Any, Any]:
@@ -251,7 +382,7 @@ def _c_yolo(
 
 
 def _c_floats(array: NDArray[Any]) -> Any:
-    return ffi.from_buffer("float[]", dense(array, np.float32))
+    return ffi.from_buffer(_FLOATS, dense(array, np.float32))
 
 
 def _c_fields(scored: ScoredBoxes, count: int = 0) -> tuple[Any, ...]:

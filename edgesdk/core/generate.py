@@ -26,6 +26,9 @@ RELEASES_GIL_IF = {
     r"edge_packets_(take|keyframe_wanted)": "0",
     r"edge_boxes_select": "x0->count > 200",
     r"edge_yolo_detect": "(double)x0->rows * x0->columns * x3 > 400000",
+    r"edge_boxes_(overlap|measure)": "x1 > 200",
+    r"edge_(mosaic_unpack|regions_show)": "x4 > 1000",
+    r"edge_regions_merge": "x1->count > 200",
     r"edge_tracker_step": "x0->count + x1->count > 100",
 }
 """Functions that never block, by a pattern of their names. Each has the C condition, over its

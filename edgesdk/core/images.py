@@ -215,6 +215,33 @@ def _scratch_bytes(output_width: int) -> int:
     return int((output_width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH)
 
 
+def draw_patches(
+    image: ImagePlanes,
+    patches: Sequence[tuple[Rectangle, Rectangle]],
+    size: tuple[int, int],
+    pad: int,
+) -> NDArray[np.uint8]:
+    """Returns a new BGR image ``[height, width, 3]`` of *size*, drawn without the GIL.
+
+    Each of *patches* is a part of *image* and where that goes. The rest is gray *pad*. Raises
+    ValueError if a rectangle does not fit.
+    """
+    width, height = size
+    out = np.empty((height, width, 3), np.uint8)
+    code = lib.edge_image_draw(
+        [image.fields],
+        patches,
+        len(patches),
+        width,
+        height,
+        pad,
+        ffi.from_buffer(_BYTES, out),
+        *scratch(_scratch_bytes(width)),
+    )
+    check_sizes(code, "an image")
+    return out
+
+
 def to_jfif(
     image: ImagePlanes, part: Rectangle, to: Rectangle, size: tuple[int, int], pad: int
 ) -> NDArray[np.uint8]:

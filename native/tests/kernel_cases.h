@@ -10,6 +10,7 @@
 
 #include <edgesdk/boxes.h>
 #include <edgesdk/image.h>
+#include <edgesdk/regions.h>
 #include <edgesdk/tracker.h>
 
 #include <errno.h>
@@ -162,6 +163,31 @@ static inline void jfif_case(struct draw *d)
     release_all(d);
 }
 
+/* A patch has the pixels that edge_image_convert() gives it, with and without vector code. */
+static inline void patch_case(struct draw *d)
+{
+    edge_image image = noisy_image(d);
+    edge_image_patch patch = {.from = rectangle_within(d, image.width, image.height)};
+    edge_tensor_format format = {.kind = EDGE_PLANES_BGR, .pad = 7, .item_bytes = 1};
+    int32_t width = format.width = below(d, 3) ? 1 + below(d, 100) : patch.from.width;
+    int32_t height = format.height = below(d, 2) ? 1 + below(d, 12) : patch.from.height;
+    patch.to = rectangle_within(d, width, height);
+    size_t bytes = (size_t)(width * height) * 3;
+    size_t room = (size_t)(width + EDGE_IMAGE_SPARE_COLUMNS) * EDGE_IMAGE_SCRATCH;
+    void *scratch = owned(d, room), *expected = owned(d, bytes), *out = owned(d, bytes);
+
+    edge_image_job job = {image, patch.from, patch.to};
+    edge_image_use_vectors(0);
+    CHECK_EQ(edge_image_convert(&job, 1, &format, expected, scratch, room), 0);
+    edge_image_use_vectors(below(d, 2));
+    CHECK_EQ(edge_image_draw(&image, &patch, 1, width, height, 7, out, scratch, room), 0);
+    CHECK_EQ(edge_image_draw(&image, &patch, 1, width, height, 8, out, scratch, room - 1), -EINVAL);
+    patch.to.x = below(d, 2) ? width : -1;
+    CHECK_EQ(edge_image_draw(&image, &patch, 1, width, height, 8, out, scratch, room), -EINVAL);
+    CHECK(memcmp(out, expected, bytes) == 0);
+    release_all(d);
+}
+
 /* Each float becomes the nearest byte, in its pixel. */
 static inline void floats_case(struct draw *d)
 {
@@ -229,6 +255,111 @@ static inline void yolo_case(struct draw *d)
         CHECK((label == 1 || (label > 1 && label <= (int32_t)yolo.classes)) && label != 2 &&
               label != 5);
     }
+    release_all(d);
+}
+
+static inline float *hostile_numbers(struct draw *d, size_t count, float unit)
+{
+    float *numbers = owned(d, count * sizeof *numbers);
+    for (size_t i = 0; i < count; i++) {
+        numbers[i] = hostile_number(d, unit);
+    }
+    return numbers;
+}
+
+/* Most of them overlap, and lie within 0 to 40. */
+static inline float *hostile_boxes(struct draw *d, size_t count)
+{
+    float *boxes = hostile_numbers(d, 4 * count, 1);
+    for (size_t i = 0; i < 4 * count; i++) {
+        boxes[i] += i % 4 < 2 ? 0.0f : 24.0f;
+    }
+    return boxes;
+}
+
+/* A box that belongs to a patch ends in its region. No box is larger than those around it. */
+static inline void unpack_case(struct draw *d)
+{
+    const edge_patch patches[] = {{{100, 200, 172, 280}, {0, 0, 36, 40}},
+                                  {{0, 0, 50, 50}, {38, 0, 60, 22}}};
+    uint32_t count = (uint32_t)below(d, 12), point_count = (uint32_t)below(d, 3);
+    float *boxes = hostile_boxes(d, count),
+          *points = hostile_numbers(d, 3 * count * point_count, 3);
+    int32_t *owners = owned(d, count * sizeof *owners);
+    edge_mosaic_unpack(patches, 2, 0.75f, boxes, count, points, point_count, owners);
+    for (uint32_t i = 0; i < count; i++) {
+        CHECK(owners[i] >= -1 && owners[i] < 2);
+        for (uint32_t k = 0; k < 4 && owners[i] >= 0; k++) {
+            const float *limits = patches[owners[i]].region + k % 2;
+            CHECK(!(boxes[4 * i + k] < limits[0] || boxes[4 * i + k] > limits[2]));
+        }
+    }
+
+    float *scores = hostile_numbers(d, count, 1.0f / 16);
+    float *sizes = owned(d, count * sizeof *sizes),
+          *enclosing = owned(d, count * sizeof *enclosing);
+    edge_boxes_measure(boxes, count, scores, 0.5f, sizes, enclosing);
+    edge_corners *corners = owned(d, count * sizeof *corners);
+    for (uint32_t i = 0; i < count; i++) {
+        const float *box = boxes + 4 * i;
+        corners[i] = (edge_corners){box[0], box[1], box[2], box[3]};
+        CHECK(!(scores[i] >= 0.5f && sizes[i] > 0 && sizes[i] < 100) || enclosing[i] >= sizes[i]);
+    }
+    uint8_t *overlaps = owned(d, count);
+    edge_boxes_overlap(corners, count, corners, count, overlaps);
+    for (uint32_t i = 0; i < count; i++) {
+        CHECK_EQ(overlaps[i], corners[i].x1 < corners[i].x2 && corners[i].y1 < corners[i].y2);
+    }
+    release_all(d);
+}
+
+/* Objects are sorted, and at least one box defines the extent of each. */
+static inline void merge_case(struct draw *d)
+{
+    const edge_merge_rules rules = {{0, 0, 40, 40}, 1.5f, 25,    28,   1.05f, 0.012f,
+                                    0.5f,           0.5f, 0.75f, 0.5f, 0.65f};
+    edge_merge_job job = {.region_count = (uint32_t)below(d, 7)};
+    job.examined_count = (uint32_t)below(d, (int32_t)job.region_count + 1);
+    edge_region *regions = owned(d, job.region_count * sizeof *regions);
+    const float *region_boxes = hostile_boxes(d, job.region_count);
+    uint32_t crowding = below(d, 255) == 254 ? 80 : 1; /* to exceed EDGE_MERGE_CANDIDATES */
+    for (uint32_t i = 0; i < job.region_count; i++) {
+        memcpy(regions[i].box, region_boxes + 4 * i, sizeof regions[i].box);
+        regions[i].scale = hostile_number(d, 0.2f);
+        regions[i].count = crowding * (uint32_t)below(d, 6);
+        job.count += regions[i].count;
+    }
+    int32_t *classes = owned(d, job.count * sizeof *classes);
+    for (uint32_t i = 0; i < job.count; i++) {
+        classes[i] = below(d, 4) == 0;
+    }
+    job.regions = regions;
+    job.boxes = hostile_boxes(d, job.count);
+    job.scores = hostile_numbers(d, job.count, 1.0f / 16);
+    job.classes = classes;
+    job.merged_boxes = owned(d, 4 * job.count * sizeof(float));
+    job.best_rows = owned(d, job.count * sizeof(int32_t));
+    job.owners = owned(d, job.count * sizeof(int32_t));
+    size_t most = job.count < EDGE_MERGE_CANDIDATES ? job.count : EDGE_MERGE_CANDIDATES;
+    size_t room = job.count * EDGE_MERGE_SCRATCH + most * most * EDGE_MERGE_PAIR_SCRATCH;
+    void *scratch = owned(d, room);
+
+    int count = edge_regions_merge(&rules, &job, scratch, room);
+    CHECK(count >= 0 && (size_t)count <= most);
+    for (int i = 0; i < count; i++) {
+        CHECK(job.best_rows[i] >= 0 && (uint32_t)job.best_rows[i] < job.count);
+        CHECK(i == 0 || !(job.scores[job.best_rows[i]] > job.scores[job.best_rows[i - 1]]));
+        bool has_source = false;
+        for (uint32_t row = 0; row < job.count; row++) {
+            has_source |= job.owners[row] == i;
+        }
+        CHECK(has_source);
+    }
+    edge_regions_show(&rules, regions, job.region_count, job.boxes, job.count, 1.5f,
+                      owned(d, job.count));
+    CHECK(room == 0 || edge_regions_merge(&rules, &job, scratch, room - 1) == -EINVAL);
+    job.count++;
+    CHECK_EQ(edge_regions_merge(&rules, &job, scratch, SIZE_MAX), -EINVAL);
     release_all(d);
 }
 

@@ -89,7 +89,10 @@ int main(void)
     for (int i = 0; i < soak_count(20000, 10); i++) {
         image_case(&d);
         jfif_case(&d);
+        patch_case(&d);
         yolo_case(&d);
+        unpack_case(&d);
+        merge_case(&d);
         assignment_is_optimal(&d);
         if (i % 20 == 0) {
             floats_case(&d);

@@ -9,13 +9,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.boxes import measure_boxes, overlap_any
 from edgesdk.graph.regions.layout import Box, Layout, Region, Target, object_sizes
 from edgesdk.graph.regions.merging import are_clear, iou, shown_by
 from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.values import Detections
 
 # A detection with this score is *credible*. Weaker ones get no region of their own.
-_CREDIBLE_SCORE = 0.35
+_CREDIBLE_SCORE = float(np.float32(0.35))  # rounded as scores are
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
 # If only a better model has found it, the search lasts until that model's next frame, up to this.
@@ -28,6 +29,9 @@ _RESOLUTION_MARGIN = 1.5  # times the usual resolution
 _PATH_MARGIN = 0.5  # the margin around a moving object that its motion covers, in its sizes
 # The confirmation step of an object that was moving when it was last detected: always overdue.
 _UNCONFIRMED = -(1 << 62)
+_NO_OBJECTS = Detections.empty()
+
+_Key = tuple[float, ...]
 
 
 class KnownObjects:
@@ -40,20 +44,39 @@ class KnownObjects:
     def __init__(self, layout: Layout, sweep_length: int) -> None:
         self._layout = layout
         self._sweep_length = sweep_length
-        self._objects = Detections.empty()
-        # For each object, the step of the sweep at which an inference last found it.
-        self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)
-        self._clear_boxes = self._objects.boxes
-        self._keys_of_better_model: set[tuple[float, ...]] = set()  # from its last frame
+        self._large_size = float(np.float32(layout.large_size))  # rounded as sizes are
+        self._clear_boxes = _NO_OBJECTS.boxes
+        self._keys_of_better_model: set[_Key] = set()  # from its last frame
         self._lost: list[tuple[Target, int]] = []  # with the retries left
+        self._store(_NO_OBJECTS, [], [])
+
+    def _store(self, objects: Detections, keys: list[_Key], confirmed_steps: list[int]) -> None:
+        """Replaces the objects. Their columns are also held as lists, which are much faster than
+        arrays for the few objects of most frames."""
+        self._objects = objects
+        self._keys = keys
+        self._rows_by_key = {key: row for row, key in enumerate(keys)}
+        # For each object, the step of the sweep at which an inference last found it.
+        self._confirmed_steps = confirmed_steps
         # The last argument and result of _moving(), which a frame needs several times.
-        self._last_moving: tuple[MotionMap, NDArray[np.bool_]] | None = None
+        self._last_moving: tuple[MotionMap, list[bool]] | None = None
+
+        sizes, enclosing_sizes = measure_boxes(objects.boxes, objects.scores, _CREDIBLE_SCORE)
+        self._boxes: list[list[float]] = objects.boxes.tolist()
+        self._sizes: list[float] = sizes.tolist()
+
+        # Each credible object's target, by row. It is sized by the largest box around its centre,
+        # so a handbag, or a shoe that was taken for an object, does not demand a crop of its own.
+        self._targets: dict[int, Target] = {}
+        for row, (x1, y1, x2, y2, score) in enumerate(keys):
+            if score >= _CREDIBLE_SCORE:
+                box = int(x1), int(y1), int(x2), int(y2)
+                self._targets[row] = Target(box, "object", enclosing_sizes[row])
 
     @property
     def has_large_object(self) -> bool:
         """Returns whether a credible object needs no crop to be found."""
-        boxes = self._objects.boxes[self._objects.scores >= _CREDIBLE_SCORE]
-        return bool((object_sizes(boxes) >= self._layout.large_size).any())
+        return any(self._sizes[row] >= self._large_size for row in self._targets)
 
     @property
     def lost(self) -> list[Target]:
@@ -71,14 +94,12 @@ class KnownObjects:
 
     def targets(self, motion: MotionMap, sweep_step: int) -> tuple[list[Target], list[Target]]:
         """Returns the objects that move, and those that are overdue."""
-        is_credible = self._objects.scores >= _CREDIBLE_SCORE
-        boxes = self._objects.boxes[is_credible]
-        is_moving = self._moving(motion)[is_credible]
-        is_overdue = self._overdue(sweep_step)[is_credible]
+        is_moving = self._moving(motion)
+        is_overdue = self._overdue(sweep_step)
 
         moving_targets = []
         overdue_targets = []
-        for row, target in enumerate(_targets_of(boxes)):
+        for row, target in self._targets.items():
             if is_moving[row]:
                 moving_targets.append(target)
             elif is_overdue[row]:
@@ -88,9 +109,9 @@ class KnownObjects:
 
     def count_found(self, detections: Detections, motion: MotionMap) -> tuple[int, int]:
         """Returns how many credible objects move, and how many of them *detections* touch."""
-        is_expected = (self._objects.scores >= _CREDIBLE_SCORE) & self._moving(motion)
-        boxes = self._objects.boxes[is_expected]
-        return len(boxes), int(_is_touched(boxes, detections).sum())
+        is_moving = self._moving(motion)
+        boxes = [self._boxes[row] for row in self._targets if is_moving[row]]
+        return len(boxes), sum(_is_touched(boxes, detections))
 
     def unchanged(
         self,
@@ -103,14 +124,14 @@ class KnownObjects:
         """Returns the known objects to repeat in a frame: those that do not move, and that none of
         its *regions* has examined. *scales* and *region_detections* have an entry per region."""
         objects = self._objects
-        if motion is None or self._moving(motion).all():
-            return Detections.empty()
+        if motion is None or all(self._moving(motion)):
+            return _NO_OBJECTS
 
         is_weak = objects.scores < _CREDIBLE_SCORE
-        is_overdue = self._overdue(sweep_step)
+        is_overdue = np.array(self._overdue(sweep_step))
         # A weak detection gets no region that could confirm it.
         has_expired = is_weak & is_overdue
-        may_repeat = ~(has_expired | self._moving(motion))
+        may_repeat = ~(has_expired | np.array(self._moving(motion)))
         is_shown = shown_by(objects.boxes, regions, scales, self._layout)
         if not (may_repeat & is_shown).any():
             return objects.select(may_repeat)
@@ -130,9 +151,11 @@ class KnownObjects:
 
         Such a detection is repeated for many frames, so one high score would make a post a person.
         """
-        is_repeated = self._rows_of(detections) >= 0
-        keeps_score = motion.affects(detections.boxes) | is_repeated
-        if keeps_score.all():
+        keeps_score = motion.affects(detections.boxes).tolist()
+        if not all(keeps_score):
+            for row, key in enumerate(_keys_of(detections)):
+                keeps_score[row] |= key in self._rows_by_key  # it is repeated
+        if all(keeps_score):
             return detections
 
         is_same_object = _at_same_place(detections.boxes, self._objects.boxes)
@@ -161,73 +184,78 @@ class KnownObjects:
     ) -> None:
         """Replaces the objects with the *detections* of a newer frame, including repeated ones.
         *whole_detections* are those of the whole area, if that was one of its regions."""
+        keys = _keys_of(detections)
         if by_better_model:
-            self._keys_of_better_model = set(_keys_of(detections))
+            self._keys_of_better_model = set(keys)
             self._lost = [(target, min(retries, _RETRIES)) for target, retries in self._lost]
         self._note_lost(detections)
-        self._clear_boxes = whole_detections.boxes[are_clear(whole_detections, self._layout)]
+        self._clear_boxes = whole_detections.boxes
+        if len(whole_detections):
+            self._clear_boxes = self._clear_boxes[are_clear(whole_detections, self._layout)]
 
-        steps = np.full(len(detections), sweep_step, np.int64)
-        known_rows = self._rows_of(detections)
-        is_repeated = known_rows >= 0
-        steps[is_repeated] = self._confirmed_steps[known_rows[is_repeated]]
+        has_motion = [False] * len(keys)
         if motion is not None:
-            # Whatever moved there may have hidden a part, so it is examined again when still.
-            steps[motion.affects(detections.boxes) & ~is_repeated] = _UNCONFIRMED
-        self._objects = detections
-        self._confirmed_steps = steps
-        self._last_moving = None
+            has_motion = motion.affects(detections.boxes).tolist()
+        steps = []
+        for row, key in enumerate(keys):
+            if key in self._rows_by_key:
+                steps.append(self._confirmed_steps[self._rows_by_key[key]])
+            elif has_motion[row]:
+                # Whatever moved there may have hidden a part, so it is examined again when still.
+                steps.append(_UNCONFIRMED)
+            else:
+                steps.append(sweep_step)
+        self._store(detections, keys, steps)
 
-    def _moving(self, motion: MotionMap) -> NDArray[np.bool_]:
+    def _moving(self, motion: MotionMap) -> list[bool]:
         if self._last_moving is None or self._last_moving[0] is not motion:
             self._last_moving = motion, self._find_moving(motion)
         return self._last_moving[1]
 
-    def _find_moving(self, motion: MotionMap) -> NDArray[np.bool_]:
+    def _find_moving(self, motion: MotionMap) -> list[bool]:
         """Marks the objects with motion, except small parked ones that a large object passes."""
-        boxes = self._objects.boxes
-        sizes = object_sizes(boxes)
-        has_motion = motion.affects(boxes)
-        was_moving = self._confirmed_steps == _UNCONFIRMED
-        is_large = sizes >= self._layout.large_size
-        is_credible = self._objects.scores >= _CREDIBLE_SCORE
+        is_moving: list[bool] = motion.affects(self._objects.boxes).tolist()
+        paths = []
+        parked_rows = []
+        for row, size in enumerate(self._sizes):
+            if not is_moving[row]:
+                continue
+            was_moving = self._confirmed_steps[row] == _UNCONFIRMED
+            is_large = size >= self._large_size
+            if was_moving and is_large and row in self._targets:
+                x1, y1, x2, y2 = self._boxes[row]
+                margin = _PATH_MARGIN * size
+                paths.append((x1 - margin, y1 - margin, x2 + margin, y2 + margin))
+            elif not was_moving and not is_large:
+                parked_rows.append(row)
 
-        is_passing = has_motion & was_moving & is_large & is_credible
-        if not is_passing.any():
-            return has_motion
-        margins = sizes[:, None] * [-_PATH_MARGIN, -_PATH_MARGIN, _PATH_MARGIN, _PATH_MARGIN]
-        paths = (boxes + margins)[is_passing]
-        is_in_a_path = _overlap_any(boxes, paths)
-        return np.asarray(has_motion & (was_moving | is_large | ~is_in_a_path))
+        if paths and parked_rows:
+            are_passed = overlap_any([self._boxes[row] for row in parked_rows], paths)
+            for row, is_passed in zip(parked_rows, are_passed, strict=True):
+                is_moving[row] = not is_passed
+        return is_moving
 
     def _note_lost(self, detections: Detections) -> None:
         """Records the credible and the recently lost objects that none of *detections* touches."""
-        candidates = [(target, retries - 1) for target, retries in self._lost if retries > 1]
-        rows = np.flatnonzero(self._objects.scores >= _CREDIBLE_SCORE)
-        if not candidates and _is_touched(self._objects.boxes[rows].astype(int), detections).all():
-            self._lost = []
-            return
+        earlier = [(target, retries - 1) for target, retries in self._lost if retries > 1]
+        earlier_boxes = [target.box for target, _ in earlier]
+        boxes = [target.box for target in self._targets.values()]
+        is_found = _is_touched(earlier_boxes + boxes, detections)
 
-        keys = _keys_of(self._objects) if self._keys_of_better_model else []
-        for row, target in zip(rows, _targets_of(self._objects.boxes[rows]), strict=True):
+        self._lost = [lost for index, lost in enumerate(earlier) if not is_found[index]]
+        for index, (row, target) in enumerate(self._targets.items(), len(earlier)):
+            if is_found[index]:
+                continue
             if target.size < self._layout.large_size:  # search for it at a higher resolution
                 target = target._replace(size=target.size / _RESOLUTION_MARGIN)
-            needs_better_model = keys and keys[row] in self._keys_of_better_model
+            needs_better_model = self._keys[row] in self._keys_of_better_model
             retries = _RETRIES_FOR_BETTER_MODEL if needs_better_model else _RETRIES
-            candidates.append((target, retries))
+            self._lost.append((target, retries))
 
-        candidate_boxes = np.reshape([target.box for target, _ in candidates], (-1, 4))
-        is_found = _is_touched(candidate_boxes, detections)
-        self._lost = [candidates[row] for row in np.flatnonzero(~is_found)]
-
-    def _rows_of(self, detections: Detections) -> NDArray[np.int64]:
-        """Returns for each of *detections* the row of the known object that it repeats, or -1."""
-        rows = {key: row for row, key in enumerate(_keys_of(self._objects))}
-        return np.array([rows.get(key, -1) for key in _keys_of(detections)], np.int64)
-
-    def _overdue(self, sweep_step: int) -> NDArray[np.bool_]:
+    def _overdue(self, sweep_step: int) -> list[bool]:
         """Marks the objects that have just stopped, or that no tile of a whole sweep contained."""
-        return self._confirmed_steps < sweep_step - self._sweep_length
+        first_recent_step = sweep_step - self._sweep_length
+        return [step < first_recent_step for step in self._confirmed_steps]
 
 
 def _at_same_place(boxes: NDArray[Any], known_boxes: NDArray[Any]) -> NDArray[np.bool_]:
@@ -235,32 +263,13 @@ def _at_same_place(boxes: NDArray[Any], known_boxes: NDArray[Any]) -> NDArray[np
     return iou(boxes[:, None], known_boxes[None]) > _SAME_PLACE_IOU
 
 
-def _is_touched(boxes: NDArray[Any], detections: Detections) -> NDArray[np.bool_]:
-    """Marks each of *boxes* ``[n, 4]`` that overlaps any but the weakest *detections*."""
-    detected_boxes = detections.boxes[detections.scores >= _CREDIBLE_SCORE / 2]
-    return _overlap_any(boxes, detected_boxes)
+def _is_touched(boxes: Sequence[Sequence[float]], detections: Detections) -> list[int]:
+    """Marks each of *boxes* that overlaps any but the weakest *detections*."""
+    rows = zip(detections.boxes.tolist(), detections.scores.tolist(), strict=True)
+    return overlap_any(boxes, [box for box, score in rows if score >= _CREDIBLE_SCORE / 2])
 
 
-def _overlap_any(boxes: NDArray[Any], other_boxes: NDArray[Any]) -> NDArray[np.bool_]:
-    """Marks each of *boxes* ``[n, 4]`` that shares an area with any of *other_boxes*."""
-    starts = np.maximum(boxes[:, None, :2], other_boxes[:, :2])
-    ends = np.minimum(boxes[:, None, 2:], other_boxes[:, 2:])
-    return np.asarray((starts < ends).all(axis=2).any(axis=1))
-
-
-def _keys_of(detections: Detections) -> list[tuple[float, ...]]:
+def _keys_of(detections: Detections) -> list[_Key]:
     """Returns the box and score of each detection, by which a repeated one is recognised."""
-    return list(map(tuple, np.column_stack([detections.boxes, detections.scores]).tolist()))
-
-
-def _targets_of(boxes: NDArray[Any]) -> list[Target]:
-    """Returns a target for each of *boxes* ``[n, 4]``, sized by the largest box around its centre.
-
-    So a handbag, or a shoe that was taken for an object, does not demand a crop of its own.
-    """
-    centres = (boxes[:, None, :2] + boxes[:, None, 2:]) / 2
-    is_centre_in_box = ((boxes[:, :2] <= centres) & (centres <= boxes[:, 2:])).all(axis=2)
-    # Multiplying by the mask [centres, boxes] leaves 0 for the boxes that miss a centre.
-    sizes = (is_centre_in_box * object_sizes(boxes)).max(axis=1, initial=0)
-    corners = boxes.astype(int).tolist()
-    return [Target(tuple(box), "object", size) for box, size in zip(corners, sizes, strict=True)]
+    rows = zip(detections.boxes.tolist(), detections.scores.tolist(), strict=True)
+    return [(*box, score) for box, score in rows]

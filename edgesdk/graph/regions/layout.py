@@ -28,7 +28,7 @@ _TILE_GROWTH = 1.05  # per attempt, while a grid has too many tiles
 _MAX_UNSPLIT_RATIO = 1.25
 # Crops are at least this share of the largest that suits their objects: a detector needs context.
 _MIN_CROP_SHARE = 0.8
-_SCALE_TOLERANCE = 1.05
+SCALE_TOLERANCE = 1.05
 # The margin around a target is a share of a tile plus a share of the target, up to a maximum.
 _MARGIN_OF_TILE = 0.03
 _MARGIN_OF_TARGET = 0.15
@@ -200,7 +200,7 @@ class Layout:
     def suits(self, scales: NDArray[Any], objects: NDArray[Any]) -> NDArray[np.bool_]:
         """Marks where *scales* suit the boxes *objects* ``[..., 4]``; they are broadcast."""
         suitable_scales = np.maximum(self.tile_scale, object_sizes(objects) / MIN_OBJECT_SIZE)
-        return np.asarray(scales <= _SCALE_TOLERANCE * suitable_scales)
+        return np.asarray(scales <= SCALE_TOLERANCE * suitable_scales)
 
     def fits(self, box: Sequence[float]) -> bool:
         """Deprecated. Returns whether *box* is no larger than a tile."""

@@ -3,20 +3,28 @@
 Plain non-maximum suppression keeps the fragments of an object that a region's edge cuts off,
 because a fragment overlaps the whole box too little. Two boxes are therefore compared only within
 the area that both regions cover. If they match there, they are one object.
+
+The thresholds are here; native/kernels/src/merge.c has the steps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from functools import reduce
-from itertools import chain
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.regions.layout import Box, Layout, Region, object_sizes, union
+from edgesdk.core.boxes import RegionMerger, ScoredBoxes
+from edgesdk.graph.regions.layout import (
+    MIN_OBJECT_SIZE,
+    SCALE_TOLERANCE,
+    Box,
+    Layout,
+    Region,
+    object_sizes,
+)
 from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
@@ -29,28 +37,7 @@ _CONTAINED_SHARE = 0.75  # a fragment with this share of its area in another box
 _EDGE_MARGIN = 0.012  # of a region's side: a box this close to the edge is cut by it
 # A box with less than this share of the best score among its matches is no evidence of the extent.
 _CREDIBLE_SHARE = 0.5
-_MAX_CANDIDATES = 1000
 _MAX_DETECTIONS = 500
-
-
-class _Candidates(NamedTuple):
-    """Holds the detections of all regions, best first. The arrays have one entry for each.
-
-    Attributes:
-        region_indices: The region in which it was found.
-        region_boxes: The box of that region.
-        is_cut: Whether an edge of that region cuts it.
-        is_coarse: Whether that region's resolution is too low for its size.
-        is_superseded: Whether it is cut, or coarse and not clear, although another region shows all
-            of it well. It is then either found there too, or a misleading fragment.
-    """
-
-    detections: Detections
-    region_indices: Array
-    region_boxes: Array
-    is_cut: Array
-    is_coarse: Array
-    is_superseded: Array
 
 
 @deprecated.keyword("merge(found=)", "found", "region_detections")
@@ -74,183 +61,72 @@ def merge(
         layout = Layout(layout, model_size=(x2 - x1, y2 - y1))
 
     parts = list(region_detections)
-    region_boxes = [region.box for region in regions]
-    if still is not None and len(still):  # they count as found in one more region: the whole area
+    if still is not None and len(still):
         parts.append(still)
-        region_boxes.append(layout.area)
-
     if not parts:
         return Detections.empty()
-    if len(parts) == 1 or not any(map(len, parts)):
+    counts = [len(part.scores) for part in parts]
+    if len(parts) == 1 or not any(counts):
         return parts[0]
 
     if scales is None:
         scales = [layout.scale_of(region.box) for region in regions]
-    candidates = _candidates(parts, np.array(region_boxes, np.float32), regions, scales, layout)
-    clusters = _clusters(_matching_pairs(candidates), candidates.region_indices)
-    objects, is_partial = _fuse(candidates, clusters)
-    kept_rows = np.flatnonzero(~_redundant(objects, is_partial))
-    return objects.select(kept_rows[:_MAX_DETECTIONS])
-
-
-def _candidates(
-    parts: Sequence[Detections],
-    part_boxes: Array,
-    regions: Sequence[Region],
-    scales: Sequence[float],
-    layout: Layout,
-) -> _Candidates:
-    """Collects the best detections of *parts*, which were found in *part_boxes* ``[parts, 4]``. The
-    first parts are those of the frame's *regions*; a further one has repeated detections."""
-    detections = _concatenate(parts)
-    order = np.argsort(-detections.scores, kind="stable")[:_MAX_CANDIDATES]
-    region_indices = np.repeat(np.arange(len(parts)), [len(part) for part in parts])[order]
-    detections = detections.select(order)
-
-    region_boxes = part_boxes[region_indices]
-    interiors = _interiors(part_boxes, layout.area)[region_indices]
-    is_cut = ~_is_inside(detections.boxes, interiors)
-    part_scales = np.array([*scales, 0.0])  # a repeated detection is never coarse
-    is_coarse = ~layout.suits(part_scales[region_indices], detections.boxes)
-    is_superseded = is_cut | (is_coarse & ~are_clear(detections, layout))
-    if is_superseded.any():
-        is_superseded &= shown_by(detections.boxes, regions, scales, layout)
-    return _Candidates(detections, region_indices, region_boxes, is_cut, is_coarse, is_superseded)
-
-
-def _concatenate(parts: Sequence[Detections]) -> Detections:
-    keypoints = [part.keypoints for part in parts if part.keypoints is not None]
-    return Detections(
+    region_boxes = [region.box for region in regions]
+    # Repeated detections count as found in one more region: the whole area, which is never coarse.
+    fields = list(zip([*region_boxes, layout.area], [*scales, 0.0], counts, strict=False))
+    candidates = ScoredBoxes(
         np.concatenate([part.boxes for part in parts]),
         np.concatenate([part.scores for part in parts]),
         np.concatenate([part.label_ids for part in parts]),
-        tuple(chain.from_iterable(part.labels for part in parts)),
-        keypoints=np.concatenate(keypoints) if keypoints else None,
+    )
+    merged = _merger_for(layout).merge(candidates, fields, len(regions))
+
+    rows = merged.best_rows[:_MAX_DETECTIONS]
+    labels = [label for part in parts for label in part.labels]
+    return Detections(
+        merged.boxes[:_MAX_DETECTIONS],
+        candidates.scores[rows],
+        candidates.classes[rows],
+        tuple([labels[row] for row in rows.tolist()]),
+        keypoints=_merged_keypoints(parts, candidates.scores, merged.owners, len(rows)),
     )
 
 
-def _matching_pairs(candidates: _Candidates) -> list[tuple[int, int]]:
-    """Returns the pairs of rows that show one object in two regions, the most certain first."""
-    detections = candidates.detections
-    better, worse = _intersecting_pairs(detections)
-    has_same_label = detections.label_ids[better] == detections.label_ids[worse]
-    regions_differ = candidates.region_indices[better] != candidates.region_indices[worse]
-    may_match = has_same_label & regions_differ
-    if not may_match.any():
-        return []
-    better = better[may_match]
-    worse = worse[may_match]
-
-    overlaps = iou(
-        _comparable_boxes(candidates, better, worse), _comparable_boxes(candidates, worse, better)
+@lru_cache(maxsize=64)
+def _merger_for(layout: Layout) -> RegionMerger:
+    return RegionMerger(
+        area=layout.area,
+        tile_scale=layout.tile_scale,
+        medium_size=layout.medium_size,
+        min_object_size=MIN_OBJECT_SIZE,
+        scale_tolerance=SCALE_TOLERANCE,
+        edge_margin=_EDGE_MARGIN,
+        clear_score=_CLEAR_SCORE,
+        credible_share=_CREDIBLE_SHARE,
+        contained_share=_CONTAINED_SHARE,
+        same_object_iou=_SAME_OBJECT_IOU,
+        duplicate_iou=_DUPLICATE_IOU,
     )
-    order = np.argsort(-overlaps * detections.scores[worse], kind="stable")
-    order = order[overlaps[order] > _SAME_OBJECT_IOU]
-    return list(zip(better[order].tolist(), worse[order].tolist(), strict=True))
 
 
-def _comparable_boxes(candidates: _Candidates, rows: Array, partner_rows: Array) -> Array:
-    """Returns the boxes of *rows*, each clipped to its partner's region if the partner is cut.
+def _merged_keypoints(
+    parts: Sequence[Detections], scores: Array, owners: Array, object_count: int
+) -> Array | None:
+    """Gives each object the most confident key points of the boxes that define its extent. *scores*
+    and *owners* have an entry for each row of *parts*."""
+    points_of_parts = [part.keypoints for part in parts if part.keypoints is not None]
+    if not points_of_parts:
+        return None
 
-    Only a box that was cut justifies ignoring the part of the other one beyond its region.
-    """
-    boxes = candidates.detections.boxes[rows]
-    clipped_boxes = _intersection(boxes, candidates.region_boxes[partner_rows])
-    return np.where(candidates.is_cut[partner_rows, None], clipped_boxes, boxes)
-
-
-def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[list[int]]:
-    """Joins *pairs* into objects; returns the sorted rows of each, the best object first.
-
-    Two boxes of one region stay apart: the detector itself told them apart.
-    """
-    cluster_of = [[row] for row in range(len(region_indices))]
-    region_of = region_indices.tolist()
-    for first_row, second_row in pairs:
-        first_cluster = cluster_of[first_row]
-        second_cluster = cluster_of[second_row]
-        first_regions = {region_of[row] for row in first_cluster}
-        if first_regions.isdisjoint(region_of[row] for row in second_cluster):
-            first_cluster += second_cluster
-            for row in second_cluster:
-                cluster_of[row] = first_cluster
-    return [sorted(rows) for row, rows in enumerate(cluster_of) if row == min(rows)]
-
-
-def _fuse(candidates: _Candidates, clusters: Sequence[list[int]]) -> tuple[Detections, Array]:
-    """Returns one detection for each cluster, with the score and class of its best member, and
-    whether each is "partial": assembled from boxes that were all cut."""
-    detections = candidates.detections
-    candidate_boxes = detections.boxes.tolist()
-    best_rows = []
-    boxes = []
-    box_sources = []  # for each object, the rows that define its box
-    is_partial = []
-    for rows in clusters:
-        if all(candidates.is_superseded[row] for row in rows):
-            continue
-        source_rows, is_whole = _box_source(candidates, rows)
-        best_rows.append(rows[0])
-        boxes.append(reduce(union, [candidate_boxes[row] for row in source_rows]))
-        box_sources.append(source_rows)
-        is_partial.append(not is_whole)
-
-    objects = detections.select(best_rows)
-    objects = replace(objects, boxes=np.array(boxes, np.float32).reshape(-1, 4))
-    if detections.keypoints is not None and best_rows:
-        keypoints = [_most_confident(detections.keypoints[rows]) for rows in box_sources]
-        objects = replace(objects, keypoints=np.array(keypoints))
-    return objects, np.array(is_partial, np.bool_)
-
-
-def _box_source(candidates: _Candidates, rows: list[int]) -> tuple[list[int], bool]:
-    """Returns those of a cluster's *rows* whose union is the object's box, and whether that is one
-    uncut box. It prefers the best uncut box at a sufficient resolution, then the best uncut one,
-    and otherwise takes all credible fragments."""
-    if len(rows) == 1:  # as for most objects
-        return rows, not candidates.is_cut[rows[0]]
-
-    scores = candidates.detections.scores
-    credible_rows = [row for row in rows if scores[row] >= _CREDIBLE_SHARE * scores[rows[0]]]
-    uncut_rows = [row for row in credible_rows if not candidates.is_cut[row]]
-    precise_rows = [row for row in uncut_rows if not candidates.is_coarse[row]]
-    if uncut_rows:
-        return (precise_rows or uncut_rows)[:1], True
-    return credible_rows, False
-
-
-def _most_confident(keypoints: Array) -> Array:
-    """Joins the key points ``[parts, k, 3]`` of one object's parts into ``[k, 3]``."""
-    best_parts = keypoints[..., 2].argmax(axis=0)
-    return np.asarray(keypoints[best_parts, np.arange(keypoints.shape[1])])
-
-
-def _redundant(detections: Detections, is_partial: Array) -> Array:
-    """Marks duplicates of a better box, and partial boxes that lie within a credible one."""
-    better, worse = _intersecting_pairs(detections)
-    if not len(better):
-        return np.zeros(len(detections), np.bool_)
-    better_boxes = detections.boxes[better]
-    worse_boxes = detections.boxes[worse]
-    has_same_label = detections.label_ids[better] == detections.label_ids[worse]
-
-    is_redundant = np.zeros(len(detections), np.bool_)
-    is_duplicate = has_same_label & (iou(better_boxes, worse_boxes) > _DUPLICATE_IOU)
-    is_redundant[worse[is_duplicate]] = True
-    if not is_partial.any():
-        return is_redundant
-
-    # Of any class: a fragment of a bus is often taken for a train or a truck.
-    shared_areas = _area(_intersection(better_boxes, worse_boxes))
-    is_worse_contained = shared_areas > _CONTAINED_SHARE * _area(worse_boxes)
-    is_redundant[worse[is_partial[worse] & is_worse_contained]] = True
-
-    # A fragment may also have a higher score than its whole object.
-    is_better_contained = shared_areas > _CONTAINED_SHARE * _area(better_boxes)
-    is_worse_credible = detections.scores[worse] >= _CREDIBLE_SHARE * detections.scores[better]
-    can_replace = has_same_label & ~is_redundant[worse] & is_worse_credible
-    is_redundant[better[is_partial[better] & can_replace & is_better_contained]] = True
-    return is_redundant
+    keypoints = np.concatenate(points_of_parts)
+    best_first = np.argsort(-scores, kind="stable")
+    sorted_owners = owners[best_first]
+    point_indices = np.arange(keypoints.shape[1])
+    merged = np.empty((object_count, *keypoints.shape[1:]), np.float32)
+    for index in range(object_count):
+        sources = keypoints[best_first[sorted_owners == index]]
+        merged[index] = sources[sources[..., 2].argmax(axis=0), point_indices]
+    return merged
 
 
 def are_clear(detections: Detections, layout: Layout) -> Array:
@@ -268,26 +144,8 @@ def shown_by(
 ) -> Array:
     """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting edges
     and at one of *scales* that would suit it if it were *margin* times smaller."""
-    region_boxes = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
-    is_inside = _is_inside(boxes[:, None], _interiors(region_boxes, layout.area)[None])
-    is_resolved = layout.suits(np.array(scales)[None], boxes[:, None] / margin)
-    return np.asarray((is_inside & is_resolved).any(axis=1))
-
-
-def _interiors(region_boxes: Array, area: Box) -> Array:
-    """Returns *region_boxes* ``[n, 4]`` shrunk by a margin. An edge on the border of *area* cuts
-    nothing, and is moved to infinity instead."""
-    starts = region_boxes[:, :2]
-    ends = region_boxes[:, 2:]
-    margins = _EDGE_MARGIN * (ends - starts).max(axis=1, keepdims=True)
-    inner_starts = np.where(starts > area[:2], starts + margins, -np.inf)
-    inner_ends = np.where(ends < area[2:], ends - margins, np.inf)
-    return np.concatenate([inner_starts, inner_ends], axis=1)
-
-
-def _is_inside(boxes: Array, outer: Array) -> Array:
-    is_within_edges = (boxes[..., :2] >= outer[..., :2]) & (boxes[..., 2:] <= outer[..., 2:])
-    return np.asarray(is_within_edges.all(axis=-1))
+    fields = [(region.box, scale, 0) for region, scale in zip(regions, scales, strict=True)]
+    return _merger_for(layout).shown(boxes, fields, margin)
 
 
 def _intersection(first: Array, second: Array) -> Array:
@@ -306,14 +164,3 @@ def iou(first: Array, second: Array) -> Array:
     shared_area = _area(_intersection(first, second))
     union_area = _area(first) + _area(second) - shared_area
     return np.asarray(shared_area / np.maximum(union_area, 1e-6))
-
-
-def _intersecting_pairs(detections: Detections) -> tuple[Array, Array]:
-    """Returns the row of the better box, and that of the worse, for all pairs that intersect.
-    *detections* must be sorted, best first."""
-    x1, y1, x2, y2 = detections.boxes.T
-    overlaps_in_x = (x1[:, None] < x2) & (x1 < x2[:, None])
-    overlaps_in_y = (y1[:, None] < y2) & (y1 < y2[:, None])
-    better, worse = (overlaps_in_x & overlaps_in_y).nonzero()
-    is_in_order = better < worse
-    return better[is_in_order], worse[is_in_order]

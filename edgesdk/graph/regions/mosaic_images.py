@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat
+from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, draw_patches
 from edgesdk.graph.frames import FrameView
 from edgesdk.graph.regions.layout import Box
 from edgesdk.graph.regions.mosaics import Mosaic
@@ -20,14 +20,12 @@ def draw_mosaic(mosaic: Mosaic, view: FrameView, size: tuple[int, int]) -> NDArr
     They are cut from a sub-stream's frame unless *view* has received that of the main stream.
     """
     planes = _available_planes(view)
-    image = np.full((size[1], size[0], 3), BLANK, np.uint8)
-    for patch in mosaic.patches:
-        left, top, right, bottom = patch.place
-        patch_size = right - left, bottom - top
-        part = _rectangle_in(planes, patch.region.box, view.size)
-        pixels = TensorFormat(*patch_size, "BGR").convert(planes, part, (0, 0, *patch_size))
-        image[top:bottom, left:right] = pixels
-    return image
+    frame_size = view.size
+    patches = []
+    for region, (left, top, right, bottom) in mosaic.patches:
+        part = _rectangle_in(planes, region.box, frame_size)
+        patches.append((part, (left, top, right - left, bottom - top)))
+    return draw_patches(planes, patches, size, BLANK)
 
 
 def draw_thumbnail(view: FrameView, max_width: int) -> NDArray[np.uint8]:

@@ -10,9 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
+from edgesdk.core.boxes import unpack_boxes
 from edgesdk.graph.regions.layout import Box, Region
 from edgesdk.values import Detections
 
@@ -126,39 +124,14 @@ def unpack(mosaic: Mosaic, detections: Detections) -> list[Detections]:
     A box that reaches into two patches is discarded: they are not neighbours in the frame. The
     others are clipped to their patch.
     """
-    places = np.array([patch.place for patch in mosaic.patches], np.float32)
-    boxes = detections.boxes
-    starts = np.maximum(boxes[:, None, :2], places[:, :2])
-    ends = np.minimum(boxes[:, None, 2:], places[:, 2:])
-    shared_areas = (ends - starts).clip(0).prod(axis=2)  # [detections, patches]
-    areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1, keepdims=True)
-
-    is_in_one_patch = np.count_nonzero(shared_areas, axis=1, keepdims=True) == 1
-    belongs = is_in_one_patch & (shared_areas > _MIN_SHARE_IN_PATCH * areas)
-
-    patch_indices, rows = np.nonzero(belongs.T)  # ordered by patch
-    region_boxes = np.array([patch.region.box for patch in mosaic.patches], np.float32)
-    in_frame = _in_frame(
-        detections.select(rows), places[patch_indices], region_boxes[patch_indices]
+    patches = [(patch.region.box, patch.place) for patch in mosaic.patches]
+    owners, boxes, keypoints = unpack_boxes(
+        patches, _MIN_SHARE_IN_PATCH, detections.boxes, detections.keypoints
     )
-    return [in_frame.select(patch_indices == index) for index in range(len(places))]
+    in_frame = replace(detections, boxes=boxes, keypoints=keypoints)
 
-
-def _in_frame(
-    detections: Detections, places: NDArray[np.float32], region_boxes: NDArray[np.float32]
-) -> Detections:
-    """Converts *detections* from a mosaic's pixels to the frame's. *places* and *region_boxes*
-    ``[n, 4]`` are those of each one's patch."""
-    place_starts = places[:, None, :2]
-    starts = region_boxes[:, None, :2]
-    ends = region_boxes[:, None, 2:]
-    steps = (ends - starts) / (places[:, None, 2:] - place_starts)
-
-    def converted(points: NDArray[np.float32]) -> NDArray[np.float32]:
-        return np.asarray(((points - place_starts) * steps + starts).clip(starts, ends))
-
-    boxes = converted(detections.boxes.reshape(-1, 2, 2)).reshape(-1, 4)
-    keypoints = detections.keypoints
-    if keypoints is not None:
-        keypoints = np.concatenate([converted(keypoints[..., :2]), keypoints[..., 2:]], axis=2)
-    return replace(detections, boxes=boxes, keypoints=keypoints)
+    rows_by_patch: list[list[int]] = [[] for _ in patches]
+    for row, owner in enumerate(owners):
+        if owner >= 0:
+            rows_by_patch[owner].append(row)
+    return [in_frame.select(rows) for rows in rows_by_patch]

@@ -11,6 +11,8 @@
 
 enum { RED, GREEN, BLUE };
 
+#define VECTOR_COLUMNS 32 /* the most that a loop of rows.h handles at once */
+
 static bool lies_within(const edge_rectangle *r, int32_t width, int32_t height)
 {
     return r->x >= 0 && r->y >= 0 && r->width > 0 && r->height > 0 && r->width <= width - r->x &&
@@ -83,6 +85,7 @@ struct reader {
     struct sampler full, chroma;
     struct matrix matrix;
     uint8_t *rgb[3];
+    int32_t spare_columns; /* see struct sampler */
 };
 
 static void reader_start(struct reader *reader, const edge_image_job *job, const struct rows *rows,
@@ -90,12 +93,13 @@ static void reader_start(struct reader *reader, const edge_image_job *job, const
 {
     const edge_image *image = &job->image;
     bool yuv = image->kind == EDGE_PLANES_YUV;
-    size_t width = (size_t)job->to.width;
+    size_t width = (size_t)(job->to.width + reader->spare_columns);
     reader->full = (struct sampler){
         .rows = rows,
         .plane_count = yuv || image->kind == EDGE_PLANES_GRAY ? 1 : 3,
         .stride = image->stride,
         .step = image->step,
+        .spare_columns = reader->spare_columns,
     };
     for (int p = 0; p < reader->full.plane_count; p++) {
         reader->full.planes[p] = image->planes[image->kind == EDGE_PLANES_BGR ? 2 - p : p];
@@ -111,6 +115,7 @@ static void reader_start(struct reader *reader, const edge_image_job *job, const
             .stride = image->chroma_stride,
             .step = image->chroma_step,
             .halved = true,
+            .spare_columns = reader->spare_columns,
         };
         reader->chroma.out[0] = arena_take(arena, width, 1);
         reader->chroma.out[1] = arena_take(arena, width, 1);
@@ -184,6 +189,54 @@ int edge_image_convert(const edge_image_job *jobs, uint32_t count, const edge_te
     for (uint32_t i = 0; i < count; i++) {
         convert(&jobs[i], &tensor, arena);
         tensor.data += items * (size_t)format->item_bytes;
+    }
+    return 0;
+}
+
+static void draw_patch(const edge_image_job *job, uint8_t *out, size_t stride, struct arena arena)
+{
+    /* Patches are narrow, so the columns after their last full vector would take most of the time.
+     */
+    const edge_rectangle *to = &job->to;
+    struct reader reader = {.spare_columns = -to->width & (VECTOR_COLUMNS - 1)};
+    size_t columns = (size_t)(to->width + reader.spare_columns);
+    for (int c = 0; c < 3; c++) {
+        reader.rgb[c] = arena_take(&arena, columns, 1);
+    }
+    uint8_t *packed = arena_take(&arena, columns, 3);
+    const struct rows *rows = edge_rows();
+    reader_start(&reader, job, rows, &arena);
+
+    bool coloured = job->image.kind != EDGE_PLANES_GRAY;
+    const uint8_t *green = reader.rgb[coloured ? GREEN : RED];
+    const uint8_t *blue = reader.rgb[coloured ? BLUE : RED];
+    for (int32_t y = 0; y < to->height; y++) {
+        reader_row(&reader, y, columns);
+        rows->interleave(blue, green, reader.rgb[RED], packed, columns);
+        memcpy(out + (size_t)(to->y + y) * stride + 3 * to->x, packed, 3 * (size_t)to->width);
+    }
+}
+
+int edge_image_draw(const edge_image *image, const edge_image_patch *patches, uint32_t count,
+                    int32_t width, int32_t height, uint8_t pad, uint8_t *out, void *scratch,
+                    size_t scratch_bytes)
+{
+    edge_tensor_format format = {.width = width, .height = height, .item_bytes = 1};
+    if (!edge_tensor_format_is_valid(&format) ||
+        scratch_bytes < ((size_t)width + EDGE_IMAGE_SPARE_COLUMNS) * EDGE_IMAGE_SCRATCH) {
+        return -EINVAL;
+    }
+    for (uint32_t i = 0; i < count; i++) {
+        if (!job_is_valid(&(edge_image_job){*image, patches[i].from, patches[i].to}, &format)) {
+            return -EINVAL;
+        }
+    }
+
+    size_t stride = 3 * (size_t)width;
+    memset(out, pad, stride * (size_t)height);
+    for (uint32_t i = 0; i < count; i++) {
+        edge_image_job job = {*image, patches[i].from, patches[i].to};
+        draw_patch(&job, out, stride, (struct arena){scratch});
     }
     return 0;
 }

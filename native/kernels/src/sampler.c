@@ -3,6 +3,9 @@
 #include <math.h>
 #include <string.h>
 
+#define PREFETCHED_ROWS 4 /* of the output */
+#define CACHE_LINE_BYTES 64
+
 static struct axis axis_of(int32_t start, int32_t length, int32_t resized_length, bool halved)
 {
     struct axis axis = {.length = length, .scale = 1.0 / ((double)resized_length / length)};
@@ -84,8 +87,9 @@ void edge_sampler_start(struct sampler *sampler, const edge_rectangle *from,
                       (sampler->step == 1 || sampler->step == 3);
     sampler->held[0] = sampler->held[1] = -1;
     sampler->last = (struct mix){{-1, -1}, {0, 0}};
+    sampler->row_bytes = (horizontal.count - 1) * sampler->step + 1;
 
-    size_t width = (size_t)to->width;
+    size_t width = (size_t)(to->width + (sampler->copies ? 0 : sampler->spare_columns));
     for (int p = 0; p < sampler->plane_count; p++) {
         sampler->planes[p] +=
             sampler->vertical.first * sampler->stride + horizontal.first * sampler->step;
@@ -93,14 +97,14 @@ void edge_sampler_start(struct sampler *sampler, const edge_rectangle *from,
         sampler->resampled[1][p] = arena_take(arena, width, sizeof(int16_t));
     }
     struct taps *taps = &sampler->taps;
-    taps->count = to->width;
+    taps->count = (int32_t)width;
     if (!sampler->copies) {
         taps->offsets = arena_take(arena, width, sizeof(int32_t));
         taps->weights = arena_take(arena, width, 2 * sizeof(int16_t));
         taps->windows = arena_take(arena, width / WINDOW_COLUMNS, sizeof(int32_t));
         taps->shuffles = arena_take(arena, width, 4);
         plan_taps(taps, &horizontal, sampler->step);
-        plan_loads(taps, (horizontal.count - 1) * sampler->step + 1);
+        plan_loads(taps, sampler->row_bytes);
     }
 }
 
@@ -118,6 +122,20 @@ static int16_t *const *resampled_row(struct sampler *sampler, int32_t y)
     return out;
 }
 
+/* Requests the source rows of output row `y`. A new frame is in no cache, and the CPU does not
+ * foresee the jumps between its rows. Always inlined, or GCC drops the call as having no effect. */
+__attribute__((always_inline)) static inline void prefetch(const struct sampler *sampler, int32_t y)
+{
+    struct mix mix = mix_at(&sampler->vertical, y);
+    for (int32_t row = mix.at[0]; row <= mix.at[1]; row++) {
+        const uint8_t *start = sampler->planes[0] + row * sampler->stride;
+        for (int32_t offset = 0; offset < sampler->row_bytes; offset += CACHE_LINE_BYTES) {
+            __builtin_prefetch(start + offset);
+        }
+        __builtin_prefetch(start + sampler->row_bytes - 1);
+    }
+}
+
 void edge_sampler_row(struct sampler *sampler, int32_t y)
 {
     size_t width = (size_t)sampler->taps.count;
@@ -132,6 +150,7 @@ void edge_sampler_row(struct sampler *sampler, int32_t y)
         }
         return;
     }
+    prefetch(sampler, y + PREFETCHED_ROWS);
     struct mix mix = mix_at(&sampler->vertical, y);
     if (memcmp(&mix, &sampler->last, sizeof mix) == 0) {
         return;

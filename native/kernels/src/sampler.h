@@ -36,9 +36,12 @@ struct sampler {
     int32_t step;
     bool halved;     /* whether the planes have half the image's resolution */
     uint8_t *out[3]; /* a row for each plane, which the caller must not change */
+    /* Further columns of `out`, which fill its last vector. Their values are arbitrary. */
+    int32_t spare_columns;
 
     struct axis vertical;
     struct taps taps;
+    int32_t row_bytes;        /* of the region in a source row */
     bool copies;              /* whether an output row has the samples of a source row */
     int16_t *resampled[2][3]; /* the last even and the last odd source row, by plane */
     int32_t held[2];          /* their numbers */

@@ -70,6 +70,17 @@ typedef struct edge_image_job {
 int edge_image_convert(const edge_image_job *jobs, uint32_t count, const edge_tensor_format *format,
                        void *out, void *scratch, size_t scratch_bytes);
 
+typedef struct edge_image_patch {
+    edge_rectangle from, to; /* as in edge_image_job */
+} edge_image_patch;
+
+/* Resizes `count` rectangles of one image, as edge_image_convert() does, into one packed BGR image
+ * of `width` x `height` that is gray `pad` elsewhere. Returns 0, or -EINVAL without writing
+ * anything. */
+int edge_image_draw(const edge_image *image, const edge_image_patch *patches, uint32_t count,
+                    int32_t width, int32_t height, uint8_t pad, uint8_t *out, void *scratch,
+                    size_t scratch_bytes);
+
 /* Resizes a rectangle of a YUV image into the planes that JPEG compresses: I420 in the full range
  * of BT.601, `width` x `height` (both even), gray `pad` around `to`. `out` has width * height * 3 /
  * 2 bytes. Returns 0, or -EINVAL without writing anything. */
