@@ -3,12 +3,16 @@
 usage: python benchmarks/firmware_cost.py [--other PYTHON] [--seconds 20]
 
 Mock firmware films five walkers, and then an empty scene, at 1080p and 30 FPS. Each set-up has its
-own node, which analyses 5 FPS and records, and all run in the same seconds:
+own node, which analyses 5 FPS, and all run in the same seconds:
 
-  two outputs  640x360 frames when they are wanted, beside H.264 packets at 4 Mbit/s
-  1080p ring   every 1080p frame, which the node encodes. With --other, it is that Python's node
+  two outputs    640x360 frames when they are wanted, beside H.264 at 4 Mbit/s, which is recorded
+  recorded ring  every 1080p frame, which the node encodes and records
+  ring           every 1080p frame, without recording
+  supervision    the same ring and the loop of firmware_peer.py, if trackers is installed
 
-CPU time is that of the node's processes without the mock accelerator, plus that of firmware's calls
+With --other, both rings are also read by the nodes of that Python.
+
+CPU time is that of the node's processes without the mock accelerator, and that of firmware's calls
 of the library. Drawing, scaling and encoding stand for the chip's work, and are not counted.
 For two outputs, it also counts the recorded frames, and compares each result with the recorded
 frame of its time.
@@ -22,6 +26,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -46,20 +51,26 @@ COMPARED_RESULTS = 20
 CONFIGURATION = """schema = 1
 [node]
 state = "{name}.state"
-[history]
-path = "{name}.history"
 [apps.watch]
 app = "edgesdk.programs:watch"
 params = {{ model = "{card}", fps = {rate}, lines = {{ line = [[0.5, 0], [0.5, 1]] }} }}
 [cameras.own]
-keep = "1d"
-{sources}
+{camera}
 """
 
 
 class Reading(NamedTuple):
-    cpu_s: float
+    node_s: float
+    firmware_s: float
     results: int
+
+
+class Cost(NamedTuple):
+    """Holds CPU times per result, and the share of a core that both take together."""
+
+    node_ms: float
+    firmware_ms: float
+    core_percent: float
 
 
 class SetUp:
@@ -75,21 +86,24 @@ class SetUp:
 
         self._shrink = 1
         self._packets = None
-        sources = f'uri = "ring:{self.name}"'
+        camera = f'uri = "ring:{self.name}"\n'
         if label == "two outputs":
             self._shrink = SHRINK
             self._packets = stack.enter_context(PacketWriter(self.name, "h264"))
-            sources = f'uri = "packets:{self.name}"\nsubstream = "ring:{self.name}"'
+            camera = f'uri = "packets:{self.name}"\nsubstream = "ring:{self.name}"\n'
+        if label.startswith(("two outputs", "recorded")):
+            camera += f'keep = "1d"\n[history]\npath = "{self.name}.history"'
         slot_bytes = scene.WIDTH * scene.HEIGHT * 3 // 2 // self._shrink**2
         self._ring = stack.enter_context(RingWriter(self.name, slot_bytes=slot_bytes, slots=6))
 
+        config = Path(f"{self.name}.toml")
+        config.write_text(CONFIGURATION.format(name=self.name, card=card, rate=RATE, camera=camera))
+        command = [python, "-m", "edgesdk", "agent", "--config", str(config)]
+        if label == "supervision":
+            command = [python, "-m", "firmware_peer", self.name, str(RATE)]
+
         self._device_cpu_s = np.memmap(f"{self.name}.cpu", np.float64, "w+", shape=1)
         os.environ[scene.CPU_FILE_VARIABLE] = f"{self.name}.cpu"
-        config = Path(f"{self.name}.toml")
-        config.write_text(
-            CONFIGURATION.format(name=self.name, card=card, rate=RATE, sources=sources)
-        )
-        command = [python, "-m", "edgesdk", "agent", "--config", str(config)]
         self.node = Program(command, Path(f"{self.name}.log"), None, ())
         stack.callback(self.node.stop)
 
@@ -116,8 +130,8 @@ class SetUp:
 
     def read(self) -> Reading:
         self.node.frames()  # which raises if it has ended
-        cpu_s = self.node.cpu_seconds() - self._device_cpu_s[0] + self._firmware_cpu_s
-        return Reading(cpu_s, len(self.results))
+        node_s = self.node.cpu_seconds() - self._device_cpu_s[0]
+        return Reading(node_s, self._firmware_cpu_s, len(self.results))
 
 
 def shrunk(nv12: Any, shrink: int) -> Any:
@@ -152,21 +166,20 @@ class Camera:
             for set_up in self.set_ups:
                 set_up.publish(nv12, packet, self._capture_ns)
 
-    def measure(self, seconds: float, *, is_empty: bool) -> list[tuple[float, float]]:
-        """Returns each set-up's milliseconds per result, and its percentage of a core."""
+    def measure(self, seconds: float, *, is_empty: bool) -> list[Cost]:
         self.film(SETTLING_S, is_empty=is_empty)
         start_s = time.monotonic()
         before = [set_up.read() for set_up in self.set_ups]
         self.film(seconds, is_empty=is_empty)
         elapsed_s = time.monotonic() - start_s
 
-        figures = []
+        costs = []
         for set_up, earlier in zip(self.set_ups, before, strict=True):
-            reading = set_up.read()
-            cpu_s = reading.cpu_s - earlier.cpu_s
-            results = max(1, reading.results - earlier.results)
-            figures.append((1000 * cpu_s / results, 100 * cpu_s / elapsed_s))
-        return figures
+            node_s, firmware_s, results = np.subtract(set_up.read(), earlier)
+            per_result_ms = 1000 / max(1, results)
+            percent = 100 * (node_s + firmware_s) / elapsed_s
+            costs.append(Cost(node_s * per_result_ms, firmware_s * per_result_ms, percent))
+        return costs
 
 
 def recorded_frames(history: Path) -> int:
@@ -195,11 +208,17 @@ def box_offset_frames(history: Path, result: Any) -> float:
     return float(np.median(distances)) / scene.STEP_PIXELS
 
 
-def run(stack: ExitStack, folder: Path, other: str, seconds: float) -> None:
+def run(stack: ExitStack, folder: Path, other: str | None, seconds: float) -> None:
     card = scene.install_accelerator(folder)
     camera = Camera()
     pair = SetUp(stack, "two outputs", sys.executable, card)
-    camera.set_ups = [pair, SetUp(stack, "1080p ring", other, card)]
+    camera.set_ups.append(pair)
+    for label in "recorded ring", "ring":
+        camera.set_ups.append(SetUp(stack, label, sys.executable, card))
+        if other:
+            camera.set_ups.append(SetUp(stack, f"{label} of other", other, card))
+    if find_spec("trackers"):
+        camera.set_ups.append(SetUp(stack, "supervision", sys.executable, card))
     while min(set_up.read().results for set_up in camera.set_ups) < RATE:
         camera.film(1, encodes=False)
 
@@ -210,11 +229,10 @@ def run(stack: ExitStack, folder: Path, other: str, seconds: float) -> None:
     camera.film(1, is_empty=True, encodes=False)
     pair.node.stop()
 
-    for set_up, (busy_ms, _), (_, empty_percent) in zip(camera.set_ups, busy, empty, strict=True):
-        print(
-            f"{set_up.label:12} {busy_ms:5.1f} ms per analysed frame; {empty_percent:.2f} % empty"
-        )
-    print(f"ratios: {busy[0][0] / busy[1][0]:.2f} busy, {empty[0][1] / empty[1][1]:.2f} empty")
+    print(f"{'':24}{'node, ms':>10}{'firmware, ms':>14}{'empty, % of a core':>20}")
+    for set_up, cost, empty_cost in zip(camera.set_ups, busy, empty, strict=True):
+        figures = f"{cost.node_ms:10.1f}{cost.firmware_ms:14.1f}{empty_cost.core_percent:20.2f}"
+        print(f"{set_up.label:24}{figures}")
 
     history = Path(f"{pair.name}.history")
     print(f"recorded frames: {recorded_frames(history)} of {pair.packets_sent}")
@@ -225,7 +243,7 @@ def run(stack: ExitStack, folder: Path, other: str, seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--other", type=os.path.abspath, default=sys.executable)
+    parser.add_argument("--other", type=os.path.abspath)
     parser.add_argument("--seconds", type=float, default=20)
     arguments = parser.parse_args()
 
