@@ -29,6 +29,9 @@ RELEASES_GIL_IF = {
     r"edge_boxes_(overlap|measure)": "x1 > 200",
     r"edge_(mosaic_unpack|regions_show)": "x4 > 1000",
     r"edge_regions_merge": "x1->count > 200",
+    r"edge_grey_(measure|normalise|compare)": "(double)x0.width * x0.height > 40000",
+    r"edge_motion_(changes|blobs|objects)": "(double)x0.width * x0.height > 40000",
+    r"edge_motion_affects": "(double)x0.width * x0.height * x4 > 2000000",
     r"edge_tracker_step": "x0->count + x1->count > 100",
 }
 """Functions that never block, by a pattern of their names. Each has the C condition, over its

@@ -10,6 +10,7 @@
 
 #include <edgesdk/boxes.h>
 #include <edgesdk/image.h>
+#include <edgesdk/motion.h>
 #include <edgesdk/regions.h>
 #include <edgesdk/tracker.h>
 
@@ -403,6 +404,101 @@ static inline void step_case(struct draw *d, edge_tracker *tracker, edge_tracker
         }
         edge_tracker_import(tracker);
     }
+    release_all(d);
+}
+
+static inline size_t grid_scratch_bytes(int32_t width, int32_t height)
+{
+    return (size_t)(EDGE_GRID_SCRATCH * (width + EDGE_GRID_SPARE) * (height + EDGE_GRID_SPARE));
+}
+
+/* A copy is the same with and without vectors, and so is its normalised form. */
+static inline void grey_case(struct draw *d)
+{
+    edge_image image = noisy_image(d);
+    edge_grid grid = {1 + below(d, 70), 1 + below(d, 6)};
+    int32_t oversampling = below(d, 2) ? 2 : 4;
+    int despeckle = below(d, 2);
+    float gain = hostile_number(d, 0.25f);
+    size_t count = (size_t)(grid.width * grid.height);
+    size_t bytes = grid_scratch_bytes(oversampling * grid.width, oversampling * grid.height);
+    void *scratch = owned(d, bytes);
+    const uint8_t *levels = below(d, 2) ? noise(d, 256) : NULL;
+    uint8_t *grey = owned(d, count);
+    uint8_t *medians = owned(d, (size_t)grid.height);
+    uint8_t *out[2] = {owned(d, count), owned(d, count)};
+
+    for (int vectors = 0; vectors < 2; vectors++) {
+        edge_image_use_vectors(vectors);
+        edge_lighting lighting;
+        CHECK_EQ(
+            edge_grey_shrink(&image, grid, oversampling, despeckle, levels, grey, scratch, bytes),
+            0);
+        CHECK_EQ(edge_grey_measure(grid, grey, NULL, medians, &lighting), 0);
+        CHECK(lighting.count == (int64_t)count && lighting.contrast <= 255 * lighting.count);
+        CHECK_EQ(edge_grey_normalise(grid, grey, medians, gain, out[vectors]), 0);
+    }
+    CHECK(memcmp(out[0], out[1], count) == 0);
+    CHECK_EQ(edge_grey_shrink(&image, grid, oversampling, 0, NULL, grey, scratch, bytes - 1),
+             -EINVAL);
+    release_all(d);
+}
+
+static inline uint8_t *noisy_mask(struct draw *d, size_t count)
+{
+    uint8_t *mask = noise(d, count);
+    int32_t density = below(d, 17);
+    for (size_t i = 0; i < count; i++) {
+        mask[i] = mask[i] < density * density;
+    }
+    return mask;
+}
+
+/* Each cell that has changed is in one blob, and blobs lie within the grid. */
+static inline void motion_case(struct draw *d)
+{
+    edge_grid grid = {1 + below(d, 70), 1 + below(d, 12)};
+    size_t count = (size_t)(grid.width * grid.height);
+    size_t bytes = grid_scratch_bytes(grid.width, grid.height);
+    edge_blob *blobs = owned(d, bytes);
+    const uint8_t *grey = noise(d, count);
+    const uint8_t *reference = noise(d, count);
+    const uint8_t *mask = noisy_mask(d, count);
+    const uint8_t *optional_mask = below(d, 2) ? mask : NULL;
+    uint8_t *changed = owned(d, count);
+    uint8_t *solid = owned(d, count);
+
+    edge_change_rule rule = {.sample_step = 1 + below(d, 5)};
+    rule.noise_factor = hostile_number(d, 0.5f);
+    rule.min_difference = hostile_number(d, 8);
+    rule.max_difference = hostile_number(d, 16);
+    int extent =
+        edge_motion_changes(grid, grey, reference, optional_mask, &rule, changed, blobs, bytes);
+    CHECK(extent >= 0 && (size_t)extent <= count);
+
+    int cells =
+        edge_grey_compare(grid, grey, reference, optional_mask, (uint8_t)below(d, 255), changed);
+    int blob_count = edge_motion_blobs(grid, changed, NULL, 1, blobs, bytes);
+    for (int i = 0; i < blob_count; i++) {
+        CHECK(blobs[i].x1 >= 0 && blobs[i].x2 <= grid.width);
+        CHECK(blobs[i].y1 >= 0 && blobs[i].y2 <= grid.height);
+        cells -= blobs[i].area;
+    }
+    CHECK_EQ(cells, 0);
+
+    int32_t specks = 0;
+    double min_area = hostile_number(d, 1);
+    CHECK(edge_motion_objects(grid, changed, mask, min_area, solid, &specks, blobs, bytes) >= 0);
+    CHECK_EQ(edge_motion_blobs(grid, changed, mask, 1, blobs, bytes - 1), -EINVAL);
+
+    double area_and_box[8];
+    for (int i = 0; i < 8; i++) {
+        area_and_box[i] = hostile_number(d, 10);
+    }
+    uint8_t affected = 2;
+    CHECK_EQ(edge_motion_affects(grid, changed, area_and_box, area_and_box + 4, 1, 0.02, &affected),
+             0);
+    CHECK(affected <= 1);
     release_all(d);
 }
 

@@ -93,6 +93,8 @@ int main(void)
         yolo_case(&d);
         unpack_case(&d);
         merge_case(&d);
+        grey_case(&d);
+        motion_case(&d);
         assignment_is_optimal(&d);
         if (i % 20 == 0) {
             floats_case(&d);

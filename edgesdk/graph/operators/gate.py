@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -9,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.motion import Blob, compare, find_objects, measure_lighting, normalise
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.gate_areas import GateAreas
 from edgesdk.graph.operators.geometry import Points
@@ -30,7 +32,6 @@ _MAX_COPY_SIDE = 400
 _REFERENCE_PIXELS = 80 * 60
 
 _REFERENCE_AGE_NS = 500 * MILLISECOND  # of the image with which a frame is compared
-_OPENING_KERNEL = np.ones((2, 2), np.uint8)  # pixels that must move together
 
 # In fine cells, streaks of rain can be as large as a distant person. Rain shows as _RAIN_SPECKS
 # specks or more, and a small object must then be seen in _RAIN_FRAMES consecutive frames.
@@ -38,7 +39,6 @@ _RAIN_SPECKS = 20
 _RAIN_FRAMES = 3
 _MAX_SIZES_PER_SECOND = 6.0  # the speed of such an object, in its own size
 _MIN_INTERVAL_S = 0.2  # it may travel for this long, even if its frames are closer together
-_NO_BLOBS = np.zeros((0, 3))
 
 # Learning the background is expensive, so it skips frames. The intervals are uneven, or a lamp
 # flickering in step with them would always be seen in one state.
@@ -50,7 +50,6 @@ _MIN_CONTRAST_GAIN = 0.6
 _MAX_CONTRAST_GAIN = 1.6
 _DARK_LEVEL = 30.0  # a frame darker than this grey level is brightened to it
 _MAX_DARKNESS_GAIN = 4.0
-_MID_GREY = 128
 
 
 class _TimedImage(NamedTuple):
@@ -59,10 +58,10 @@ class _TimedImage(NamedTuple):
 
 
 class _TimedBlobs(NamedTuple):
-    """Holds a frame's connected areas of motion: *blobs* ``[n, 3]`` of centre x, y and area."""
+    """Holds a frame's connected areas of motion."""
 
     captured_ns: int
-    blobs: NDArray[Any]
+    blobs: Sequence[Blob]
 
 
 class Gate:
@@ -197,101 +196,83 @@ class Gate:
 
     def _has_motion(self, grey: NDArray[np.uint8], now_ns: int) -> bool:
         """Returns whether a sufficiently large object moves, and updates the background model."""
-        import cv2
-
-        self._recent_blobs.append(_TimedBlobs(now_ns, _NO_BLOBS))
+        self._recent_blobs.append(_TimedBlobs(now_ns, ()))
         since_learning_ns = now_ns - self._recent_images[-1].captured_ns
         is_learning = since_learning_ns >= self._learning_intervals_ns[0]
         learning_rate = self._learning_rate(since_learning_ns, now_ns) if is_learning else 0.0
         image = self._normalise_lighting(grey, learning_rate)
-        motion_mask = self._changed_pixels(image, now_ns)
+        changed, changed_count = self._changed_pixels(image, now_ns)
 
         # A moving object changes two areas: its old position, which is background, and its new one.
         min_pixels = self._threshold * self._pixel_count / 2
         if is_learning:
             self._recent_images.append(_TimedImage(now_ns, image))
             self._learning_intervals_ns.rotate()
-        elif cv2.countNonZero(motion_mask) <= min_pixels:
+        elif changed_count <= min_pixels:
             return False
 
-        motion_mask &= self._background.apply(image, learningRate=learning_rate)
-        if cv2.countNonZero(motion_mask) <= min_pixels:
+        foreground = self._background.apply(image, learningRate=learning_rate)
+        if changed_count <= min_pixels:
             return False
-        return self._contains_object(motion_mask, min_pixels, now_ns)
+        return self._contains_object(changed, foreground, min_pixels, now_ns)
 
     def _learning_rate(self, since_learning_ns: int, now_ns: int) -> float:
         # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
         memory_ns = min(2 * (now_ns - self._first_frame_ns), self._adapt_ns / _BACKGROUND_SHARE)
         return min(_BACKGROUND_SHARE / 2, since_learning_ns / memory_ns)
 
-    def _changed_pixels(self, image: NDArray[np.uint8], now_ns: int) -> NDArray[np.uint8]:
-        """Marks the watched pixels in which *image* differs from that of half a second ago."""
-        import cv2
-
+    def _changed_pixels(
+        self, image: NDArray[np.uint8], now_ns: int
+    ) -> tuple[NDArray[np.uint8], int]:
+        """Marks and counts the watched pixels that differ from those of half a second ago."""
         images = self._recent_images
         while len(images) > 1 and images[1].captured_ns <= now_ns - _REFERENCE_AGE_NS:
             images.popleft()
 
-        mask: NDArray[np.uint8]
-        mask = (cv2.absdiff(image, images[0].image) > self._sensitivity).view(np.uint8)
-        if self._areas is not None:
-            mask &= self._areas.watched_pixels(now_ns)
-        return mask
+        watched = None if self._areas is None else self._areas.watched_pixels(now_ns)
+        return compare(image, images[0].image, watched, self._sensitivity)
 
     def _contains_object(
-        self, motion_mask: NDArray[np.uint8], min_pixels: float, now_ns: int
+        self,
+        changed: NDArray[np.uint8],
+        foreground: NDArray[np.uint8],
+        min_pixels: float,
+        now_ns: int,
     ) -> bool:
-        """Returns whether *motion_mask* has a blob of more than *min_pixels* that is not rain."""
-        import cv2
-
-        solid_mask = np.asarray(
-            cv2.morphologyEx(motion_mask, cv2.MORPH_OPEN, _OPENING_KERNEL), np.uint8
-        )
-        solid_count, _, stats, centres = cv2.connectedComponentsWithStats(solid_mask)
-        blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]  # 0 is the background
-        blobs = blobs[blobs[:, 2] > min_pixels]
-        if not len(blobs):
+        """Returns whether the changed foreground has a blob above *min_pixels* that is not rain."""
+        blobs, solid_mask, speck_count = find_objects(changed, foreground, min_pixels)
+        if not blobs:
             return False
 
         if self._areas is not None:
             self._areas.update_entries(solid_mask, now_ns)
-        if max(motion_mask.shape) <= SIDE:  # only in fine cells can rain look like an object
+        if max(changed.shape) <= SIDE:  # only in fine cells can rain look like an object
             return True
 
         self._recent_blobs[-1] = _TimedBlobs(now_ns, blobs)
-        speck_count = cv2.connectedComponents(motion_mask)[0] - solid_count
         is_raining = speck_count >= _RAIN_SPECKS
-        is_large = blobs[:, 2].max() > self._threshold * motion_mask.size
-        return not is_raining or bool(is_large) or _persists(self._recent_blobs)
+        is_large = max(blob.area for blob in blobs) > self._threshold * changed.size
+        return not is_raining or is_large or _persists(self._recent_blobs)
 
     def _normalise_lighting(
         self, grey: NDArray[np.uint8], learning_rate: float
     ) -> NDArray[np.uint8]:
         """Subtracts each row's median from *grey*, and scales it to the mean contrast. The running
         means of contrast and brightness are updated with *learning_rate*."""
-        import cv2
+        areas = self._areas
+        counted = None if areas is None else (areas.counted, areas.row_medians(grey))
+        medians, brightness, contrast = measure_lighting(grey, counted)
 
-        if self._areas is None:
-            mask = None
-            middle = grey.shape[1] // 2
-            medians = np.partition(grey, middle, axis=1)[:, middle, None]
-        else:
-            mask = self._areas.counted.view(np.uint8)
-            medians = self._areas.row_medians(grey)
-        image = np.subtract(grey, medians, dtype=np.float32)
-
-        contrast = max(cv2.norm(image, cv2.NORM_L1, mask), 1.0)
+        contrast = max(contrast, 1.0)
         self._mean_contrast += learning_rate * (contrast - self._mean_contrast)
         contrast_gain = self._mean_contrast / contrast
         contrast_gain = min(max(contrast_gain, _MIN_CONTRAST_GAIN), _MAX_CONTRAST_GAIN)
 
-        brightness = cv2.mean(grey, mask)[0]
         self._mean_brightness += learning_rate * (brightness - self._mean_brightness)
         darkness_gain = _DARK_LEVEL / max(self._mean_brightness, 1.0)
         darkness_gain = min(max(darkness_gain, 1.0), _MAX_DARKNESS_GAIN)
 
-        gain = contrast_gain * darkness_gain
-        return np.clip(image * gain + _MID_GREY, 0, 255).astype(np.uint8)
+        return normalise(grey, medians, contrast_gain * darkness_gain)
 
     def _pass(self, now_ns: int) -> bool:
         self._last_pass_ns = now_ns
@@ -303,10 +284,17 @@ def _persists(frames: Sequence[_TimedBlobs]) -> bool:
     previous frame if an object of its size could have travelled between them."""
     previous_ns, survivors = frames[0]
     for captured_ns, blobs in list(frames)[1:]:
-        distances = np.linalg.norm(blobs[:, None, :2] - survivors[:, :2], axis=2)
-        sizes = np.sqrt(np.minimum(blobs[:, None, 2], survivors[:, 2]))
         interval_s = max((captured_ns - previous_ns) / 1e9, _MIN_INTERVAL_S)
-        is_reachable = distances < _MAX_SIZES_PER_SECOND * interval_s * sizes
-        survivors = blobs[is_reachable.any(axis=1)]
+        max_sizes = _MAX_SIZES_PER_SECOND * interval_s
+        survivors = [blob for blob in blobs if _continues(blob, survivors, max_sizes)]
         previous_ns = captured_ns
     return len(survivors) > 0
+
+
+def _continues(blob: Blob, earlier_blobs: Sequence[Blob], max_sizes: float) -> bool:
+    """Returns whether one of *earlier_blobs* is within *max_sizes* times their size of *blob*."""
+    for earlier in earlier_blobs:
+        distance = math.sqrt((blob.x - earlier.x) ** 2 + (blob.y - earlier.y) ** 2)
+        if distance < max_sizes * math.sqrt(min(blob.area, earlier.area)):
+            return True
+    return False

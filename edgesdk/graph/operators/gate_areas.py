@@ -73,7 +73,7 @@ class GateAreas:
         self._uncounted = np.where(self.counted, 0, 255).astype(np.uint8)
 
     def row_medians(self, image: NDArray[np.uint8]) -> NDArray[np.uint8]:
-        """Returns ``[rows, 1]``: the median of each row's counted pixels, or of the whole image's
+        """Returns ``[rows]``: the median of each row's counted pixels, or of the whole image's
         for a row that has few."""
         rows, columns = image.shape
         # Uncounted pixels become 255, so that each sorted row begins with the counted ones.
@@ -83,7 +83,7 @@ class GateAreas:
         is_short = self._row_counts < _MIN_ROW_SHARE * columns
         if is_short.any() and self._row_counts.any():
             medians[is_short] = np.median(image[self.counted])
-        return np.asarray(medians[:, None], np.uint8)
+        return np.asarray(medians, np.uint8)
 
     def watched_pixels(self, now_ns: int) -> NDArray[np.uint8]:
         """Marks the pixels whose motion counts now."""

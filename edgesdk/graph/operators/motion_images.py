@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.frames import ColourRange
+from edgesdk.core.motion import shrink
 from edgesdk.graph.frames import FrameView
 from edgesdk.graph.operators.geometry import Points, inside
 
@@ -39,11 +40,16 @@ def small_grey(
     source = view.source
     pixels = (source if isinstance(source, np.ndarray) else source.luma)[y1:y2, x1:x2]
     longest_side = max(pixels.shape[:2])
+    is_limited = not isinstance(source, np.ndarray) and source.colour_range != ColourRange.FULL
 
     # Subsample first: averaging over every pixel is slow, most of all by an uneven factor.
     # The subsampled image is `oversampling` times as wide and high as the copy.
     oversampling = 4 if side <= 2 * SIDE and not without_streaks else 2
     is_large = longest_side >= 2 * oversampling * side
+    if is_large and pixels.ndim == 2:
+        levels = _TO_FULL_RANGE if is_limited else None
+        return shrink(pixels, size, oversampling, levels, median=without_streaks)
+
     if is_large or (reduced is not None and longest_side > oversampling * side):
         subsampled_size = (oversampling * size[0], oversampling * size[1])
         method = cv2.INTER_NEAREST if is_large else cv2.INTER_LINEAR
@@ -55,7 +61,7 @@ def small_grey(
     if small.ndim == 3:
         code = cv2.COLOR_RGB2GRAY if view.colour == "RGB" else cv2.COLOR_BGR2GRAY
         small = cv2.cvtColor(small, code)
-    elif not isinstance(source, np.ndarray) and source.colour_range != ColourRange.FULL:
+    elif is_limited:
         small = cv2.LUT(small, _TO_FULL_RANGE)
     return np.asarray(small, np.uint8)
 

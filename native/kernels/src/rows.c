@@ -14,7 +14,7 @@ static void resample(const struct taps *taps, const uint8_t *row, int16_t *out)
 }
 
 static const struct rows portable = {
-    "portable", resample, blend, to_rgb, interleave, take_thirds, to_floats, to_bytes,
+    "portable", resample, blend, to_rgb, interleave, take_thirds, to_floats, to_bytes, MOTION_LOOPS,
 };
 
 const struct rows *edge_rows(void)

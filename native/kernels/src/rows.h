@@ -49,6 +49,23 @@ struct rows {
     void (*take_thirds)(const uint8_t *row, uint8_t *out, size_t count);
     void (*to_floats)(const uint8_t *row, float factor, float shift, float *out, size_t count);
     void (*to_bytes)(const float *row, float scale, uint8_t *out, size_t count);
+
+    /* The median of each 3 x 3 samples. The three rows are two samples longer than `out`. */
+    void (*median)(const uint8_t *above, const uint8_t *row, const uint8_t *below, uint8_t *out,
+                   size_t count);
+    /* The mean of each square in `side` rows, which is 2 or 4. */
+    void (*average)(const uint8_t *band, size_t stride, int32_t side, uint8_t *out, size_t count);
+    /* Returns the upper median of fewer than 65536 samples. */
+    uint8_t (*middle_level)(const uint8_t *row, size_t count);
+    /* Computes (row - from) * gain + to, rounded down and saturated. */
+    void (*stretch)(const uint8_t *row, uint8_t from, float gain, float to, uint8_t *out,
+                    size_t count);
+    /* Marks where twice the difference is further than `limit` from `shift`. */
+    void (*mark_changes)(const uint8_t *row, const uint8_t *reference, int16_t shift, int16_t limit,
+                         uint8_t *out, size_t count);
+    /* The union of the 3 x 3 cells whose top left one is mask[i]. */
+    void (*dilate)(const uint8_t *mask, size_t stride, uint8_t *out, size_t count);
+    uint32_t (*sum)(const uint8_t *row, size_t count);
 };
 
 /* Returns the best version that this CPU runs and edge_image_use_vectors() allows. */

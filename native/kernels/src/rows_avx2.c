@@ -182,7 +182,7 @@ ROWS_TARGET static void take_thirds_of_blocks(const uint8_t *row, uint8_t *out, 
 }
 
 const struct rows edge_rows_avx2 = {
-    "avx2",    resample, blend, to_rgb_saturating, interleave_blocks, take_thirds_of_blocks,
-    to_floats, to_bytes,
+    "avx2",    resample, blend,        to_rgb_saturating, interleave_blocks, take_thirds_of_blocks,
+    to_floats, to_bytes, MOTION_LOOPS,
 };
 #endif

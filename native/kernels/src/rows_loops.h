@@ -12,6 +12,8 @@
 #define ROWS_TARGET
 #endif
 
+#include "rows_motion.h"
+
 /* Resamples the columns from `first` on. */
 ROWS_TARGET static inline void resample_from(int32_t first, const struct taps *taps,
                                              const uint8_t *restrict row, int16_t *restrict out)

@@ -20,6 +20,6 @@ static void resample(const struct taps *taps, const uint8_t *row, int16_t *out)
 }
 
 const struct rows edge_rows_neon = {
-    "neon", resample, blend, to_rgb, interleave, take_thirds, to_floats, to_bytes,
+    "neon", resample, blend, to_rgb, interleave, take_thirds, to_floats, to_bytes, MOTION_LOOPS,
 };
 #endif
