@@ -125,6 +125,7 @@ class Layout:
 
     Attributes:
         whole: The region of the whole area.
+        whole_scale: Its scale.
         tile: The width and height of a tile.
         tile_scale: Its scale.
         is_small: Whether the area is too small to be split.
@@ -138,13 +139,14 @@ class Layout:
         self.whole = Region(area, "frame")
         self.model_size = model_size
         self._size = area[2] - area[0], area[3] - area[1]
+        self.whole_scale = self.scale_of(area)
         self.tile_scale = max(_TILE_SCALE, _MIN_TILE_SIDE / max(model_size))
         self.tile = self._sides(self.tile_scale)
         self.is_small = all(
             self._size[axis] <= _MAX_UNSPLIT_RATIO * self.tile[axis] for axis in (0, 1)
         )
-        self.large_size = MIN_OBJECT_SIZE * self.scale_of(area)
-        self.medium_size = _TINY_OBJECT_SIZE * self.scale_of(area)
+        self.large_size = MIN_OBJECT_SIZE * self.whole_scale
+        self.medium_size = _TINY_OBJECT_SIZE * self.whole_scale
         self.tiny_size = _TINY_OBJECT_SIZE * self.tile_scale
 
     def tiles(self, limit: int = MAX_REGIONS) -> list[Region]:
@@ -232,11 +234,13 @@ class Layout:
 
         Only the longer side counts, because a plain object moves only at its edges.
         """
-        return longer_side(box) >= _VISIBLE_SIDE * self.scale_of(self.area)
+        return longer_side(box) >= _VISIBLE_SIDE * self.whole_scale
 
     def is_at_border(self, box: Box) -> bool:
         """Returns whether the area's border may cut off an object with this *box*."""
-        return any(abs(box[side] - self.area[side]) < _BORDER_PIXELS for side in range(4))
+        x1, y1, x2, y2 = self.area
+        distance = min(abs(box[0] - x1), abs(box[1] - y1), abs(box[2] - x2), abs(box[3] - y2))
+        return distance < _BORDER_PIXELS
 
     def scale_for(self, size: float) -> float:
         """Returns the largest scale at which an object of *size* is found."""

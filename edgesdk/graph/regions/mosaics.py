@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from operator import itemgetter
 from typing import NamedTuple
 
 from edgesdk.core.boxes import unpack_boxes
@@ -19,6 +20,7 @@ GUTTER = 8
 # A detection belongs to the patch that holds this share of it. It may reach into the gutter, since
 # detectors guess the rest of an object that is cut off.
 _MIN_SHARE_IN_PATCH = 0.75
+_HEIGHT_AND_WIDTH = itemgetter(2, 1)
 
 
 class Patch(NamedTuple):
@@ -41,12 +43,8 @@ class Mosaic(NamedTuple):
     height: int
 
 
-class _Ledge(NamedTuple):
-    """The columns *left* to *right* of a mosaic, which are free from the row *top* on."""
-
-    left: int
-    right: int
-    top: int
+_Ledge = tuple[int, int, int]
+"""Left, right and top: these columns of a mosaic are free from that row on."""
 
 
 def pack(
@@ -54,17 +52,19 @@ def pack(
 ) -> list[Mosaic]:
     """Returns mosaics of *model_size* (width, height) with each of *regions*, scaled down by its
     entry of *scales*. A region that would not fit a mosaic is scaled down further."""
-    sizes = [
-        _scaled_size(region.box, scale, model_size)
-        for region, scale in zip(regions, scales, strict=True)
-    ]
-    tallest_first = sorted(range(len(regions)), key=lambda index: sizes[index][::-1], reverse=True)
+    sized_regions = []
+    for region, scale in zip(regions, scales, strict=True):
+        sized_regions.append((region, *_scaled_size(region.box, scale, model_size)))
+    sized_regions.sort(key=_HEIGHT_AND_WIDTH, reverse=True)
 
     skylines: list[_Skyline] = []
-    for index in tallest_first:
-        if not any(skyline.add(regions[index], sizes[index]) for skyline in skylines):
+    for region, width, height in sized_regions:
+        for skyline in skylines:
+            if skyline.add(region, width, height):
+                break
+        else:
             skylines.append(_Skyline(model_size))
-            skylines[-1].add(regions[index], sizes[index])
+            skylines[-1].add(region, width, height)
     return [skyline.mosaic() for skyline in skylines]
 
 
@@ -83,39 +83,58 @@ class _Skyline:
 
     def __init__(self, size: tuple[int, int]) -> None:
         self._width, self._height = size
-        self._ledges = [_Ledge(0, self._width + GUTTER, 0)]  # from left to right
+        self._ledges: list[_Ledge] = [(0, self._width + GUTTER, 0)]  # adjacent, left to right
         self._patches: list[Patch] = []
+        self._used_rows = 0
 
-    def add(self, region: Region, size: tuple[int, int]) -> bool:
-        """Adds *region* as a patch of *size*. Returns False if there is no room."""
-        width, height = size
-        corners = []
-        for ledge in self._ledges:
-            if ledge.left + width <= self._width:
-                corners.append((self._top_of(ledge.left, ledge.left + width + GUTTER), ledge.left))
-        top, left = min(corners)
-        if top + height > self._height:
+    def add(self, region: Region, width: int, height: int) -> bool:
+        """Adds *region* as a patch of this size. Returns False if there is no room."""
+        top_limit = self._height - height + 1
+        covered = None
+        for first, (left, _, top) in enumerate(self._ledges):
+            if left + width > self._width:
+                break
+            if top < top_limit:
+                top, last = self._span_from(first, left + width + GUTTER)
+                if top < top_limit:
+                    top_limit = top
+                    covered = first, last
+        if covered is None:
             return False
 
-        self._patches.append(Patch(region, (left, top, left + width, top + height)))
-        self._cover(_Ledge(left, left + width + GUTTER, top + height + GUTTER))
+        self._place(region, width, height, top_limit, *covered)
         return True
 
     def mosaic(self) -> Mosaic:
-        return Mosaic(self._patches, max(patch.place[3] for patch in self._patches))
+        return Mosaic(self._patches, self._used_rows)
 
-    def _top_of(self, left: int, right: int) -> int:
-        """Returns the first row from which all of these columns are free."""
-        return max(ledge.top for ledge in self._ledges if ledge.left < right and left < ledge.right)
+    def _span_from(self, first: int, right: int) -> tuple[int, int]:
+        """Returns the first row that is free from the ledge *first* to the column *right*, and the
+        last ledge of that span."""
+        last = first
+        _, end, top = self._ledges[first]
+        while end < right:
+            last += 1
+            _, end, next_top = self._ledges[last]
+            if next_top > top:
+                top = next_top
+        return top, last
 
-    def _cover(self, new_ledge: _Ledge) -> None:
-        """Adds *new_ledge*, which starts where another one does, in place of those above it."""
-        ledges = [ledge for ledge in self._ledges if ledge.left < new_ledge.left]
-        ledges.append(new_ledge)
-        for ledge in self._ledges:
-            if ledge.right > new_ledge.right:
-                ledges.append(_Ledge(max(ledge.left, new_ledge.right), ledge.right, ledge.top))
-        self._ledges = ledges
+    def _place(
+        self, region: Region, width: int, height: int, top: int, first: int, last: int
+    ) -> None:
+        """Adds a patch over the ledges *first* to *last*, of which only the last can protrude."""
+        left = self._ledges[first][0]
+        right = left + width
+        bottom = top + height
+        self._patches.append(Patch(region, (left, top, right, bottom)))
+        self._used_rows = max(self._used_rows, bottom)
+
+        new_ledges = [(left, right + GUTTER, bottom + GUTTER)]
+        _, last_right, last_top = self._ledges[last]
+        if last_right > right + GUTTER:
+            new_ledges.append((right + GUTTER, last_right, last_top))
+        self._ledges[first : last + 1] = new_ledges
 
 
 def unpack(mosaic: Mosaic, detections: Detections) -> list[Detections]:

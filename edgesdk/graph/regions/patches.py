@@ -14,7 +14,6 @@ from edgesdk.graph.regions.layout import (
     Region,
     Target,
     has_whole_frame,
-    intersects,
     union,
 )
 from edgesdk.graph.regions.mosaics import GUTTER, Mosaic, pack
@@ -93,7 +92,7 @@ def _cuts_of(targets: Sequence[Target], layout: Layout) -> list[_Cut]:
     if not has_whole_frame(targets):
         return [_cut_of(target, layout) for target in targets]
     cuts = [_cut_of(target, layout) for target in layout.small(targets)]
-    return [*cuts, _Cut(layout.area, "frame", layout.scale_of(layout.area))]
+    return [*cuts, _Cut(layout.area, "frame", layout.whole_scale)]
 
 
 @lru_cache(maxsize=128)  # each search of a frame estimates its cost with all the other targets
@@ -101,7 +100,7 @@ def _cut_of(target: Target, layout: Layout) -> _Cut:
     size = target.size or _OBJECT_SIZE * layout.tile_scale
     size_in_mosaic = _WIDE_OBJECT_SIZE if target.is_wide_object else _OBJECT_SIZE
     scale = max(_MIN_SCALE, (size / size_in_mosaic) ** _SCALE_EXPONENT)
-    scale = min(scale, layout.scale_of(layout.area))
+    scale = min(scale, layout.whole_scale)
 
     # A part of an object is recognised only in its surroundings.
     may_be_cut_off = target.kind == "object" and layout.is_at_border(target.box)
@@ -118,8 +117,12 @@ def _joined(cuts: Sequence[_Cut], layout: Layout) -> list[_Cut]:
     waiting = list(cuts)
     while waiting:
         cut = waiting.pop()
+        left, top, right, bottom = cut.box
         for other in joined:
-            if intersects(cut.box, other.box) and (both := _join(cut, other, layout)):
+            x1, y1, x2, y2 = other.box
+            # This is intersects(), whose calls would take most of a crowd's planning.
+            is_overlapping = left < x2 and x1 < right and top < y2 and y1 < bottom
+            if is_overlapping and (both := _join(cut, other, layout)):
                 joined.remove(other)
                 waiting.append(both)
                 break
