@@ -150,7 +150,9 @@ void edge_sampler_row(struct sampler *sampler, int32_t y)
         }
         return;
     }
-    prefetch(sampler, y + PREFETCHED_ROWS);
+    if (2 * sampler->row_bytes < sampler->stride) { /* wider regions gain nothing */
+        prefetch(sampler, y + PREFETCHED_ROWS);
+    }
     struct mix mix = mix_at(&sampler->vertical, y);
     if (memcmp(&mix, &sampler->last, sizeof mix) == 0) {
         return;
