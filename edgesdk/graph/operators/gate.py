@@ -45,6 +45,14 @@ _MIN_INTERVAL_S = 0.2  # it may travel for this long, even if its frames are clo
 _LEARNING_INTERVALS_NS = tuple(ms * MILLISECOND for ms in (130, 90, 170, 110, 150))
 # The share of time for which a pixel must have a value for that value to become background.
 _BACKGROUND_SHARE = 0.1
+# The cap keeps one frame after a long gap from becoming background.
+_MAX_LEARNING_RATE = _BACKGROUND_SHARE / 2
+# While a detector follows moving objects, the intervals are this many times longer: about a second.
+_BUSY_INTERVAL_FACTOR = 7
+# With sparser frames or a shorter `adapt`, the pauses would all be alike, and could be in step with
+# a lamp.
+_MAX_BUSY_FRAME_INTERVAL_NS = 300 * MILLISECOND
+_MIN_BUSY_ADAPT_NS = 3 * SECOND
 
 _MIN_CONTRAST_GAIN = 0.6
 _MAX_CONTRAST_GAIN = 1.6
@@ -74,6 +82,9 @@ class Gate:
     object that has stopped nor the place that it left counts as motion. Only the largest connected
     component counts, because noise, rain and snow make many small ones. Large frames are
     compared in finer cells, to notice distant people; in rain, these must last for three frames.
+
+    While it sees motion and :meth:`expect_motion` confirms that, it examines only about one frame
+    per second, and passes the others.
 
     The first frame passes, and so does the first after the source reconnected, changed its size, or
     its clock went back. Time is capture time: missing frames affect only the age of earlier ones.
@@ -113,6 +124,9 @@ class Gate:
         self._last_motion_ns = 0
         self._last_pass_ns = 0
         self._open_until_ns = 0
+        self._moving_area: tuple[int, ...] | None = None  # of the last examined view, if it moved
+        self._expected_motion_ns: int | None = None
+        self._unexamined_count = 0  # of the frames since the last examined one
 
     @property
     def still_ns(self) -> int:
@@ -137,8 +151,20 @@ class Gate:
         and a tracker needs two to confirm an object."""
         self._open_until_ns = now_ns + _BRIEF_OPENING_NS
 
+    def expect_motion(self, now_ns: int) -> None:
+        """Notes that known objects were moving just before the frame captured at *now_ns*."""
+        self._expected_motion_ns = now_ns
+
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now_ns = info.capture_mono_ns
+        if now_ns == self._expected_motion_ns and self._may_assume_motion(view, info):
+            self._unexamined_count += 1
+            self._last_frame_ns = now_ns
+            self._last_motion_ns = now_ns
+            return self._pass(now_ns)
+
+        self._unexamined_count = 0
+        self._moving_area = None
         grey = self._grey_copy(view)
         is_new_stream = (
             not self._recent_images
@@ -153,6 +179,7 @@ class Gate:
             self._restart(grey, view, now_ns)
             return self._pass(now_ns)
         if self._has_motion(grey, now_ns):
+            self._moving_area = view.area
             self._last_motion_ns = now_ns
             return self._pass(now_ns)
         if now_ns - self._last_motion_ns < self._hold_ns or now_ns < self._open_until_ns:
@@ -160,6 +187,28 @@ class Gate:
         if self._every_ns is not None and now_ns - self._last_pass_ns >= self._every_ns:
             return self._pass(now_ns)
         return False
+
+    def _may_assume_motion(self, view: FrameView, info: FrameInfo) -> bool:
+        """Returns whether a frame that is expected to have motion need not be examined."""
+        zone, _, ignore_until_entered = self._polygons
+        # The objects may be outside a zone, and one that enters an area must be seen at its border.
+        if zone is not None or ignore_until_entered or self._adapt_ns < _MIN_BUSY_ADAPT_NS:
+            return False
+
+        now_ns = info.capture_mono_ns
+        follows_closely = 0 <= now_ns - self._last_frame_ns <= _MAX_BUSY_FRAME_INTERVAL_NS
+        is_same_stream = info.incarnation == self._incarnation and view.area == self._moving_area
+        if not follows_closely or not is_same_stream:
+            return False
+
+        # A new background learns quickly. After a longer pause, the cap would leave it behind.
+        pause_ns = now_ns - self._recent_images[-1].captured_ns
+        if pause_ns >= _MAX_LEARNING_RATE * self._memory_ns(now_ns):
+            return False
+
+        # Frames are left out in pairs, so that a lamp that is on in every second one is learnt.
+        is_within_pair = self._unexamined_count % 2 == 1
+        return is_within_pair or pause_ns < _BUSY_INTERVAL_FACTOR * self._learning_intervals_ns[0]
 
     def _grey_copy(self, view: FrameView) -> NDArray[np.uint8]:
         """Returns the small grey copy of *view* in which motion is measured."""
@@ -217,9 +266,11 @@ class Gate:
         return self._contains_object(changed, foreground, min_pixels, now_ns)
 
     def _learning_rate(self, since_learning_ns: int, now_ns: int) -> float:
-        # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
-        memory_ns = min(2 * (now_ns - self._first_frame_ns), self._adapt_ns / _BACKGROUND_SHARE)
-        return min(_BACKGROUND_SHARE / 2, since_learning_ns / memory_ns)
+        return min(_MAX_LEARNING_RATE, since_learning_ns / self._memory_ns(now_ns))
+
+    def _memory_ns(self, now_ns: int) -> float:
+        """Returns the time over which the background is averaged, which is shorter at first."""
+        return min(2 * (now_ns - self._first_frame_ns), self._adapt_ns / _BACKGROUND_SHARE)
 
     def _changed_pixels(
         self, image: NDArray[np.uint8], now_ns: int

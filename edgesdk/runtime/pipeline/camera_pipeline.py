@@ -161,6 +161,9 @@ class CameraPipeline:
         the time for which its source has buffered it on purpose; deadlines count from its end.
         """
         self._open_gates_for_searches(info)
+        # A file is gated ahead of its detector, by a distance that depends on the machine's speed.
+        if not self.lossless:
+            self.graph.expect_motion(info.capture_mono_ns)
         active, values = self.graph.select(info, view, self._services.history)
         for counter, rates in self._count_rates(active.gated_counters):
             rates.hold(counter, info)

@@ -44,6 +44,8 @@ _TURN_NS = 300 * MILLISECOND
 _SEARCH_SHARE = 0.3
 _START_NS = 3 * SECOND  # for this long, cameras that start together keep the CPU busy
 
+_FOLLOWED_SCORE = 0.35  # motion in a weaker detection may well be a tree's
+
 MAX_DOWNSCALE = 3.0
 """A detector that scales frames down by more than this factor misses small objects."""
 
@@ -95,6 +97,7 @@ class RegionControl:
 
     Attributes:
         in_flight: The number of images that were submitted and have no outcome yet.
+        has_moving_objects: Whether the last finished frame had detections that move.
         waiting: The calls that start further frames of a lossless source, such as a file. These
             frames run one at a time, so that their regions do not depend on the machine's speed.
     """
@@ -111,6 +114,7 @@ class RegionControl:
             stretches=getattr(planned.model, "stretches_images", False),
         )
         self.in_flight = 0
+        self.has_moving_objects = False
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
         self._window = _MAX_WINDOW
@@ -188,6 +192,8 @@ class RegionControl:
         if correct is not None:
             per_region = list(map(correct, per_region))
         detections = self.planner.finish(frame.plan, per_region)
+        if self.planner.mode == "auto":
+            self.has_moving_objects = _has_moving_objects(frame.plan, detections)
         return [detections, as_detections(frame.plan.regions)]
 
     def record_miss(self, frame: RegionFrame) -> None:
@@ -215,6 +221,15 @@ class RegionControl:
             self._planned.location,
             consequence,
         )
+
+
+def _has_moving_objects(plan: FramePlan, detections: Detections) -> bool:
+    motion = plan.motion
+    if motion is None or not motion.boxes:
+        return False
+
+    is_followed = motion.affects(detections.boxes) & (detections.scores >= _FOLLOWED_SCORE)
+    return not all(map(motion.ignores, detections.boxes[is_followed].tolist()))
 
 
 def _spare_tiles(port: Port) -> int:

@@ -318,6 +318,19 @@ class StageGraph:
         self._active_stages_cache: dict[frozenset[int], ActiveStages] = {}  # by passed selectors
         self.sampled_fps = {app: self._sampled_fps(app) for app in self.deadlines_ns}
         self._is_gated = self._has_only_gated_work()
+        self._gated_detectors = self._pair_gates_with_detectors()
+
+    def _pair_gates_with_detectors(self) -> list[tuple[Stage, RegionControl]]:
+        """Pairs each gate with the detectors with regions that all its applications have behind
+        it. One application's detector must not change the frames that another one gets."""
+        pairs = []
+        for stage in self.inferences:
+            for index in self.needed_by([stage.index]):
+                gate = self.stages[index]
+                has_all_applications = {*gate.planned.applications} <= {*stage.planned.applications}
+                if isinstance(gate.step, Gate) and stage.regions and has_all_applications:
+                    pairs.append((gate, stage.regions))
+        return pairs
 
     def _link_exact_twins(self) -> None:
         inferences = {(stage.planned.key, stage.planned.exact): stage for stage in self.inferences}
@@ -370,6 +383,12 @@ class StageGraph:
                 gates.append(selector.step)
             gates += self.gates_before(selector)
         return gates
+
+    def expect_motion(self, now_ns: int) -> None:
+        """Lets the gates whose detectors follow moving objects assume motion in the next frame."""
+        for gate, regions in self._gated_detectors:
+            if regions.has_moving_objects and isinstance(gate.step, Gate):
+                gate.step.expect_motion(now_ns)
 
     @property
     def still_ns(self) -> int:
