@@ -11,6 +11,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -197,16 +198,17 @@ def _store_detections(record: Any, detections: Detections) -> None:
     record.count = len(detections)
     record.items_count = min(len(detections), lib.EDGE_RESULT_ITEMS)
 
-    track_ids = detections.track_ids
+    boxes = detections.boxes.tolist()
+    scores = detections.scores.tolist()
+    label_ids = detections.label_ids.tolist()
+    track_ids = [0] * len(boxes) if detections.track_ids is None else detections.track_ids.tolist()
     for index in range(record.items_count):
-        item = record.items[index]
-        item.x1, item.y1, item.x2, item.y2 = detections.boxes[index].tolist()
-        item.score = float(detections.scores[index])
-        item.label_id = int(detections.label_ids[index])
-        item.label = _c_string(detections.labels[index])
-        item.track_id = 0 if track_ids is None else max(0, int(track_ids[index]))
+        label = _c_string(detections.labels[index])
+        track_id = max(0, int(track_ids[index]))
+        record.items[index] = *boxes[index], scores[index], int(label_ids[index]), track_id, label
 
 
+@lru_cache(maxsize=256)
 def _c_string(text: str, size: int = lib.EDGE_RESULT_TEXT) -> bytes:
     """Encodes a C string of *size* bytes as UTF-8, truncated at a character boundary."""
     data = text.encode(errors="replace").partition(b"\0")[0]

@@ -11,12 +11,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.motion import compare
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.motion_images import small_grey
 from edgesdk.support.time_units import MILLISECOND, SECOND
@@ -277,21 +278,28 @@ def _stream_of(info: FrameInfo) -> tuple[int, int, int]:
 
 
 def _samples(view: FrameView) -> NDArray[np.uint8]:
-    import cv2
-
     if view.reduced is not None:
         view = view.reduced.small_view(view.area)
     source = view.source
     pixels = source if isinstance(source, np.ndarray) else source.luma
-    return np.asarray(cv2.resize(pixels, _SAMPLE_GRID, interpolation=cv2.INTER_NEAREST), np.uint8)
+    return np.ascontiguousarray(pixels[_sample_grid(*pixels.shape[:2])])
+
+
+@lru_cache(maxsize=8)
+def _sample_grid(height: int, width: int) -> tuple[NDArray[np.intp], ...]:
+    """Returns the rows and columns that a nearest-neighbour resize takes."""
+    grid_width, grid_height = _SAMPLE_GRID
+    rows = np.arange(grid_height) * (1 / (grid_height / height))
+    columns = np.arange(grid_width) * (1 / (grid_width / width))
+    return np.ix_(rows.astype(np.intp), columns.astype(np.intp))
 
 
 def _changed_share(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> float:
-    import cv2
-
     if before.shape != after.shape:  # the pixel format has changed
         return 1.0
-    return int(np.count_nonzero(cv2.absdiff(before, after) > _CHANGED_LEVELS)) / after.size
+    rows = len(after)
+    _, changed = compare(after.reshape(rows, -1), before.reshape(rows, -1), None, _CHANGED_LEVELS)
+    return changed / after.size
 
 
 def _are_comparable(before: _Snapshot, after: _Snapshot) -> bool:

@@ -273,6 +273,11 @@ class CameraFeed:
         return self._is_tagged and self._source.live and self.status.state is CameraState.STREAMING
 
     @property
+    def is_live(self) -> bool:
+        """Returns whether it still reads a source that does not wait for the node."""
+        return self._source.live and not self.done
+
+    @property
     def is_idle(self) -> bool:
         """Returns whether the scene is so still that the worker may leave out frames."""
         return self._is_idle

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from edgesdk.core.ring import Bell
-from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, HEARTBEAT_NS, IDLE_POLL_NS, CameraFeed
+from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, HEARTBEAT_NS, CameraFeed
 from edgesdk.runtime.shm_cleanup import shm_name
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
@@ -24,13 +24,17 @@ log = logging.getLogger(__name__)
 _LIVENESS_CHECK_S = 0.05
 """How often a waiting caller checks that the dispatcher still runs."""
 _MAX_SWEEP_DELAY_NS = 100 * MILLISECOND
+# Live cameras do not wait for a sweep, so it can share the wake-up of their next frame.
+_MAX_LIVE_SWEEP_DELAY_NS = 250 * MILLISECOND
+_MIN_SWEEP_INTERVAL_NS = 150 * MILLISECOND
 
 
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
     *sweep* does the node's periodic work on that thread. It is called with the current time within
-    0.1 s of any event, and otherwise along with the cameras' polls, at least every 2 s.
+    0.1 s of any event, or 0.25 s while all cameras are live. Otherwise it runs along with the
+    cameras' polls, at least every 2 s.
 
     Attributes:
         failure: The exception that has ended the thread, if any.
@@ -126,9 +130,13 @@ class FrameDispatcher:
                     signalled_readers = bell.rung()
 
             # Sweep soon after an event. No effect if the wait ran until the sweep was due.
-            latest_sweep_ns = time.monotonic_ns() + _MAX_SWEEP_DELAY_NS
+            latest_sweep_ns = time.monotonic_ns() + self._max_sweep_delay_ns()
             self._next_sweep_ns = min(self._next_sweep_ns, latest_sweep_ns)
         self._run_posted_calls()
+
+    def _max_sweep_delay_ns(self) -> int:
+        are_live = all(feed.is_live for feed in self._feeds())
+        return _MAX_LIVE_SWEEP_DELAY_NS if are_live else _MAX_SWEEP_DELAY_NS
 
     def _poll_feeds(self, signalled_readers: Sequence[object], bell: Bell, now_ns: int) -> int:
         """Polls the cameras that have had an event or are due. Returns when to do so again."""
@@ -174,7 +182,7 @@ class FrameDispatcher:
 
     def _sweep_if_due(self, now_ns: int) -> None:
         # Early if the thread is awake anyway, so that a poll needs no second wake-up for its sweep.
-        may_sweep_early = 2 * (now_ns - self.swept_ns) >= IDLE_POLL_NS
+        may_sweep_early = now_ns - self.swept_ns >= _MIN_SWEEP_INTERVAL_NS
         if now_ns < self._next_sweep_ns and not may_sweep_early:
             return
 

@@ -9,6 +9,7 @@ its deadline and grows while frames finish. Peers that take images let it grow f
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -19,6 +20,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.graph.regions import MAX_REGIONS, FramePlan, RegionPlanner, as_detections
+from edgesdk.graph.regions.layout import object_size
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 
@@ -45,6 +47,8 @@ _SEARCH_SHARE = 0.3
 _START_NS = 3 * SECOND  # for this long, cameras that start together keep the CPU busy
 
 _FOLLOWED_SCORE = 0.35  # motion in a weaker detection may well be a tree's
+_MOVED_SHARE = 0.15  # of its size; the corners of a still object jitter less
+_MAX_COMPARED_BOXES = 10
 
 MAX_DOWNSCALE = 3.0
 """A detector that scales frames down by more than this factor misses small objects."""
@@ -115,6 +119,7 @@ class RegionControl:
         )
         self.in_flight = 0
         self.has_moving_objects = False
+        self._last_boxes: list[list[float]] = []
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
         self._window = _MAX_WINDOW
@@ -192,7 +197,11 @@ class RegionControl:
         if correct is not None:
             per_region = list(map(correct, per_region))
         detections = self.planner.finish(frame.plan, per_region)
-        if self.planner.mode == "auto":
+        if self.planner.mode == "auto" and frame.plan.layout.is_small:  # it locates no motion
+            boxes = _followed_boxes(detections)
+            self.has_moving_objects = _has_any_moved(self._last_boxes, boxes)
+            self._last_boxes = boxes
+        elif self.planner.mode == "auto":
             self.has_moving_objects = _has_moving_objects(frame.plan, detections)
         return [detections, as_detections(frame.plan.regions)]
 
@@ -228,8 +237,26 @@ def _has_moving_objects(plan: FramePlan, detections: Detections) -> bool:
     if motion is None or not motion.boxes:
         return False
 
-    is_followed = motion.affects(detections.boxes) & (detections.scores >= _FOLLOWED_SCORE)
-    return not all(map(motion.ignores, detections.boxes[is_followed].tolist()))
+    is_moving = motion.affects(detections.boxes).tolist()
+    rows = zip(detections.boxes.tolist(), detections.scores.tolist(), is_moving, strict=True)
+    for box, score, moves in rows:
+        if moves and score >= _FOLLOWED_SCORE and not motion.ignores(box):
+            return True
+    return False
+
+
+def _followed_boxes(detections: Detections) -> list[list[float]]:
+    rows = zip(detections.boxes.tolist(), detections.scores.tolist(), strict=True)
+    return [box for box, score in rows if score >= _FOLLOWED_SCORE]
+
+
+def _has_any_moved(earlier_boxes: Sequence[list[float]], boxes: Sequence[list[float]]) -> bool:
+    """Returns whether one of the first *boxes* is in the place of none of the earlier ones."""
+    for box in boxes[:_MAX_COMPARED_BOXES] if earlier_boxes else ():
+        shift = min(math.dist(box, earlier) for earlier in earlier_boxes)
+        if shift > _MOVED_SHARE * object_size(box):
+            return True
+    return False
 
 
 def _spare_tiles(port: Port) -> int:

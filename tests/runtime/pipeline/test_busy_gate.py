@@ -41,9 +41,9 @@ def film(monkeypatch):
         copies.append(None)
         return small_grey(*args, **kwargs)
 
-    def run(apps, frames, *, lossless=False):
+    def run(apps, frames, *, lossless=False, size=SIZE):
         clock = SimpleNamespace(now_ns=SECOND)
-        node = MockNode(apps, size=SIZE, lossless=lossless, clock=lambda: clock.now_ns)
+        node = MockNode(apps, size=size, lossless=lossless, clock=lambda: clock.now_ns)
         results = node.results[apps[0].name]
         passed = []
         examined = []
@@ -62,8 +62,9 @@ def film(monkeypatch):
 
 
 @pytest.mark.parametrize("afterwards", [[], WALK[-1]], ids=["gone", "standing"])
-def test_a_walker_passes_with_few_examinations_and_then_the_gate_closes(film, afterwards):
-    passed, examined = film([watcher()], [*QUIET, *WALK, *[afterwards] * 3 * FPS])
+@pytest.mark.parametrize("size", [SIZE, (700, 300)], ids=["with regions", "small frame"])
+def test_a_walker_passes_with_few_examinations_and_then_the_gate_closes(film, afterwards, size):
+    passed, examined = film([watcher()], [*QUIET, *WALK, *[afterwards] * 3 * FPS], size=size)
     walk = slice(len(QUIET), len(QUIET) + len(WALK))
     assert all(passed[walk])
     assert 6 <= sum(examined[walk]) <= 10
