@@ -108,21 +108,21 @@ class Detections:
         index = np.flatnonzero(selection) if selection.dtype == np.bool_ else selection
         positions = index.tolist()
 
-        # Rows of valid columns are valid, so the copy bypasses the constructor, which is slow.
-        selected = object.__new__(type(self))
-        columns = selected.__dict__
-        columns.update(self.__dict__)
-        columns["boxes"] = self.boxes[index]
-        columns["scores"] = self.scores[index]
-        columns["label_ids"] = self.label_ids[index]
-        columns["labels"] = tuple([self.labels[i] for i in positions])
-        columns["attributes"] = {
-            name: tuple([column[i] for i in positions]) for name, column in self.attributes.items()
+        columns: dict[str, Any] = {
+            "boxes": self.boxes[index],
+            "scores": self.scores[index],
+            "label_ids": self.label_ids[index],
+            "labels": tuple([self.labels[i] for i in positions]),
+            "track_ids": None if self.track_ids is None else self.track_ids[index],
+            "attributes": {k: tuple([v[i] for i in positions]) for k, v in self.attributes.items()},
+            "keypoints": None if self.keypoints is None else self.keypoints[index],
         }
-        if self.track_ids is not None:
-            columns["track_ids"] = self.track_ids[index]
-        if self.keypoints is not None:
-            columns["keypoints"] = self.keypoints[index]
+        if type(self) is not Detections:  # a subclass may have more fields, or derive some
+            return replace(self, **columns)
+
+        # Rows of valid columns are valid, so the copy bypasses the constructor, which is slow.
+        selected = object.__new__(Detections)
+        selected.__dict__.update(columns)
         return selected
 
     def with_track_ids(self, track_ids: NDArray[np.int64]) -> Detections:
