@@ -163,6 +163,7 @@ class Gate:
             self._last_motion_ns = now_ns
             return self._pass(now_ns)
 
+        follows_unexamined_frames = self._unexamined_count > 0
         self._unexamined_count = 0
         self._moving_area = None
         grey = self._grey_copy(view)
@@ -180,6 +181,9 @@ class Gate:
             return self._pass(now_ns)
         if self._has_motion(grey, now_ns):
             self._moving_area = view.area
+            self._last_motion_ns = now_ns
+            return self._pass(now_ns)
+        if follows_unexamined_frames:  # an object may have turned, and be back where it was seen
             self._last_motion_ns = now_ns
             return self._pass(now_ns)
         if now_ns - self._last_motion_ns < self._hold_ns or now_ns < self._open_until_ns:

@@ -72,6 +72,12 @@ def test_a_walker_passes_with_few_examinations_and_then_the_gate_closes(film, af
     assert all(examined[-FPS:])
 
 
+def test_an_object_that_is_back_in_its_place_at_an_examination_passes(film):
+    pacing = [WALK[0], WALK[2], WALK[4], WALK[6], WALK[3]] * 6
+    passed, _ = film([watcher(hold="0s")], [*QUIET, *pacing])
+    assert all(passed[len(QUIET) :])
+
+
 @pytest.mark.slow
 def test_a_lamp_that_begins_to_flicker_during_a_walk_is_learnt_by_its_end(film):
     lamp = (900, 20, 960, 120)
