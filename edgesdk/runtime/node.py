@@ -727,3 +727,4 @@ class Node(DeprecatedNodeMembers):
                 keep or self.inference.observes_every_frame,
                 full_frames=full_frames or bool(self.inference.observers),
             )
+            self.dispatcher.wake()

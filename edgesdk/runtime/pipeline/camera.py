@@ -349,6 +349,7 @@ class CameraFeed:
         self._is_watched = watched
         self._needs_full_frames = full_frames
         self._send_demand()
+        self._has_more_frames = True  # a poll ends the pause of a ring's writer
 
     def limit_decoding(self, limit: DecodeLimit | None) -> None:
         """Passes *limit* to the capture worker; None lifts it."""

@@ -95,7 +95,7 @@ class FrameDispatcher:
     def stop(self, timeout: float) -> None:
         """Stops the thread after its queued calls, waiting up to *timeout* seconds."""
         self._is_stopping = True
-        self._wake()
+        self.wake()
         if self.running:
             self._thread.join(timeout)
 
@@ -155,7 +155,7 @@ class FrameDispatcher:
 
     def _poll_feed(self, feed: CameraFeed, bell: Bell, now_ns: int) -> None:
         try:
-            feed.poll(now_ns, bell, self._wake)
+            feed.poll(now_ns, bell, self.wake)
         except Exception as error:
             feed.on_poll_error(error)
         feed.interval_ns = self._poll_interval_ns(feed)
@@ -199,7 +199,8 @@ class FrameDispatcher:
         for listener in self.listeners:
             listener()
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Makes the thread poll the cameras that have had an event. Any thread."""
         self.post(())
 
     def _run_posted_calls(self) -> None:

@@ -97,6 +97,26 @@ def test_firmware_that_publishes_every_frame_loses_none(tmp_path, signals_every_
     assert [record["sequence"] for record in running.results()] == [1, 25]
 
 
+def test_a_new_viewer_makes_the_dispatcher_poll_a_paused_ring(tmp_path, monkeypatch):
+    config = Config(node=NodeConfig(state=str(tmp_path)))
+    with (
+        RingWriter(NAME, slot_bytes=64, slots=4),
+        edge.start_node(config, apps=[widths], cameras={"door": f"ring:{NAME}"}) as running,
+    ):
+        node = running.node
+        feed = node.feeds["door"]
+        wait_for(lambda: feed.reader and not feed.touched)
+        due_at_wake = []
+
+        def view():  # on the dispatcher, so that no poll comes between
+            with monkeypatch.context() as patch:
+                patch.setattr(node.dispatcher, "wake", lambda: due_at_wake.append(feed.touched))
+                node._keep_pixels("door", True, False)
+
+        node.dispatcher.post([view])
+        assert wait_for(lambda: due_at_wake) == [True]
+
+
 class MockFirmware(threading.Thread):
     """Publishes 64x64 frames when they are wanted, beside video of 128x96."""
 
