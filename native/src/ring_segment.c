@@ -149,6 +149,14 @@ static int fits(const struct ring_header *found, const struct ring_header *wante
            found->max_holds == wanted->max_holds && found->max_begun == wanted->max_begun;
 }
 
+/* The readers have paused for the last writer's frames, and want the first one of a new epoch. */
+static void end_pauses(struct ring_control *control)
+{
+    for (int i = 0; i < EDGE_RING_READERS_MAX; i++) {
+        plain_set_long(&control->place[i].pause_before, 0);
+    }
+}
+
 /* Takes over the existing segment of this name. -EAGAIN if it was removed meanwhile. */
 static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
 {
@@ -171,6 +179,7 @@ static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
     error = error != 0 ? error : adopt(writer);
     if (error == 0 && fits(&found, wanted) && shm_set_mode(fd, writer->mode) == 0) {
         ring_reap(writer->at.control, fd, EDGE_RING_READERS_MAX);
+        end_pauses(writer->at.control);
         writer_wake(writer);
         return 0;
     }

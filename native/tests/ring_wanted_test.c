@@ -120,6 +120,22 @@ static void a_pause_silences_the_bell_and_its_frames_can_be_skipped(void)
     edge_ring_writer_close(writer, 1);
 }
 
+static void a_restarted_writer_ends_a_pause(void)
+{
+    edge_ring_writer *writer = make();
+    edge_ring_reader *reader;
+    CHECK_EQ(edge_ring_open(&reader, name, 0, NULL, 0), 0);
+    CHECK_EQ(edge_ring_pause(reader, 100, 200), 0);
+    CHECK_EQ(edge_ring_wanted(writer, 150), 0);
+
+    edge_ring_writer_close(writer, 0);
+    writer = make();
+    CHECK_EQ(edge_ring_wanted(writer, 150), 1);
+
+    edge_ring_reader_close(reader);
+    edge_ring_writer_close(writer, 1);
+}
+
 static void leave_a_dead_reader_that_pauses(void)
 {
     pid_t child = fork();
@@ -308,6 +324,7 @@ int main(void)
     unique_name(name, "wanted");
     a_reader_wants_every_frame_outside_its_pause();
     a_pause_silences_the_bell_and_its_frames_can_be_skipped();
+    a_restarted_writer_ends_a_pause();
     a_frame_is_wanted_if_either_reader_wants_it();
     a_dead_reader_wants_nothing_after_the_next_frame();
     a_reader_does_not_inherit_the_pause_of_a_dead_one();
