@@ -154,12 +154,16 @@ class FrameDispatcher:
         return next_poll_ns
 
     def _poll_feed(self, feed: CameraFeed, bell: Bell, now_ns: int) -> None:
+        was_live = feed.is_live
         try:
             feed.poll(now_ns, bell, self.wake)
         except Exception as error:
             feed.on_poll_error(error)
         feed.interval_ns = self._poll_interval_ns(feed)
         feed.polled_ns = now_ns
+
+        if was_live and not feed.is_live:  # listeners wait for its end, and no next frame comes
+            self._next_sweep_ns = now_ns
 
     def _poll_interval_ns(self, feed: CameraFeed) -> int:
         if self._is_bell_deleted and feed.reader is not None:
