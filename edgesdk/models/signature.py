@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import struct
 from pathlib import Path
 
 import msgspec
 
 from edgesdk.errors import ModelInvalid
 from edgesdk.inference import Quantisation
+from edgesdk.models.flatbuffer import READ_ERRORS, Table
 
 _TFLITE_TYPES = {0: "float32", 1: "float16", 2: "int32", 3: "uint8", 4: "int64", 9: "int8"}
 _MAX_TENSORS = 64
-_MAX_NAME_BYTES = 256
 _MAX_DIMENSIONS = 8
 
 # Field numbers in TensorFlow Lite's schema.fbs.
@@ -51,61 +50,40 @@ def tflite_signature(path: Path) -> Signature:
 
     Raises ModelInvalid and OSError.
     """
-    data = path.read_bytes()
-
-    def number(offset: int, code: str = "<i") -> int:
-        return int(struct.unpack_from(code, data, offset)[0])
-
-    def follow(offset: int) -> int:
-        """Returns the offset that the reference at *offset* points to."""
-        return offset + number(offset)
-
-    def field(table: int, index: int) -> int:
-        """Returns the offset of a table's field; 0 if it is absent."""
-        vtable = table - number(table)
-        slot = 4 + 2 * index
-        offset = number(vtable + slot, "<H") if slot < number(vtable, "<H") else 0
-        return table + offset if offset else 0
-
-    def vector(table: int, index: int, width: int = 4) -> range:
-        """Returns the offsets of a vector field's elements, which have *width* bytes each."""
-        if not (offset := field(table, index)):
-            return range(0)
-        offset = follow(offset)
-        return range(offset + 4, offset + 4 + width * number(offset, "<I"), width)
-
-    def quantisation(tensor: int) -> Quantisation | None:
-        if not (offset := field(tensor, _TENSOR_QUANTISATION)):
-            return None
-        scales = vector(follow(offset), _QUANTISATION_SCALES)
-        zero_points = vector(follow(offset), _QUANTISATION_ZERO_POINTS, width=8)
-        scale = struct.unpack_from("<f", data, scales[0])[0] if len(scales) == 1 else 0.0
-        if not 0 < scale < math.inf:
-            return None
-        return Quantisation(scale, number(zero_points[0], "<q") if zero_points else 0)
-
-    def tensors(graph: int, index: int) -> tuple[TensorShape, ...]:
-        shapes = []
-        for entry in vector(graph, index)[:_MAX_TENSORS]:
-            tensor = follow(vector(graph, _SUBGRAPH_TENSORS)[number(entry)])
-            type_offset = field(tensor, _TENSOR_TYPE)
-            name = vector(tensor, _TENSOR_NAME, width=1)[:_MAX_NAME_BYTES]
-            dimensions = vector(tensor, _TENSOR_SHAPE)[:_MAX_DIMENSIONS]
-            shapes.append(
-                TensorShape(
-                    data[name.start : name.stop].decode(errors="replace"),
-                    tuple(max(0, number(dimension)) for dimension in dimensions),
-                    _TFLITE_TYPES.get(number(type_offset, "b") if type_offset else 0, "other"),
-                    quantisation(tensor),
-                )
-            )
-        return tuple(shapes)
-
     try:
-        graph = follow(vector(follow(0), _MODEL_SUBGRAPHS)[0])
-        return Signature(tensors(graph, _SUBGRAPH_INPUTS), tensors(graph, _SUBGRAPH_OUTPUTS))
-    except (struct.error, IndexError):
+        graph = Table.root(path.read_bytes()).item(_MODEL_SUBGRAPHS, 0)
+        return Signature(_tensors(graph, _SUBGRAPH_INPUTS), _tensors(graph, _SUBGRAPH_OUTPUTS))
+    except READ_ERRORS:
         raise ModelInvalid(f"{path} is an incomplete TensorFlow Lite file") from None
+
+
+def _tensors(graph: Table, field: int) -> tuple[TensorShape, ...]:
+    shapes = []
+    for index in graph.numbers(field, "i", _MAX_TENSORS):
+        tensor = graph.item(_SUBGRAPH_TENSORS, index)
+        dimensions = tensor.numbers(_TENSOR_SHAPE, "i", _MAX_DIMENSIONS)
+        shapes.append(
+            TensorShape(
+                tensor.text(_TENSOR_NAME),
+                tuple(max(0, dimension) for dimension in dimensions),
+                _TFLITE_TYPES.get(tensor.number(_TENSOR_TYPE, "b"), "other"),
+                _quantisation(tensor),
+            )
+        )
+    return tuple(shapes)
+
+
+def _quantisation(tensor: Table) -> Quantisation | None:
+    """Returns None unless the whole tensor has one scale."""
+    parameters = tensor.table(_TENSOR_QUANTISATION)
+    if parameters is None:
+        return None
+
+    scales = parameters.numbers(_QUANTISATION_SCALES, "f", most=2)
+    if len(scales) != 1 or not 0 < scales[0] < math.inf:
+        return None
+    zero_points = parameters.numbers(_QUANTISATION_ZERO_POINTS, "q", most=1)
+    return Quantisation(scales[0], zero_points[0] if zero_points else 0)
 
 
 def input_quantisation(path: Path) -> Quantisation | None:
