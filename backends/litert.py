@@ -325,7 +325,15 @@ def _metadata(model: ModelFile) -> dict[str, str]:
                     metadata.update({str(key): str(value) for key, value in _dict_of(text).items()})
                 elif info.filename.lower().endswith((".txt", ".names", ".labels")):
                     metadata.setdefault("labels", text)
-    except (zipfile.BadZipFile, ValueError, SyntaxError, OSError, RuntimeError, EOFError):
+    except (
+        zipfile.BadZipFile,
+        zlib.error,
+        ValueError,
+        SyntaxError,
+        OSError,
+        RuntimeError,
+        EOFError,
+    ):
         pass  # most models have no zip
     return metadata
 
