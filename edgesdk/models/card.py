@@ -14,7 +14,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -24,7 +23,6 @@ from edgesdk.errors import CardError, ConfigError, DigestMismatch, EdgeError, Mo
 from edgesdk.inference import ModelFile
 from edgesdk.inference.model_file import fingerprint, omits_weights
 from edgesdk.models.card_schema import (
-    MAX_LABEL_LENGTH,
     AnchorFree,
     BoxesAndScores,
     CardDocument,
@@ -43,7 +41,7 @@ from edgesdk.models.card_schema import (
     Variant,
     YoloAnchors,
 )
-from edgesdk.models.labels import parse_labels
+from edgesdk.models.labels import label_problem, parse_labels
 from edgesdk.support import deprecated
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
@@ -528,11 +526,9 @@ def _labels_of(
         text = "per-head label lists are for classifiers only, and every head needs one"
         _add(errors, ("labels",), text)
 
-    label_tables = (labels, *heads.values())
-    for i, name in chain.from_iterable(table.items() for table in label_tables):
-        if len(name) > MAX_LABEL_LENGTH or not name.isprintable():
-            text = f"label {i} is longer than {MAX_LABEL_LENGTH} or not printable"
-            _add(errors, ("labels" if doc.labels is not None else "labels_file",), text)
+    for table in (labels, *heads.values()):
+        if problem := label_problem(table):
+            _add(errors, ("labels" if doc.labels is not None else "labels_file",), problem)
             break
     return labels, heads
 

@@ -12,7 +12,7 @@ import difflib
 import json
 import logging
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import pairwise
@@ -20,11 +20,12 @@ from pathlib import PurePath
 from typing import Any
 
 from edgesdk.errors import CardError
-from edgesdk.models.card_schema import MAX_LABELS
+from edgesdk.models.card_schema import MAX_LABEL_LENGTH, MAX_LABELS
 
 log = logging.getLogger(__name__)
 
 LABEL_FILE = "labels.txt"  # Teachable Machine and DeepStream-Yolo write it beside the model
+LABEL_FILES = (LABEL_FILE, "labelmap.txt")  # the names that a draft looks for, in this order
 
 _Pairs = list[tuple[int, str]]
 
@@ -106,6 +107,14 @@ def parse_labels(text: str, file: str = "") -> dict[int, str]:
                 "unique id"
             )
     return labels
+
+
+def label_problem(labels: Mapping[int, str]) -> str | None:
+    """Returns why a card cannot have *labels*, or None."""
+    for number, name in labels.items():
+        if len(name) > MAX_LABEL_LENGTH or not name.isprintable():
+            return f"label {number} is longer than {MAX_LABEL_LENGTH} or not printable"
+    return None
 
 
 def _parse(text: str, rows: list[str], file: str) -> _Pairs:

@@ -6,19 +6,26 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import tomlkit
 
-from edgesdk.errors import CardError, ConfigError, EdgeError
+from edgesdk.errors import CardError, EdgeError
 from edgesdk.inference import IOSpec, ModelFile, Session, Tensors, TensorSpec
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
-from edgesdk.models.card import read_labels
-from edgesdk.models.drafting import deepstream, rfdetr_reader, teachable_machine, ultralytics_reader
+from edgesdk.models.drafting import (
+    deepstream,
+    mediapipe_reader,
+    rfdetr_reader,
+    teachable_machine,
+    ultralytics_reader,
+)
 from edgesdk.models.drafting.discarded_outputs import discarded_outputs
+from edgesdk.models.drafting.label_files import labels_beside
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (
     CAFFE,
@@ -28,11 +35,11 @@ from edgesdk.models.input_range import (
     convention_of,
     input_range,
 )
-from edgesdk.models.labels import LABEL_FILE, parse_labels
+from edgesdk.models.labels import parse_labels
 from edgesdk.models.metadata import ExportedFacts, facts_of, sidecar_metadata
 from edgesdk.models.postprocess.outputs import real_values
 from edgesdk.models.signature import input_quantisation
-from edgesdk.support.toml import read_text
+from edgesdk.support.files import write_atomically
 
 _COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
 _PRECISIONS = {"fp32+int8": "int8"}
@@ -45,11 +52,18 @@ _DETR_THRESHOLDS = {"high": 0.9, "start": 0.95}
 class Draft:
     """Holds a drafted card's text. *missing_keys* lists the keys that the user must still fill in,
     and *doubtful* the assumed values that work as written, and the outputs that are discarded.
+    *files* has the text of each file that the card needs beside it, by name.
     """
 
     text: str
     missing_keys: tuple[str, ...]
     doubtful: tuple[str, ...] = ()
+    files: Mapping[str, str] = field(default_factory=dict)
+
+    def write_files(self, folder: Path) -> None:
+        """Writes :attr:`files` into the card's *folder*. Raises OSError."""
+        for name, text in self.files.items():
+            write_atomically(folder / name, text.encode())
 
 
 def write_draft(model: Path) -> tuple[Path, Draft]:
@@ -65,6 +79,7 @@ def write_draft(model: Path) -> tuple[Path, Draft]:
         raise CardError(f"{model} has a card already; run: edgesdk models add {target}")
     draft = draft_card(model)
     try:
+        draft.write_files(target.parent)
         with target.open("x", encoding="utf-8") as f:
             f.write(draft.text)
     except OSError as e:
@@ -100,9 +115,16 @@ class _Drafting:
         self._metadata = dict(self._spec.metadata)
         for reader in _EXPORTER_READERS:
             self._metadata = reader.read_metadata(file, self._metadata)
+        has_nms = any(tensor.role for tensor in self._spec.outputs)
+        count = self._metadata.get("num_classes", "")
+        self._nms_classes = int(count) if count.isdecimal() else 0
+        self._mediapipe = mediapipe_reader.read_statement(
+            file.path, self._nms_classes if has_nms else 0
+        )
+        self._metadata |= self._mediapipe.metadata
         self._facts: ExportedFacts = facts_of(sidecar_metadata(file.path) | self._metadata)
         self._missing_keys: list[str] = []
-        self._doubtful: list[str] = []
+        self._doubtful = list(self._mediapipe.doubtful)
         self._image, self._layout = _image_of(self._spec.inputs)
         self._shape: list[int] = []
         self._decoding = self._recognise_format(session)
@@ -135,7 +157,7 @@ class _Drafting:
             "",
             "[[variants]]",
             f"file = {_toml(path.name)}",
-            f"backend = {_toml(self._backends)}",
+            f"backend = {_toml(self._suitable_backends(precision))}",
             *([f"precision = {_toml(precision)}"] if precision in _KNOWN_PRECISIONS else []),
             f"sha256 = {_toml(self._file.sha256)}",
             "",
@@ -144,7 +166,13 @@ class _Drafting:
         ]
         lines += self._outputs_and_decode(decoding)
         text = "\n".join(lines).rstrip() + "\n"
-        return Draft(text, tuple(self._missing_keys), tuple(self._doubtful))
+        return Draft(text, tuple(self._missing_keys), tuple(self._doubtful), self._mediapipe.files)
+
+    def _suitable_backends(self, precision: str) -> list[str]:
+        # OpenVINO loses many of the objects of Model Maker's 8-bit exports.
+        if self._mediapipe.files and precision == "int8" and "litert" in self._backends:
+            return ["litert"]
+        return self._backends
 
     def _outputs_and_decode(self, decoding: OutputFormat) -> list[str]:
         facts = self._facts
@@ -216,6 +244,9 @@ class _Drafting:
 
     def _format_of(self, arrays: Tensors, *, tried: bool) -> OutputFormat:
         """Returns the format that the exporter states, or else the one that *arrays* suggest."""
+        if self._mediapipe.output_format is not None:
+            return self._mediapipe.output_format
+
         for reader in _EXPORTER_READERS:
             stated: OutputFormat | None = reader.read_format(self._metadata, arrays)
             if stated is not None:
@@ -294,8 +325,10 @@ class _Drafting:
     def _labels(self, decoding: OutputFormat) -> list[str]:
         labels = self._facts.labels
         is_coco_sized = decoding.classes in (80, 91)  # 91: with the ids that COCO left out
-        if not labels and decoding.has_label_file:
-            labels = self._labels_beside(decoding)
+        has_one_head = decoding.task == "classify" and len(decoding.outputs) == 1
+        if not labels and (decoding.task == "detect" or has_one_head):
+            labels, notes = labels_beside(self._file.path, decoding, self._nms_classes)
+            self._doubtful += notes
         if not labels and is_coco_sized and decoding.task == "detect":
             labels = parse_labels(_COCO.read_text())
             if decoding.classes == 80:
@@ -314,27 +347,6 @@ class _Drafting:
             text = "labels (the file has none; without them classes are named by number)"
             self._doubtful.append(text)
         return []
-
-    def _labels_beside(self, decoding: OutputFormat) -> dict[int, str]:
-        """Returns the exporter's label file; nothing if it is unusable, or is another model's."""
-        try:
-            labels = read_labels(self._file.path.parent, LABEL_FILE)
-        except (CardError, ConfigError) as error:
-            self._doubtful.append(f"labels_file ({LABEL_FILE} is not used: {error})")
-            return {}
-
-        if set(labels) != set(range(len(labels))):  # names such as "30 kmh" begin with no id
-            text = read_text(self._file.path.with_name(LABEL_FILE), most_mib=8, expected="labels")
-            labels = dict(enumerate(line.strip() for line in text.splitlines() if line.strip()))
-
-        has_surplus = decoding.task == "classify" and len(labels) > decoding.classes
-        if has_surplus or max(labels) < decoding.classes - 1:
-            self._doubtful.append(
-                f"labels_file ({LABEL_FILE} is not used: it has {len(labels)} names, but the model "
-                f"reports {decoding.classes} classes)"
-            )
-            return {}
-        return labels
 
     def _inputs(self, decoding: OutputFormat) -> list[str]:
         tensors = self._spec.inputs

@@ -23,7 +23,7 @@ from edgesdk.models.drafting.importing import (
     model_in,
     recall_import,
 )
-from edgesdk.models.labels import LABEL_FILE
+from edgesdk.models.labels import LABEL_FILE, LABEL_FILES
 from edgesdk.models.metadata import exporter_sidecars
 from edgesdk.models.remote import Progress
 from edgesdk.support.model_references import MODEL_LIST_HINT
@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # Raise it when drafting corrects a wrong card, so that the cached drafts of files are made again.
-_DRAFTING_REVISION = 3
+_DRAFTING_REVISION = 4
+# Its drafts lack only what later ones add. They stay in use, since operator ids depend on them.
+_KEPT_REVISION = 3
 
 
 def card_of_address(address: str, cache: Path, progress: Progress) -> ModelCard:
@@ -76,8 +78,13 @@ def card_of_file(path: Path, cache: Path) -> ModelCard:
             return own_card
         remedy = f"update file and sha256 in {card_path.name}"
         _warn_once(f"{card_path} is not used, because it describes another file than {model.name}")
-    identity = _identity(model)
-    card, draft = recall_import(identity, cache) or import_file(model, cache, identity)
+
+    identity = _identity(model, _DRAFTING_REVISION, LABEL_FILES)
+    card, draft = (
+        recall_import(identity, cache)
+        or recall_import(_identity(model, _KEPT_REVISION, (LABEL_FILE,)), cache)
+        or import_file(model, cache, identity)
+    )
     return _load_draft(card, draft, str(path), remedy)
 
 
@@ -97,15 +104,15 @@ def _load_draft(card: Path, draft: Draft | SavedDraft, reference: str, remedy: s
     return load_card(card)
 
 
-def _identity(model: Path) -> str:
+def _identity(model: Path, revision: int, label_files: tuple[str, ...]) -> str:
     """Returns a text that changes with every file that the draft of *model* is made from."""
     folder = model.parent.parent if model.parent.name == "onnx" else model.parent
     compiled = model.with_name(f"{model.stem}{EDGE_TPU_SUFFIX}")
     configs = [folder / name for name in CONFIGS]
-    sidecars = [model.with_name(name) for name in (*exporter_sidecars(model.name), LABEL_FILE)]
+    sidecars = [model.with_name(name) for name in (*exporter_sidecars(model.name), *label_files)]
     others = filter(os.path.isfile, (compiled, *configs, *sidecars))
     files = " ".join(f"{file} {fingerprint(file)}" for file in (model, *others))
-    return f"{_DRAFTING_REVISION} {files}"
+    return f"{revision} {files}"
 
 
 @functools.lru_cache(maxsize=256)

@@ -33,7 +33,7 @@ from edgesdk.errors import (
 from edgesdk.inference.model_file import fingerprint, has_fingerprint, model_files, weight_names
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.download import locked, storage_error, weights_location
-from edgesdk.models.labels import LABEL_FILE
+from edgesdk.models.labels import LABEL_FILES
 from edgesdk.models.metadata import exporter_sidecars, timm_settings
 from edgesdk.models.remote import (
     HubAddress,
@@ -123,7 +123,7 @@ def _unzip(path: Path, cache: Path) -> Path:
         # The folder's name becomes that of a model called model.tflite.
         folder = _folder(cache, fingerprint(path)) / (path.stem.strip(".") or "model")
         with zipfile.ZipFile(path) as archive:
-            members = [n for n in archive.namelist() if n.endswith((".tflite", LABEL_FILE))]
+            members = [n for n in archive.namelist() if n.endswith((".tflite", *LABEL_FILES))]
             targets = {folder / PurePosixPath(member).name: member for member in members}
             size = sum(archive.getinfo(member).file_size for member in members)
             if len(targets) < len(members) or size > _MAX_UNZIPPED_BYTES:
@@ -223,14 +223,19 @@ def _save_card(model: Path, draft: Draft, cache: Path, identity: str) -> tuple[P
     """Writes the card beside *model*. One from an earlier import stays: it may have been edited."""
     card = model.with_name(f"{model.stem}.card.toml")
     is_new = not card.exists()
+    draft.write_files(model.parent)
     if is_new:
         write_atomically(card, draft.text.encode())
     files = [str(file.relative_to(model.parent)) for file in model_files(model)]
+    files += draft.files
     saved = SavedDraft(draft.text, draft.missing_keys, draft.doubtful)
     record = _Import(model.parent.name, card.name, files, saved)
     write_atomically(_import_record(cache, identity), msgspec.json.encode(record))
     is_edited = not is_new and card.read_bytes() != draft.text.encode()
-    return card, replace(draft, missing_keys=()) if is_edited else draft
+    if is_edited:  # the notes describe the new draft, and not this card
+        note = "all keys (the card of an earlier import is kept; delete it for a new draft)"
+        return card, replace(draft, missing_keys=(), doubtful=(note,))
+    return card, draft
 
 
 def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str]:
@@ -299,7 +304,7 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
 
     model = folder / PurePosixPath(hub.file).name
     _download_model(url_of(str(hub)), model, progress)
-    for sidecar in (*exporter_sidecars(model.name), LABEL_FILE):
+    for sidecar in (*exporter_sidecars(model.name), *LABEL_FILES):
         if (sibling := str(PurePosixPath(hub.file).with_name(sidecar))) in files:
             _download(url_of(str(replace(hub, file=sibling))), folder / sidecar, progress)
     if model.stem.startswith("model"):

@@ -30,10 +30,10 @@ from edgesdk.models.postprocess.strides import grid_of, maps_of
 class OutputFormat:
     """Holds a card's task, its ``[outputs]`` by role, and the kind and options of its ``[decode]``.
 
-    *assumption* lists the guesses that the user should check. *classes* is a detector's class
-    count, or 0 if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such
-    models, if any. With *has_label_file*, the exporter writes ``labels.txt`` beside the model, and
-    *classes* counts a classifier's classes too, but only a detector's up to the highest one seen.
+    *assumption* lists the guesses that the user should check. *classes* is the class count, or 0
+    if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such models, if
+    any. With *has_label_file*, the exporter writes ``labels.txt`` beside the model, and *classes*
+    counts a detector's classes only up to the highest one seen.
     """
 
     task: str
@@ -197,14 +197,14 @@ class OutputFormatDetector:
         values = arrays[name].astype(np.float64)
         are_probabilities = self._tried and values.min() >= 0 and abs(values.sum() - 1) < 0.01
         if facts.task or are_probabilities or width in (len(facts.labels), *_IMAGENET_CLASSES):
-            return OutputFormat("classify", "classify", {"scores": name})
+            return OutputFormat("classify", "classify", {"scores": name}, classes=width)
         if width >= 128 and width % 32 == 0:
             assumption = (
                 f'task ({width} numbers are usually an embedding; otherwise use "classify")'
             )
             return OutputFormat("embed", "embed", {"vector": name}, assumption=assumption)
         assumption = f'task ({width} numbers are usually class scores; otherwise use "raw")'
-        return OutputFormat("classify", "classify", {"scores": name}, assumption=assumption)
+        return OutputFormat("classify", "classify", {"scores": name}, {}, assumption, width)
 
     def _row_format(self) -> OutputFormat | None:
         """Recognises boxes after built-in NMS, one row per box with its score and class."""
