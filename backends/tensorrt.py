@@ -7,6 +7,7 @@ process ends, so the registered backend makes every call in a worker process.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,10 +22,14 @@ from edgesdk.backends.tensorrt_engine import (
     Engine,
     build_plan,
     cleared_log,
-    fp16_flag,
+    engine_precision,
     gpu_of,
     instantiate,
+    is_strongly_typed,
+    require_dla_precision,
+    uses_converter,
 )
+from edgesdk.backends.tensorrt_float16 import RULES_VERSION, converter
 
 from edgesdk.errors import BackendError, BackendUnavailable
 from edgesdk.inference.adapter import CompilerBackend
@@ -46,6 +51,8 @@ from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.session import CheckedSession, rows_agree
 from edgesdk.inference.worker import LOAD_S, DeviceWorkers, evidence, prepare_in_child
 from edgesdk.inference.worker_process import call_once, report
+
+log = logging.getLogger(__name__)
 
 _MIN_MAJOR_VERSION = 10
 _UPGRADE_ADVICE = (
@@ -97,6 +104,12 @@ class TensorRt(CompilerBackend["Engine"]):
         versions: dict[str, str] = {}
         with suppress(BackendError):
             versions = {self.title: self.version(), **cuda().versions()}
+        if probe.available and is_strongly_typed(self.imported()):
+            # With these versions, a verdict on a float32 engine does not pass to the converted one.
+            versions |= converter().versions
+            if problem := converter().problem:
+                probe = replace(probe, limit=f"engines use float32, which is slower: {problem}")
+
         step = _UPGRADE_ADVICE if "too old" in probe.detail else _MISMATCH_ADVICE
         return replace(probe, versions=versions, next_step="" if probe.available else step)
 
@@ -149,10 +162,7 @@ class TensorRt(CompilerBackend["Engine"]):
             if rows_agree(engine.inputs, engine.run, engine.run, size)
         ]
 
-        uses_fp16 = fp16_flag(self.imported(), device, options) is not None
-        precision = "fp16" if uses_fp16 else artifact.model.precision
-        if precision == "unknown" and options.precision == "exact":
-            precision = "fp32"
+        precision = engine_precision(self.imported(), artifact.model, device, options)
         return TensorRtSession(
             engine, (1, *verified_batches), artifact, device, precision, from_cache
         )
@@ -165,6 +175,8 @@ class TensorRt(CompilerBackend["Engine"]):
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Callable[[int], Engine]:
+        require_dla_precision(self.imported(), model, device, options)  # also for a cached engine
+
         def build(batch: int) -> Engine:
             from edgesdk.models.memory import require_builder_memory  # only a build needs it
 
@@ -181,7 +193,10 @@ class TensorRt(CompilerBackend["Engine"]):
         return Engine(self.imported(), path.read_bytes(), device, model)
 
     def traits(self, device: str, options: LoadOptions) -> list[Any]:
-        return [self.version(), cuda().capability(gpu_of(device)), options.precision, MAX_BATCH]
+        traits = [self.version(), cuda().capability(gpu_of(device)), options.precision, MAX_BATCH]
+        if uses_converter(self.imported(), device, options):
+            traits.append(f"converted to float16, version {RULES_VERSION}")
+        return traits
 
 
 class IsolatedTensorRt(TensorRt):
@@ -193,6 +208,7 @@ class IsolatedTensorRt(TensorRt):
         self._workers = DeviceWorkers(self.title, f"{__name__}:load_here", compiles=True)
         self._lock = threading.Lock()
         self._surveys: dict[tuple[str, ...], tuple[Probe, list[Device]]] = {}
+        self._has_warned = False
 
     def probe(self) -> Probe:
         probe, _ = self._survey()
@@ -223,7 +239,14 @@ class IsolatedTensorRt(TensorRt):
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
-        return self._workers.load(artifact, device, options)
+        session = self._workers.load(artifact, device, options)
+
+        limit = self.probe().limit
+        is_slower = options.precision == "fast" and session.describe().precision == "fp32"
+        if limit and is_slower and not self._has_warned:
+            self._has_warned = True
+            log.warning("TensorRT %s: %s", self.version(), limit)
+        return session
 
     def _survey(self) -> tuple[Probe, list[Device]]:
         """Returns the result of :func:`survey` in a worker, cached for the declared devices."""

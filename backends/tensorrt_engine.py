@@ -12,6 +12,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
+from edgesdk.backends.tensorrt_float16 import converter, file_types, to_float16
 
 from edgesdk.errors import (
     Cancelled,
@@ -122,13 +123,15 @@ def build_plan(
     cancel: threading.Event | None,
 ) -> bytes:
     """Builds a serialised engine for *device*."""
+    is_converted = uses_converter(trt, device, options) and file_types(model.path).is_convertible
+    converted = _converted(model) if is_converted else None  # before the builder takes its memory
+
     cuda().use(gpu_of(device))
     log = cleared_log(trt)
     builder = instantiate(trt.Builder, log)
     network = builder.create_network()
     parser = trt.OnnxParser(network, log)
-    if not parser.parse_from_file(str(model.path)):
-        raise _read_error(model, [parser.get_error(index) for index in range(parser.num_errors)])
+    _parse(parser, model, converted)
 
     config = builder.create_builder_config()
     config.progress_monitor = _monitor(trt, progress, cancel)
@@ -151,6 +154,26 @@ def build_plan(
     return bytes(plan)
 
 
+def _converted(model: ModelFile) -> bytes:
+    """Returns *model* in float16. Raises PrepareFailed, after which a node uses float32."""
+    try:
+        return bytes(to_float16(model.path))
+    except Exception as error:
+        text = f"{model.path.name} cannot be converted to float16: {_summary([str(error)])}"
+        raise PrepareFailed(text, backend="tensorrt") from None
+
+
+def _parse(parser: Any, model: ModelFile, converted: bytes | None) -> None:
+    """Reads the file of *model*, or its *converted* form if it has one."""
+    if parser.parse(converted) if converted else parser.parse_from_file(str(model.path)):
+        return
+
+    error = _read_error(model, [parser.get_error(index) for index in range(parser.num_errors)])
+    if converted and isinstance(error, ModelInvalid):  # the file itself may be readable
+        raise PrepareFailed(f"after the conversion to float16, {error}", backend="tensorrt")
+    raise error
+
+
 def _configure_precision_and_device(
     trt: Any, config: Any, device: str, options: LoadOptions
 ) -> None:
@@ -169,8 +192,44 @@ def _configure_precision_and_device(
 def fp16_flag(trt: Any, device: str, options: LoadOptions) -> Any:
     """Returns the flag that allows arithmetic in 16 bits, where it is wanted; None from TensorRT 11
     on, where the file alone decides."""
-    use_fp16 = options.precision == "fast" or device.startswith("dla:")
-    return getattr(trt.BuilderFlag, "FP16", None) if use_fp16 else None
+    return getattr(trt.BuilderFlag, "FP16", None) if _wants_fp16(device, options) else None
+
+
+def _wants_fp16(device: str, options: LoadOptions) -> bool:
+    return options.precision == "fast" or device.startswith("dla:")
+
+
+def is_strongly_typed(trt: Any) -> bool:
+    """Returns whether each layer computes in the type that the file gives it."""
+    return not hasattr(trt.BuilderFlag, "FP16")
+
+
+def uses_converter(trt: Any, device: str, options: LoadOptions) -> bool:
+    """Returns whether files are converted to float16 for *device*."""
+    return is_strongly_typed(trt) and _wants_fp16(device, options) and not converter().problem
+
+
+def engine_precision(trt: Any, model: ModelFile, device: str, options: LoadOptions) -> str:
+    """Returns the precision in which the engine of *model* computes."""
+    if is_strongly_typed(trt):
+        types = file_types(model.path)
+        is_converted = types.is_convertible and uses_converter(trt, device, options)
+        return "fp16" if is_converted else str(types.precision)
+
+    if _wants_fp16(device, options):
+        return "fp16"
+    return "fp32" if model.precision == "unknown" else model.precision
+
+
+def require_dla_precision(trt: Any, model: ModelFile, device: str, options: LoadOptions) -> None:
+    """Raises an EdgeError for a float32 engine on a DLA, all of which would run on the GPU."""
+    if not device.startswith("dla:") or engine_precision(trt, model, device, options) != "fp32":
+        return
+
+    text = f"{device} cannot run {model.path.name}, because a DLA has no float32"
+    if problem := converter().problem:
+        raise DeviceUnavailable(f"{text}, and {problem}", backend="tensorrt", device=device)
+    raise ModelUnsupported(f"{text}, and the model has no convolution to convert; use the GPU")
 
 
 def _read_error(model: ModelFile, errors: list[Any]) -> EdgeError:

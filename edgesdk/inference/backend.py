@@ -74,6 +74,7 @@ class Probe:
 
     *reason* and *next_step* are empty if it works. *versions* lists all components that must be
     compatible. *warning* names a known conflict that only an inference can confirm, and its remedy.
+    *limit* says why a working runtime is slower than it could be, with the remedy.
     """
 
     available: bool
@@ -83,6 +84,7 @@ class Probe:
     next_step: str = ""
     versions: Mapping[str, str] = field(default_factory=dict)
     warning: str = ""
+    limit: str = ""
 
 
 PROCESSOR = "CPU"

@@ -176,6 +176,8 @@ def _backend_check(backend: dict[str, Any], agreeing: set[tuple[str, str]]) -> C
         detail += " on " + ", ".join(working)
     if unconfirmed:
         detail += f"; unconfirmed, see accelerators: {', '.join(unconfirmed)}"
+    if backend["limit"]:
+        return Check(name, "limited", detail, backend["limit"])
     return Check(name, state, detail, backend["warning"] if unconfirmed else "")
 
 

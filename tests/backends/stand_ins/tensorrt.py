@@ -116,9 +116,12 @@ class OnnxParser:
         self._errors: list[ParserError] = []
 
     def parse_from_file(self, model: str) -> bool:
+        return self.parse(Path(model).read_bytes())
+
+    def parse(self, model: bytes) -> bool:
         try:
-            self._network._session = _session(Path(model).read_bytes())
-            found = onnx.load(model)
+            self._network._session = _session(model)
+            found = onnx.load_from_string(model)
         except Exception as error:
             lacks = re.search(r"(\w+)\(-?\d+\) is not a registered function/op", str(error))
             text = f"Plugin not found: {error}" if lacks else str(error)
@@ -128,7 +131,7 @@ class OnnxParser:
             sizes = given.type.tensor_type.shape.dim
             shape = tuple(d.dim_value if d.HasField("dim_value") else -1 for d in sizes)
             self._network._inputs.append(ITensor(given.name, shape))
-        self._network._data = Path(model).read_bytes()
+        self._network._data = model
         return True
 
     @property
@@ -179,7 +182,8 @@ class Builder:
         return IOptimizationProfile()
 
     def build_serialized_network(self, network: Any, config: IBuilderConfig) -> bytes | None:
-        is_float16 = BuilderFlag.FP16 in config._flags
+        is_strongly_typed = not hasattr(BuilderFlag, "FP16")  # as from release 11 on
+        is_float16 = not is_strongly_typed and BuilderFlag.FP16 in config._flags
         if not device_faults.build(is_float16):
             return None
         monitor = config.progress_monitor
@@ -189,7 +193,8 @@ class Builder:
                 return None
         monitor.phase_finish("Building")
         if config.default_device_type is DeviceType.DLA:
-            assert {BuilderFlag.FP16, BuilderFlag.GPU_FALLBACK} <= config._flags
+            assert is_float16 or is_strongly_typed
+            assert BuilderFlag.GPU_FALLBACK in config._flags
         shapes = {i.name: config._profile._shapes.get(i.name, [i.shape]) for i in network._inputs}
         return repr((shapes, is_float16)).encode() + b"\n" + network._data
 
