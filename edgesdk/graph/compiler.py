@@ -22,6 +22,7 @@ from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
+from edgesdk.support.model_references import states_requirements
 
 # The task that an operator's model must have, for the kinds that are not named after their task.
 _TASK_BY_KIND = {
@@ -352,6 +353,7 @@ class _PipelineCompiler:
                 variant=key.variant,
                 better_models=self._better_models(node),
                 shares_false_objects=bool(node.better_models) or has_other_detector,
+                has_requirements=states_requirements(node.model or ""),
             )
         )
         return index

@@ -7,16 +7,22 @@ the classes and the score scale of the last model, so nothing after it notices a
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
+from edgesdk.errors import GraphError
 from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedOperator
 from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE
+from edgesdk.support.model_references import DEFAULT_REQUIREMENT, GPU_MODELS
 from edgesdk.support.redaction import redact
 from edgesdk.values import Detections
+
+log = logging.getLogger(__name__)
 
 
 class ListedModel(NamedTuple):
@@ -70,6 +76,42 @@ def check_substitute(plan: ExecutionPlan, detector: PlannedOperator, card: Card)
         return
     text = f"model {card.name!r} cannot replace {last.name!r}: {problem}; remove it from the list"
     raise graph_error("detect", text, detector.places[0])
+
+
+def for_classes(models: Sequence[str], classes: Sequence[str], requirements: str) -> Sequence[str]:
+    """Returns a list that ``init`` writes with *requirements* as its last model, because the owner
+    may have changed the *classes* since. Any other list stays as it is."""
+    follows_classes = models[-1] == DEFAULT_REQUIREMENT
+    if tuple(models) == GPU_MODELS:
+        from edgesdk.models.card import CATALOGUE, load_card
+
+        known_classes = load_card(CATALOGUE / f"{models[-1]}.toml").classes
+        follows_classes = any(name.casefold() not in known_classes for name in classes)
+    return [*models[:-1], requirements] if follows_classes else models
+
+
+def without_unfit_default(
+    plan: ExecutionPlan, card_of: Callable[[str], Card | None]
+) -> ExecutionPlan:
+    """Returns *plan* without the better model of ``init``'s list, wherever that cannot replace the
+    model that the requirements have selected. Operator ids stay the same."""
+    best_model, _ = GPU_MODELS
+    operators = list(plan.operators)
+    for detector in plan.operators:
+        is_default = detector.has_requirements and detector.better_models == (best_model,)
+        card = card_of(best_model) if is_default else None
+        if card is None:
+            continue
+        try:
+            check_substitute(plan, detector, card)
+        except GraphError:
+            log.info(
+                "camera %s does not use %s, which cannot do the work of the selected detector",
+                detector.camera,
+                best_model,
+            )
+            operators[detector.index] = replace(detector, better_models=())
+    return replace(plan, operators=tuple(operators))
 
 
 def filtered_classes(plan: ExecutionPlan, detector: PlannedOperator) -> set[str]:

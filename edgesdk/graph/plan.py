@@ -89,6 +89,7 @@ class PlannedOperator:
             in their ids: see :class:`~edgesdk.graph.node.GraphNode`. Variants are not merged.
         better_models: For a detector with a list of models, the references before *model*.
         is_optional: Whether it is the inference of such a better model.
+        has_requirements: Whether *model* was selected by requirements, rather than named.
         shares_false_objects: Whether the false objects learned for other models apply to it.
     """
 
@@ -113,6 +114,7 @@ class PlannedOperator:
     better_models: tuple[str, ...] = ()
     is_optional: bool = False
     shares_false_objects: bool = False
+    has_requirements: bool = False
 
     @property
     def key(self) -> tuple[str, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -13,7 +14,7 @@ import msgspec
 from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
-from edgesdk.graph.model_lists import check_substitute
+from edgesdk.graph.model_lists import check_substitute, without_unfit_default
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.attached import attached_accelerators
 from edgesdk.integrations.notifications.coverage import rule_warnings
@@ -200,10 +201,12 @@ def _check_application(config: Config, registry: ModelRegistry) -> _CheckedAppli
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
 
+    card_of = partial(local_card, registry, has_peers=config.cluster is not None)
+    plan = without_unfit_default(plan, card_of)
     unknown_models = set()
     for detector in plan.operators:
         for reference in detector.better_models:
-            card = local_card(registry, reference, has_peers=config.cluster is not None)
+            card = card_of(reference)
             if card is not None:
                 check_substitute(plan, detector, card)
             elif not is_address(reference):

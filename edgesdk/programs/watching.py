@@ -9,8 +9,9 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 import edgesdk as edge
+from edgesdk.graph.model_lists import for_classes
 from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE, with_weak_detections
-from edgesdk.support.model_references import DEFAULT_REQUIREMENT
+from edgesdk.support.model_references import WATCH_FPS
 
 _WEAK_SCORE = 0.1
 _DEFAULT_EMBEDDER = "person-reid-large"
@@ -58,7 +59,7 @@ def watch(
     lines: Mapping[OutputName, Line] = MappingProxyType({}),
     model: str | ModelList | None = None,
     score: Score = HIGH_SCORE,
-    fps: Rate = 5,
+    fps: Rate = WATCH_FPS,
     regions: Literal["frame", "tiles", "motion", "auto"] = "auto",
     ignore: Mapping[AreaName, Polygon] = MappingProxyType({}),
     ignore_motion: Mapping[AreaName, Polygon] = MappingProxyType({}),
@@ -70,8 +71,8 @@ def watch(
         raise ValueError(f"{name!r} is both a zone and a line; rename one")
     names = [classes] if isinstance(classes, str) else classes
     requirements = ", ".join(["detect", *(f"has class {name}" for name in names)])
-    if model and not isinstance(model, str) and model[-1] == DEFAULT_REQUIREMENT:
-        model = [*model[:-1], requirements]  # init writes it, and the classes may change later
+    if model and not isinstance(model, str):
+        model = for_classes(model, names, requirements)
 
     # The hold lets the tracker confirm an object that stops, and see that one has gone. The
     # periodic frame corrects the counts after a change that was too slow for the gate.

@@ -12,6 +12,10 @@ PINNED = "pinned:"
 """Begins the reference to a deployment's model: its pin and its backbones', joined by ``+``."""
 
 DEFAULT_REQUIREMENT = "detect, has class person"  # that of watch, as init configures it
+WATCH_FPS = 5  # the rate at which watch runs that model by default
+GPU_MODELS = ("yolox-s", "yolox-nano")
+"""The list of models for a site with a GPU."""
+
 MODEL_LIST_HINT = (
     'name one model, or give an application a list with each name in quotes: model = ["a", "b"]'
 )

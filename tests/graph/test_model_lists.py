@@ -9,7 +9,7 @@ import edgesdk as edge
 from edgesdk.errors import GraphError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import add_model_lists
-from edgesdk.graph.model_lists import check_substitute, in_score_scale_of
+from edgesdk.graph.model_lists import check_substitute, in_score_scale_of, without_unfit_default
 from edgesdk.graph.regions import RegionPlanner
 from edgesdk.graph.regions.layout import contains
 from edgesdk.models.card_schema import Thresholds
@@ -40,6 +40,42 @@ def test_the_list_that_init_writes_follows_the_classes_of_watch():
     app = watch.with_params(classes=["car"], model=["best", "detect, has class person"])
     plan = edge.compile_applications([(app, "yard")], mock_card)
     assert [each.model.name for each in plan.operators if each.model] == ["detect, has class car"]
+
+
+def watched(model, classes, **card_fields):
+    """Returns the plan of watch. Its last model has the *classes*."""
+    app = watch.with_params(classes=classes, model=model)
+    fields = {"labels": dict(enumerate(classes))} | card_fields
+    return edge.compile_applications([(app, "yard")], lambda name: mock_card(name, **fields))
+
+
+def detector_of(plan):
+    return next(operator for operator in plan.operators if operator.kind == "detect")
+
+
+@pytest.mark.parametrize("last", ["detect, has class person", "yolox-nano"])
+@pytest.mark.parametrize(
+    ("classes", "better_models"),
+    [(["Car"], ("yolox-s",)), (["helmet"], ()), (["person", "helmet"], ())],
+)
+def test_the_lists_of_init_give_way_to_the_owners_model(last, classes, better_models):
+    plan = watched(["yolox-s", last], classes)
+    detector = detector_of(without_unfit_default(plan, mock_card))
+    assert detector.better_models == better_models
+    assert detector.id == detector_of(plan).id
+    is_named = better_models and last == "yolox-nano"
+    assert detector.model.name.endswith(last if is_named else f"has class {classes[-1]}")
+
+
+def test_the_list_of_init_gives_way_to_a_pose_model():
+    plan = watched(["yolox-s", "detect, has class person"], ["car"], keypoints=(4, 3))
+    assert detector_of(without_unfit_default(plan, mock_card)).better_models == ()
+
+
+@pytest.mark.parametrize("model", [["yolox-s", "helmets"], ["large", "detect, has class person"]])
+def test_an_owners_list_keeps_its_unfit_model_for_the_error(model):
+    plan = without_unfit_default(watched(model, ["helmet"]), mock_card)
+    assert detector_of(plan).better_models == (model[0],)
 
 
 def test_rungs_keep_their_numbers_while_a_card_is_missing():

@@ -18,7 +18,13 @@ import msgspec
 from edgesdk.capture.source import Kind
 from edgesdk.errors import Cancelled, EdgeError, GraphError, ModelError, ModelNotFound
 from edgesdk.graph.ladders import add_model_lists
-from edgesdk.graph.model_lists import ListedModel, check_substitute, display_name, listed_models
+from edgesdk.graph.model_lists import (
+    ListedModel,
+    check_substitute,
+    display_name,
+    listed_models,
+    without_unfit_default,
+)
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.card import with_size
@@ -116,6 +122,7 @@ class ModelLists:
 
         # Recordings keep the values of whichever model ran live, and gaps get the last one.
         cameras = [name for name in plan.cameras if spec.sources[name].kind is not Kind.RECORDING]
+        plan = without_unfit_default(plan, self._find)
         return add_model_lists(plan, cameras, resolve)
 
     def load_at_hand(
