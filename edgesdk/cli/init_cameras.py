@@ -16,7 +16,7 @@ from edgesdk.capture import Kind, onvif, parse_source
 from edgesdk.capture.network.reachability import lan_address
 from edgesdk.capture.readers.ffmpeg_open import USB_BUS_FULL
 from edgesdk.cli.doctor import show_camera
-from edgesdk.cli.init_usb import as_mjpeg, fit_on_bus
+from edgesdk.cli.init_usb import as_mjpeg, fit_on_bus, rate_problem, with_enough_rate
 from edgesdk.core.ring import RingReader
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
@@ -344,6 +344,14 @@ class CameraCollector:
                 camera = mjpeg_camera
                 test = mjpeg_test
 
+        if test is not None and rate_problem(test):
+            uri, test = with_enough_rate(
+                camera.uri, test, lambda other_uri: self._test(camera._replace(uri=other_uri))
+            )
+            if uri != camera.uri:
+                _print_status(f"{camera.name} uses {uri}, which delivers more frames per second.")
+                camera = camera._replace(uri=uri)
+
         if test is not None and not test.ready and test.working:
             self._add_channel(title, _replacement(uri, test))
         else:
@@ -383,6 +391,8 @@ class CameraCollector:
 
         self.cameras.append(camera)
         self.tests[camera.name] = test
+        if test is not None and (problem := rate_problem(test)):
+            _print_status(f"warning: {camera.name} delivers only {problem}")
         for device, uri in zip(devices, uris, strict=True):
             if uri != device.uri:
                 _print_status(f"{device.name} uses MJPEG, so that the cameras fit on the USB bus.")

@@ -17,6 +17,7 @@ from edgesdk.capture.frames import CameraRefusal, SetupFailure, Silent, TcpRefus
 from edgesdk.capture.network.reachability import NO_ROUTE_ERRORS, REFUSED, unreachable
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
+from edgesdk.capture.v4l2.formats import faster_formats, reaches
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
 
@@ -188,9 +189,35 @@ def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> Inp
     source.check()
     options = {"max_pixels": str(source.max_pixels)} | _input_options(source)
     try:
-        return _open_with_login_retries(source, options)
+        container = _open_with_login_retries(source, options)
+        if source.kind is Kind.V4L2 and source.fps and not source.input_format:
+            return _at_requested_rate(container, source, options)
+        return container
     except (OSError, ValueError) as error:
         raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
+
+
+def _at_requested_rate(
+    container: InputContainer, source: Source, options: dict[str, str]
+) -> InputContainer:
+    """Opens a device again if its driver has lowered the rate, and another format reaches it."""
+    stream = container.streams.video[0]
+    fps = float(stream.average_rate or source.fps)
+    if reaches(fps, source.fps):
+        return container
+
+    size = stream.codec_context.width, stream.codec_context.height
+    if source.width and source.height:
+        size = source.width, source.height
+    rates = faster_formats(source.location, *size, fps)
+    names = [name for name, highest_fps in rates.items() if reaches(highest_fps, source.fps)]
+    if not names:
+        return container
+
+    container.close()
+    with contextlib.suppress(CaptureError):  # a slow camera is better than none
+        return _open_with_login_retries(source, options | {"input_format": names[0]})
+    return _open_with_login_retries(source, options)
 
 
 def _input_options(source: Source) -> dict[str, str]:

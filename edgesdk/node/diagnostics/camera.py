@@ -6,9 +6,11 @@ import importlib
 import signal
 import socket
 import ssl
+import statistics
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
+from itertools import pairwise
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -24,8 +26,10 @@ from edgesdk.support.child import (
     signal_on_parent_exit,
     wait_for_close,
 )
+from edgesdk.support.model_references import WATCH_FPS
 from edgesdk.support.records import Check, CheckState
 from edgesdk.support.redaction import split_url
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.capture import Source
@@ -34,6 +38,7 @@ if TYPE_CHECKING:
     from edgesdk.core.ring import Frame, RingReader
 
 WATCH_SECONDS = 5.0
+RATE_STEP = "rate"  # is present only if the rate is too low
 _RING_WATCH_S = 1.0  # after a first frame whose times look right
 _PROCESS_START_S = 120.0
 # A reader needs up to three of the source's timeouts to report damaged frames by itself.
@@ -52,6 +57,8 @@ class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     addresses: suggested URLs, without credentials.
     working: the suggestions that delivered a frame.
+    fps: the measured frame rate of a V4L2 device.
+    faster_formats: if that is too low, the rates that it lists for other values of ``format=``.
     """
 
     schema: Literal[1] = 1
@@ -61,6 +68,8 @@ class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[Check]
     working: list[str] = []
     addresses: dict[str, str] = {}
+    fps: float | None = None
+    faster_formats: dict[str, float] = {}
 
 
 def diagnose_camera(uri: str) -> CameraDoctorDocument:
@@ -229,6 +238,8 @@ class _Examination:
         self._steps: list[Check] = []
         self._may_be_wrong_path = True  # whether a different URL path could help
         self._other_ports: list[int] = []  # that are open, if the URL's port is wrong
+        self._fps: float | None = None
+        self._faster_formats: dict[str, float] = {}
         self._probe = StreamProbe(login_of(source.location) if self._is_network else "")
 
     def run(self) -> CameraDoctorDocument:
@@ -251,6 +262,8 @@ class _Examination:
             steps=self._steps,
             working=working,
             addresses=addresses,
+            fps=self._fps,
+            faster_formats=self._faster_formats,
         )
 
     def _step(self, name: str, state: CheckState, detail: str, next_step: str = "") -> bool:
@@ -416,14 +429,15 @@ class _Examination:
         from edgesdk.capture.readers.ffmpeg_open import DAMAGED_DEVICE_ADVICE
 
         start_s = time.monotonic()
-        count = 0
+        times_ns = []
         size = ""
         for frame in reader:
-            count += 1
+            times_ns.append(frame.taken_ns)
             size = f"{frame.width}x{frame.height}"
             if time.monotonic() - start_s > WATCH_SECONDS:
                 break
 
+        count = len(times_ns)
         seconds = max(time.monotonic() - start_s, 0.001)
         if self._is_network:
             self._step("login", "ok", "accepted, or not required")
@@ -444,7 +458,35 @@ class _Examination:
             return count > 0
         for advice in getattr(reader, "advice", ()):
             self._step("times", "limited", advice)
-        return self._step("pictures", "ok" if count else "broken", detail)
+        has_frames = self._step("pictures", "ok" if count else "broken", detail)
+        if has_frames and self._source.kind is Kind.V4L2:
+            self._check_rate(times_ns, frame.width, frame.height)
+        return has_frames
+
+    def _check_rate(self, times_ns: Sequence[int], width: int, height: int) -> None:
+        """Records a step if a device's frames of this size come too slowly."""
+        from edgesdk.capture.v4l2.formats import faster_formats, reaches
+
+        source = self._source
+        intervals_ns = [later - earlier for earlier, later in pairwise(times_ns)]
+        # The median ignores the pauses of a camera's start, and frames that a busy machine loses.
+        interval_s = statistics.median(intervals_ns) / SECOND if intervals_ns else WATCH_SECONDS
+        if interval_s <= 0:
+            return
+        self._fps = round(1 / interval_s, 1)
+        needed_fps = source.fps or WATCH_FPS
+        if reaches(self._fps, needed_fps):
+            return
+
+        self._faster_formats = faster_formats(source.location, width, height, self._fps)
+        rates = self._faster_formats.items()
+        offers = [f"{fps:.3g} FPS with format={name}" for name, fps in rates]
+        advice = "request a smaller width and height in the URI; dim light also slows a camera down"
+        if offers:
+            advice = f"it lists {' and '.join(offers)}; otherwise {advice}"
+        need = "the URI requests" if source.fps else "watch analyses by default"
+        detail = f"{self._fps:g} FPS at {width}x{height}, below the {needed_fps:g} FPS that {need}"
+        self._step(RATE_STEP, "limited", detail, advice)
 
     def _ask_onvif(self) -> OnvifCamera | None:
         from edgesdk.capture.onvif import ask_onvif
