@@ -4,9 +4,11 @@ import logging
 import os
 import threading
 from contextlib import closing
+from fractions import Fraction
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
+import av
 import pytest
 
 import edgesdk as edge
@@ -102,6 +104,29 @@ def test_the_argument_fps_replaces_the_rate_of_raw_files(tmp_path, caplog, patte
     video(tmp_path / "a.h264", 12)
     video(tmp_path / "b.hevc", 30)
     assert rate_and_messages(tmp_path / pattern, caplog, fps=6) == (pytest.approx(6, rel=0.01), [])
+
+
+@pytest.mark.parametrize(
+    ("rate", "clock", "options", "expected_rate", "is_warned"),
+    [
+        (10, 100, {}, 100, True),
+        (30, 1_000_000, {}, 25, True),  # as rpicam-vid on a Raspberry Pi 5
+        (60, 60, {}, 60, False),
+        (120, 120, {"x264-params": "force-cfr=1"}, 120, False),
+    ],
+)
+def test_a_clock_of_x264_is_not_trusted(tmp_path, rate, clock, options, expected_rate, is_warned):
+    encoder = av.CodecContext.create("libx264", "w")
+    encoder.width = encoder.height = 64
+    encoder.pix_fmt = "yuv420p"
+    encoder.framerate = rate
+    encoder.time_base = Fraction(1, clock)
+    encoder.options = options
+    packets = encoder.encode(av.VideoFrame(64, 64, "yuv420p")) + encoder.encode(None)
+    (tmp_path / "a.h264").write_bytes(b"".join(map(bytes, packets)))
+
+    with closing(FFmpegReader(parse_source(str(tmp_path / "a.h264")), qp=False)) as reader:
+        assert (reader.raw_rate.fps, reader.raw_rate.is_assumed) == (expected_rate, is_warned)
 
 
 def test_the_rate_of_a_file_on_a_web_server_can_be_set(tmp_path, request):

@@ -9,6 +9,9 @@ from edgesdk.capture.frames import DEFAULT_FPS
 # Encoders often state their clock instead, such as 500 or 1,000 for milliseconds, or 90 kHz.
 _MIN_PLAUSIBLE_FPS = 0.1
 _MAX_PLAUSIBLE_FPS = 300.0
+# x264 states its clock unless the rate is fixed. FFmpeg makes that clock the frame rate by default,
+# so only a value above the usual rates is doubted.
+_MAX_USUAL_FPS = 60.5
 
 
 class RawRate(NamedTuple):
@@ -19,11 +22,20 @@ class RawRate(NamedTuple):
     is_assumed: bool
 
 
-def raw_rate(stated_fps: float, remedy: str) -> RawRate:
+def raw_rate(stated_fps: float, remedy: str, *, is_variable: bool = False) -> RawRate:
     """Returns the rate of a stream whose parameter sets state *stated_fps*, or 0 for none.
 
-    *remedy* tells the user how to set another rate.
+    *remedy* tells the user how to set another rate. A stream whose rate *is_variable* states
+    only an upper limit.
     """
+    if is_variable and _MAX_USUAL_FPS < stated_fps <= _MAX_PLAUSIBLE_FPS:
+        note = (
+            f"the file runs at {stated_fps:.4g} FPS, but its rate is variable, so that may be only "
+            "its encoder's clock, and times and speeds may be wrong; to set the true rate, "
+            f"{remedy}"
+        )
+        return RawRate(stated_fps, note, is_assumed=True)
+
     if _MIN_PLAUSIBLE_FPS <= stated_fps <= _MAX_PLAUSIBLE_FPS:
         note = f"the file runs at the {stated_fps:.4g} FPS that it states; to change that, {remedy}"
         return RawRate(stated_fps, note, is_assumed=False)

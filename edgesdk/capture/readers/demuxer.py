@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -35,6 +36,7 @@ __all__ = ["Demuxer", "nanoseconds", "open_demuxer"]
 # FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
 _LOSS_MESSAGE = "RTP: missed"
 _MAX_PLAUSIBLE_FPS = 1000.0
+_VARIABLE_RATE_LINE = re.compile(r"fixed_frame_rate_flag +0 = 0")
 
 
 def open_demuxer(source: Source, sleep: Callable[[float], None]) -> Demuxer | FirmwareDemuxer:
@@ -42,6 +44,20 @@ def open_demuxer(source: Source, sleep: Callable[[float], None]) -> Demuxer | Fi
     if source.kind is Kind.PACKETS:
         return FirmwareDemuxer(source, sleep)
     return Demuxer(source, sleep)
+
+
+def _has_variable_rate(stream: VideoStream) -> bool:
+    """Returns whether H.264's parameter sets say so, which FFmpeg reveals only in a trace."""
+    import av
+
+    if stream.codec_context.name != "h264":
+        return False
+    with ffmpeg_log(True, av.logging.INFO, this_thread=True) as log:
+        try:
+            av.BitStreamFilterContext("trace_headers", stream)
+        except av.error.FFmpegError:  # the sets are damaged, or this build lacks the filter
+            return False
+    return any(_VARIABLE_RATE_LINE.search(line) for *_, line in log)
 
 
 class Demuxer:
@@ -122,7 +138,8 @@ class Demuxer:
         if not is_raw or self.is_real_time or self._source.fps:
             return None
         # For such a file, average_rate is always 25, and guessed_rate may count fields.
-        return raw_rate(float(stream.codec_context.framerate or 0.0), self._rate_remedy())
+        stated_fps = float(stream.codec_context.framerate or 0.0)
+        return raw_rate(stated_fps, self._rate_remedy(), is_variable=_has_variable_rate(stream))
 
     def _rate_remedy(self) -> str:
         if self._source.kind is Kind.FILE:
