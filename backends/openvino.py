@@ -56,8 +56,8 @@ from edgesdk.inference.backend import (
     TensorSpec,
     Ticket,
 )
-from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.host import cores, driver_versions
+from edgesdk.inference.discovery import declared_devices, own_runtime
+from edgesdk.inference.host import cores, driver_versions, saturates_int8
 from edgesdk.inference.model_file import (
     ModelFile,
     check_outputs,
@@ -331,8 +331,19 @@ class OpenVino(CompilerBackend["Compiled"]):
             raise self._compile_error(model.path, device, error) from error
 
         skip_needless_resizing(network, self.core())
+        config = self._config(device, options)
+        is_foreign_int8 = model.precision == "int8" and own_runtime(model.path) != "openvino"
+        if (
+            is_foreign_int8
+            and device == "CPU"
+            and options.precision == "exact"
+            and saturates_int8()
+        ):
+            config["LP_TRANSFORMS_MODE"] = (
+                "NO"  # only OpenVINO's own tools leave room in the weights
+            )
         try:
-            compiled = self.core().compile_model(network, device, self._config(device, options))
+            compiled = self.core().compile_model(network, device, config)
         except Exception as error:
             raise self._compile_error(model.path, device, error) from error
         return Compiled(compiled, metadata, model)

@@ -18,7 +18,8 @@ ROOT = Path(__file__).parents[1]
 # The layers that each layer may import. A module belongs to the layer with the longest matching
 # prefix, so "node" excludes "node.web".
 BASE = {"errors", "values", "core", "support"}
-RUNTIME = BASE | {"capture", "config", "graph", "inference", "models", "runtime"}
+MODELS = {"inference", "models", "models.comparison"}
+RUNTIME = BASE | MODELS | {"capture", "config", "graph", "runtime"}
 FLEET = RUNTIME | {"cluster", "deployment", "fleet", "node.host", "planner", "sinks"}
 ALLOWED = {
     "errors": {"support"},
@@ -31,6 +32,7 @@ ALLOWED = {
     "capture": BASE,
     "inference": BASE,
     "models": BASE | {"inference", "support.web"},
+    "models.comparison": BASE | {"inference", "models"},
     "backends": BASE | {"inference", "models"},
     "testing": BASE | {"graph", "inference"},
     "graph.identity": {"support"},

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from edgesdk.errors import BackendUnavailable, CaptureError, ClusterError
-from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
+from edgesdk.node.diagnostics.camera import RATE_STEP, CameraDoctorDocument, diagnose_camera
 from edgesdk.node.diagnostics.machine import backend_checks, conformance_checks, examine
 from edgesdk.support.records import Check, encode, print_line
 
@@ -186,7 +186,8 @@ def show_camera(document: CameraDoctorDocument) -> None:
     console = Console(highlight=False, soft_wrap=True)
     console.print(checks_table([(document.camera, "", document.steps)]))
     if document.ready:
-        console.print("This camera works.")
+        is_slow = any(step.name == RATE_STEP for step in document.steps)
+        console.print("This camera delivers too few frames." if is_slow else "This camera works.")
         return
     if document.working:
         login = ", with your user name and password" if "@" in document.camera else ""

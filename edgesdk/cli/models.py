@@ -373,23 +373,41 @@ def verify(
     ] = False,
     as_json: Json = False,
     cache: Cache = None,
+    source: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[PHOTO_OR_CAMERA]",
+            help="A photo, a folder of photos, a video or a camera's URI that shows the model's "
+            "objects.",
+        ),
+    ] = None,
 ) -> None:
     """Check a model's outputs on every local device.
 
-    Runs the card's golden input and compares the outputs with its golden outputs.
+    With a photo or a camera, it counts how many of the CPU's objects each device finds there.
+    Otherwise it runs the card's golden input, and compares the outputs with its golden outputs.
 
     \b
     Example:
       edgesdk models verify yolox-nano
+      edgesdk models verify helmets rtsp://user:password@192.168.1.20/stream1
     """
     from edgesdk.inference.artifacts import ArtifactCache
+    from edgesdk.models.comparison.device_tests import DeviceTests
     from edgesdk.models.validation.verify import verify as run_golden
-    from edgesdk.runtime.models.cpu_comparison import CpuComparison
 
     registry = ModelRegistry(cache)
     card = registry.resolve(name)
-    comparison = CpuComparison(ArtifactCache(registry.cache / "artefacts"), retests=True)
-    device_test = None if record else comparison.test_device  # golden outputs are in float32
+    if record and source is not None:
+        raise UsageError("--record saves the outputs of the golden input; omit the photo or camera")
+
+    frames = []
+    if source is not None:
+        from edgesdk.cli.models_frames import frames_to_verify
+
+        frames = frames_to_verify(card, source)
+    device_tests = DeviceTests(ArtifactCache(registry.cache / "artefacts"), frames)
+    device_test = None if record else device_tests  # golden outputs are in float32
 
     verdicts = []
     for verdict in run_golden(card, recording=record, device_test=device_test):

@@ -25,6 +25,7 @@ ACCELERATOR_FILES = (
 """The patterns under ``/dev`` of the files that accelerators' drivers create."""
 CPU_RUNTIMES = {"litert": "ai_edge_litert", "onnxruntime": "onnxruntime", "openvino": "openvino"}
 """The backends that have only the CPU without such a driver, each with its runtime's module."""
+_OWN_RUNTIMES = {".tflite": "litert", ".onnx": "onnxruntime", ".xml": "openvino"}
 
 
 @dataclass
@@ -87,6 +88,11 @@ def declared_devices(backend: str) -> list[str]:
 
 def accelerator_files() -> list[Path]:
     return sorted(file for pattern in ACCELERATOR_FILES for file in Path("/dev").glob(pattern))
+
+
+def own_runtime(file: str | Path) -> str:
+    """Returns the backend whose makers define the format of *file*; empty if it has none here."""
+    return _OWN_RUNTIMES.get(Path(file).suffix.lower(), "")
 
 
 def installation_id() -> str:

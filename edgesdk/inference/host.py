@@ -41,6 +41,17 @@ def processor(root: Path = Path("/")) -> str:
     return match.group(1).strip() if match else platform.machine()
 
 
+def saturates_int8() -> bool:
+    """Returns whether the CPU is an x86 without VNNI, whose 8-bit sums overflow 16 bits."""
+    try:
+        flags = re.search(
+            r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(errors="replace"), re.M
+        )
+    except OSError:
+        return False
+    return flags is not None and "vnni" not in flags.group(1)
+
+
 def resident_bytes() -> int:
     """Returns this process's resident set after a collection."""
     gc.collect()

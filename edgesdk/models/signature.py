@@ -9,7 +9,7 @@ import msgspec
 
 from edgesdk.errors import ModelInvalid
 from edgesdk.inference import Quantisation
-from edgesdk.models.flatbuffer import READ_ERRORS, Table
+from edgesdk.inference.flatbuffer import READ_ERRORS, Table
 
 _TFLITE_TYPES = {0: "float32", 1: "float16", 2: "int32", 3: "uint8", 4: "int64", 9: "int8"}
 _MAX_TENSORS = 64

@@ -146,6 +146,7 @@ def _runtime_problems(
         for advice in status.advice:
             yield NodeProblem("configuration", name, f"camera {name}: {advice}")
 
+    yield from node.inference.model_manager.problems()
     for task, error in sorted(failing_loops().items()):
         text = f"background task {task!r} keeps failing: {error}; {_TASK_REMEDY}"
         yield NodeProblem("task", task, text)

@@ -14,9 +14,8 @@ from edgesdk.inference import Device, discovery
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.backend import Support
 from edgesdk.models.card import ModelCard, load_card
-from edgesdk.runtime.models import cpu_comparison
-from edgesdk.runtime.models.comparison import verdicts
-from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
+from edgesdk.models.comparison import admission, verdicts
+from edgesdk.models.comparison.admission import compare_with_cpu
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import onnx_file
@@ -92,7 +91,8 @@ def card_with(folder: Path, on_npu: bytes, on_cpu: float = 0.8) -> ModelCard:
         pytest.param((0.0,), 0.3, "disagrees", id="blind"),
         pytest.param((0.8, 1), 0.8, "disagrees", id="another class"),
         pytest.param((0.8, 0, 36), 0.8, "disagrees", id="another place"),
-        pytest.param((0.9,), 0.002, "disagrees", id="invented"),
+        pytest.param((0.9, 0, 36), 0.3, "disagrees", id="invented"),
+        pytest.param((0.9,), 0.002, "runs", id="the CPU finds nothing"),
     ],
 )
 def test_a_node_leaves_out_exactly_the_devices_that_doctor_finds_wrong(
@@ -187,7 +187,7 @@ def test_a_verdict_lasts_until(
     precision_at_start(tmp_path)
     gpu.distort = np.float16
     with monkeypatch.context() as patch:
-        patch.delattr(cpu_comparison, "cpu_session")
+        patch.delattr(admission, "cpu_session")
         assert precision_at_start(tmp_path) == "fp32"
 
     if event == "verify":
@@ -237,13 +237,14 @@ def test_a_difference_on_blank_images_alone_is_no_fault(
         ("correct", True),
         ("a.xml gives wrong results on GPU: its output 'vector' is not finite", True),
         ("a.xml gives wrong results on GPU: its output 'vector' differs from the CPU's", False),
+        ("a.hef gives wrong results on NPU: it detects only objects that the CPU does not", False),
         (
             "a.xml gives wrong results on GPU: compared with the CPU, it misses 1 of 1 objects",
             False,
         ),
     ],
 )
-def test_only_the_faults_that_release_0_9_may_have_found_on_blank_images_are_tested_again(
+def test_only_the_faults_that_release_0_9_may_have_found_without_objects_are_tested_again(
     tmp_path: Path, verdict: str, holds: bool
 ) -> None:
     store = ArtifactCache(tmp_path)

@@ -15,7 +15,7 @@ from edgesdk.inference import LoadOptions, discovery, nvidia, open_session, self
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.models import memory
 from edgesdk.models.card import load_card
-from edgesdk.runtime.models.cpu_comparison import Admission, Candidate, CpuComparison
+from edgesdk.models.comparison.admission import Admission, Candidate, CpuComparison
 from edgesdk.testing.models import TfliteWriter, onnx_cnn
 from tests.backends import chips, edgetpu
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgesdk.errors import CardError, ConfigError
 from edgesdk.models.card import read_labels
-from edgesdk.models.drafting.output_format import OutputFormat
 from edgesdk.models.labels import LABEL_FILE, LABEL_FILES, label_problem
 from edgesdk.support.toml import read_text
+
+if TYPE_CHECKING:
+    from edgesdk.models.drafting.output_format import OutputFormat
 
 _BACKGROUND_NAMES = ("background", "???")
 _OPERATOR_KINDS = ("tflite-postprocess", "openvino-detection-output")

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from edgesdk.errors import ModelInvalid
+from edgesdk.inference.flatbuffer import READ_ERRORS, Table
 from edgesdk.models.card_schema import MAX_LABELS
 from edgesdk.models.drafting.label_files import is_background, without_background
 from edgesdk.models.drafting.output_format import OutputFormat
-from edgesdk.models.flatbuffer import READ_ERRORS, Table
 from edgesdk.models.labels import label_problem
 from edgesdk.models.signature import TensorShape, tflite_signature
 

@@ -76,18 +76,18 @@ def unmatched(
     ]
 
 
-def same_object(a: Sequence[float], b: Sequence[float]) -> bool:
+def same_object(a: Sequence[float], b: Sequence[float], min_iou: float = _SAME_OBJECT) -> bool:
     """Returns whether two boxes, x1, y1, x2, y2, overlap enough to show one object."""
     width, height = (max(0.0, min(a[i + 2], b[i + 2]) - max(a[i], b[i])) for i in (0, 1))
     areas = sum((box[2] - box[0]) * (box[3] - box[1]) for box in (a, b))
-    return a == b or width * height > _SAME_OBJECT * (areas - width * height)
+    return a == b or width * height > min_iou * (areas - width * height)
 
 
 def golden_image(width: int, height: int) -> NDArray[np.uint8]:
     """Draws an image ``[height, width, 3]`` with integer arithmetic, so that it is equal on every
     machine.
 
-    It shows two figures in front of a wall, which person detectors detect.
+    It shows two figures in front of a wall, which some person detectors detect.
     """
     y, x = np.mgrid[0:height, 0:width].astype(np.int64)
     # Coordinates in thousandths of the image.

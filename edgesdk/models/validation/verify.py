@@ -49,7 +49,7 @@ TOLERANCE = 0.02  # of an output's range, for a card without golden outputs
 EVIDENT = 0.1  # quantisation may remove a detection with a lower score
 _SCORE_TOLERANCE = 0.2  # by which quantisation may lower a score
 BUILT_IN_NMS = SsdNms | TflitePostprocess | DetectionOutput | YoloNmsFree
-_REMEDY = "set golden.input in the card to an image with objects that the model detects"
+_REMEDY = "verify it with a photo or a camera that shows objects, or set golden.input in the card"
 
 
 class GoldenOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,6 +80,8 @@ class VerifyResult:
             ``failed``, ``unavailable`` (the backend) or ``absent`` (the file).
         difference: The largest difference, as a fraction of an output's range.
         detections: Decoded from the golden input, best first. None unless the model is a detector.
+        comparison: The state of its comparison with the CPU, if that has decided the outcome:
+            ``unchecked``, ``correct``, ``lossy`` or ``wrong``.
     """
 
     file: str
@@ -95,6 +97,7 @@ class VerifyResult:
     inferred: dict[str, str] = field(default_factory=dict)
     outputs: dict[str, GoldenOutput] = field(default_factory=dict, repr=False)
     detections: list[ProbeBox] | None = field(default=None, repr=False)
+    comparison: str = ""
 
 
 DeviceTest = Callable[[ModelCard, Variant, Backend, Device], VerifyResult | None]
@@ -124,7 +127,7 @@ def verify(
     reference = None if is_new else load_golden(card)
     for variant in card.variants:
         for verdict in _run_everywhere(card, variant, threads, device_test):
-            if verdict.outcome != "runs":
+            if verdict.outcome != "runs" or verdict.comparison:
                 yield verdict
                 continue
 

@@ -86,6 +86,10 @@ def _trial_check(
         return Check(name, "broken", detail, level="present")
 
     failure = f"{device}: {trial.file}: {trial.detail}"
+    if trial.comparison == "lossy":
+        from edgesdk.models.comparison.reports import LOSSY_REMEDY
+
+        return Check(name, "limited", failure, LOSSY_REMEDY, level="ran")
     if trial.outcome == "disagrees":
         step = "nodes do not run this model on it; if the model is converted correctly, run "
         step += "edgesdk doctor --report, and attach its file to a bug report"
@@ -97,9 +101,11 @@ def _trial_check(
     timing = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
     summary = f"{location_prefix}{device} runs {trial.file}{timing}"
     if trial.outcome == "agrees":
-        return Check(name, "ok", f"{summary}, with the same result as the CPU", level="agrees")
+        evidence = f"; {trial.detail}" if trial.detail else ", with the same result as the CPU"
+        return Check(name, "ok", summary + evidence, level="agrees")
     detail = f"{summary}; agreement with the CPU is not confirmed"
-    step = f"{trial.detail or 'add a variant for the CPU'}, then run edgesdk models verify NAME"
+    step = f"{trial.detail or 'add a variant for the CPU'}; "
+    step += "run edgesdk models verify NAME PHOTO_OR_CAMERA"
     return Check(name, "limited", detail, step, level="ran")
 
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
 from edgesdk.inference import Backend, ModelFile, get_backend
+from edgesdk.inference.backend import device_errors
 from edgesdk.inference.selftest import run_self_test
 
 if TYPE_CHECKING:
     from edgesdk.models.card import ModelCard
+    from edgesdk.models.comparison.tally import ObjectTally
     from edgesdk.models.validation.verify import VerifyResult
 
 # The number of installed models to try on a device before giving up on a comparison.
@@ -56,9 +60,35 @@ def installed_for(
                 break
 
 
+def _stored_tallies(backend: Backend, device_name: str, cache: Path) -> dict[Path, ObjectTally]:
+    """Returns what nodes and ``models verify`` have counted on a device, by model file."""
+    from edgesdk.inference.artifacts import ArtifactCache
+    from edgesdk.models.comparison.admission import Candidate, CpuComparison
+
+    tallies = {}
+    comparison = CpuComparison(ArtifactCache(cache / "artefacts"))
+    with suppress(EdgeError), device_errors(backend.name, device_name):  # the trial reports it
+        devices = [device for device in backend.devices() if device.name == device_name]
+        for device, (card, file) in product(devices, installed_for(backend, device_name, cache)):
+            variant = next(v for v in card.variants if card.model_file(v).path == file.path)
+            candidate = Candidate(card, variant, backend, device, backend.probe())
+            tallies[file.path] = comparison.stored_tally(candidate)
+    return tallies
+
+
 def _try_device(backend: Backend, device: str, cache: Path) -> list[VerifyResult]:
+    from edgesdk.models.comparison.admission import compare_with_cpu
+    from edgesdk.models.comparison.reports import with_tally
     from edgesdk.models.validation.verify import VerifyResult
-    from edgesdk.runtime.models.cpu_comparison import compare_with_cpu
+
+    tallies = _stored_tallies(backend, device, cache)
+    findings = []
+    for path, tally in tallies.items():
+        if tally.verdict in ("lossy", "wrong"):
+            trial = VerifyResult(path.name, backend.name, "runs", device=device)
+            findings.append(with_tally(trial, tally))
+    if findings:  # real frames outweigh any test image
+        return findings
 
     if (result := run_self_test(backend, device)) is not None:
         return [VerifyResult(backend=backend.name, device=device, **result._asdict())]
@@ -66,8 +96,11 @@ def _try_device(backend: Backend, device: str, cache: Path) -> list[VerifyResult
     trials = []
     try:
         for card, file in installed_for(backend, device, cache):
-            trials.append(compare_with_cpu(card, file.path, backend, device))
-            if trials[-1].outcome == "agrees" or len(trials) == _MAX_MODELS:
+            trial = compare_with_cpu(card, file.path, backend, device)
+            if trial.outcome in ("runs", "agrees") and file.path in tallies:
+                trial = with_tally(trial, tallies[file.path])
+            trials.append(trial)
+            if trial.outcome == "agrees" or len(trials) == _MAX_MODELS:
                 break
         # A backend may be able to find a mismatch of its libraries without any model.
         if not trials and hasattr(backend, "check_runtime"):

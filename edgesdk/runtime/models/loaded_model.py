@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import InferFailed
 from edgesdk.inference import IOSpec, Session
@@ -18,6 +18,9 @@ from edgesdk.models.codec import Codec
 from edgesdk.models.postprocess.outputs import NOT_FINITE
 from edgesdk.models.preprocess import ResizedImage
 from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatch
+
+if TYPE_CHECKING:
+    from edgesdk.models.comparison.site_checks import SiteCheck
 
 NO_PEER = "no peer runs model"
 """Begins the reason why a :class:`RemoteModel` has no results."""
@@ -96,6 +99,7 @@ class LoadedModel(KnownModel):
     *work_ns* is the CPU time of an inference, and *threads* the count that it was loaded with.
     On a CPU, *load_resized* loads another instance with an input of the given height, and
     *smaller_inputs* holds those that are in use. *on_not_finite* is called for each such output.
+    A *site_check* takes samples of its inputs, to compare its device with the CPU.
     """
 
     session: Session
@@ -114,6 +118,7 @@ class LoadedModel(KnownModel):
     work_ns: int = 0
     threads: int = 0
     on_not_finite: Callable[[], None] | None = None
+    site_check: SiteCheck | None = None
     settled = True  # it is warmed up during loading
 
     @property
@@ -137,6 +142,10 @@ class LoadedModel(KnownModel):
     @cached_property
     def max_batch(self) -> int:
         return len(self.costs_ns)
+
+    @property
+    def has_wrong_results(self) -> bool:
+        return self.site_check is not None and self.site_check.tally.verdict == "wrong"
 
     def mark_interim(self) -> None:
         """Tells all that hold this object to expect a successor, since a device builds it again."""
@@ -184,6 +193,8 @@ class LoadedModel(KnownModel):
             batches = [self.encode(part, exact=exact) for part in parts]
             inputs, geometries = zip(*batches, strict=True)
             return SerialBatch(inputs), geometries
+        if self.site_check is not None:
+            self.site_check.offer(images[0])
         size = next(size for size in sizes if size >= count)
         # A file exported with a fixed batch size needs exactly that many images.
         return self.codec.encode(images, size * self.codec.batch)

@@ -29,6 +29,7 @@ from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declare_devices
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.comparison.site_checks import SiteCheckRounds
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.runtime.execution.request import Execution
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
@@ -42,6 +43,7 @@ from edgesdk.support.background import EXIT_S, BackgroundLoop, start_runtime_thr
 
 if TYPE_CHECKING:
     from edgesdk.runtime.executor_pool import ExecutorPool
+    from edgesdk.support.problems.problem import NodeProblem
     from edgesdk.support.snapshot import PoolDevice
 
 Progress = Callable[[str, float | None], None]
@@ -152,6 +154,11 @@ class ModelManager:
         self._seeker = BackgroundLoop("device search", self._seek, SEEK_S, delay_s=SEEK_S)
         self._deferred = DeferredBatches(self._install_batches, self._stop, EXIT_S)
         executor_pool.on_backlog = self._deferred.note_backlog
+        self._site_checks = SiteCheckRounds()
+        if device is None:
+            builds = self.builds
+            sessions.comparison.rounds = self._site_checks
+            sessions.comparison.on_wrong = lambda: builds.on_change()
 
     def load(
         self,
@@ -292,6 +299,21 @@ class ModelManager:
             if self._device is not None or self._stop.is_set():
                 return True
             return self._sessions.rebuild_overflowing()
+
+    def withdraw_wrong_instances(self) -> None:
+        """Calls :meth:`ModelLoader.withdraw_wrong_instances`. A model without another instance
+        becomes an interim RemoteModel."""
+        with self._one_at_a_time:
+            for model in self._sessions.withdraw_wrong_instances():
+                self._executor_pool.executor.unlist(model)
+                self._predecessors.append(model)
+                with self._lock:
+                    self.remote = {**self.remote, model.digest: RemoteModel.awaiting_device(model)}
+                    self.models = _without(self.models, model.digest)
+
+    def problems(self) -> list[NodeProblem]:
+        """Returns what the comparisons with the CPU have found about the models in use."""
+        return self._sessions.comparison.problems(self.models.keys() | self.remote.keys())
 
     def interim_cards(self) -> list[ModelCard]:
         models = (*self.models.values(), *self.remote.values())
@@ -754,6 +776,7 @@ class ModelManager:
     def interrupt(self) -> None:
         self._seeker.stop()
         self._stop.set()
+        self._site_checks.stop()
         self.builds.cancel()
 
     def close(self) -> None:

@@ -30,6 +30,8 @@ from edgesdk.inference.host import cores
 from edgesdk.inference.session import RenewableSession
 from edgesdk.models.card import ModelCard, at_size
 from edgesdk.models.codec import Codec
+from edgesdk.models.comparison.admission import Candidate, CpuComparison, Precision
+from edgesdk.models.comparison.overflows import OverflowCounter
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
 from edgesdk.runtime.execution.request import MAX_GROUP
@@ -46,7 +48,6 @@ from edgesdk.runtime.models.builds.device_builds import (
     Refusals,
     StillBuilding,
 )
-from edgesdk.runtime.models.comparison.overflows import OverflowCounter
 from edgesdk.runtime.models.costs import (
     BenchmarkCache,
     cost_by_items,
@@ -56,9 +57,9 @@ from edgesdk.runtime.models.costs import (
     warm_up,
     worthwhile_sizes,
 )
-from edgesdk.runtime.models.cpu_comparison import Candidate, CpuComparison, Precision
 from edgesdk.runtime.models.device_report import DeviceReport
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, LoadedModel
+from edgesdk.runtime.models.runtime_agreement import RuntimeComparison
 from edgesdk.runtime.models.runtime_comparison import (
     load_in_child,
     may_have_accelerator,
@@ -80,6 +81,7 @@ BATCHES = (1, 2, 4, 8)
 # than this gains little from it, yet noise in the timing can choose it and double the memory.
 _MAX_BATCHED_VALUES = 3 * 320 * 320
 _MANY_CORES = 8
+_REFUSAL_S = 1.0  # a build that is refused at once should not be announced
 _RESIZING = ("openvino", "onnxruntime")  # the backends that can change a file's input size
 # Two timings of one runtime differ by this much, so it is not worth loading another one again.
 _TIE_RATIO = 1.1
@@ -143,7 +145,8 @@ class ModelLoader:
         self._attempts: dict[str, LoadAttempt] = {}  # those that have not ended
         self._overflows: list[tuple[ModelCard, RunOption, Sequence[int]]] = []
         self._may_have_accelerator = cache(may_have_accelerator)
-        self._comparison = CpuComparison(store)
+        self.comparison = CpuComparison(store)
+        self._runtimes = RuntimeComparison(store, self._preferred)
         self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
         self.failures: Mapping[str, Mapping[str, str]] = {}
         """Why a model did not load on a device, by model name and device, for the latest attempts.
@@ -278,6 +281,40 @@ class ModelLoader:
             attempt.note(instance.runs_on, replace(instance, others=[], smaller_inputs=[]), [])
         model.mark_interim()
 
+    def withdraw_wrong_instances(self) -> list[LoadedModel]:
+        """Builds each instance again that has given wrong results on real frames, which refuses it
+        or changes to float32. Its model becomes interim, and its successor lacks the instance.
+
+        Returns the models that have no other instance. The caller then owns them.
+        """
+        withdrawn_models = []
+        for model in list(self._loaded.values()):
+            wrong_devices = [one.runs_on for one in model.instances if one.has_wrong_results]
+            if not wrong_devices:
+                continue
+
+            attempt = self._attempts.get(model.digest)
+            if attempt is None:
+                attempt = LoadAttempt(self._run_options(model.card, []), [])
+                self._attempts[model.digest] = attempt
+                for instance in model.instances:
+                    alone = replace(instance, others=[], smaller_inputs=[])
+                    attempt.note(instance.runs_on, alone, [])
+
+            for device in wrong_devices:
+                if device in attempt.instances and attempt.instances[device].has_wrong_results:
+                    del attempt.instances[device]
+                    attempt.has_changed = True
+                    run_options = self._run_options(model.card, []).get(device)
+                    if run_options:
+                        self._start_build(model.card, run_options, _LoadRequest(model.batches))
+
+            self.builds.wait(model.digest, _REFUSAL_S)
+            model.mark_interim()
+            if not attempt.instances:
+                withdrawn_models.append(self._loaded.pop(model.digest))
+        return withdrawn_models
+
     def _on_not_finite(
         self, candidate: Candidate, option: RunOption, batches: Sequence[int], *, is_float32: bool
     ) -> Callable[[], None] | None:
@@ -290,7 +327,7 @@ class ModelLoader:
         if not (candidate.is_compared and candidate.has_float32):
             return None
         if is_float32:
-            return OverflowCounter(partial(self._comparison.forget_overflow, candidate)).count
+            return OverflowCounter(partial(self.comparison.forget_overflow, candidate)).count
         return OverflowCounter(request_rebuild).count
 
     def _load_on_cpu(
@@ -332,7 +369,7 @@ class ModelLoader:
         else:
             self._attempts.pop(card.digest, None)
             self._remember_losers(loaded, attempt.by_device)
-        self._report(card, self._comparison.fallbacks(card) | attempt.failures | pending)
+        self._report(card, self.comparison.fallbacks(card) | attempt.failures | pending)
         self._loaded[card.digest] = loaded
         return loaded
 
@@ -485,7 +522,9 @@ class ModelLoader:
                 best_ns -= 1  # so that later starts choose it too
                 paces_ns[option] = best_ns
             self._speeds.put(keys[option], paces_ns[option])
-            if self._preferred or paces_ns[option] == best_ns:
+            is_best = self._preferred or paces_ns[option] == best_ns
+            # After a fault, the next attempt refuses the option or changes its precision.
+            if is_best and not self._runtimes.finds_fault(card, option, loaded.session):
                 return loaded
             loaded.unload()
         return None
@@ -498,7 +537,8 @@ class ModelLoader:
             return
         for option in by_device[PROCESSOR]:
             keys = self._speed_key(model.card, option), self._work_key(model.card, option)
-            if any(map(self._speeds.get, keys)) and option.backend.name != model.spec.backend:
+            was_tried = any(map(self._speeds.get, keys)) or self._runtimes.fault(model.card, option)
+            if was_tried and option.backend.name != model.spec.backend:
                 self.records.note_loser(model.card, option.backend.name)
 
     def _work_key(self, card: ModelCard, option: RunOption) -> str:
@@ -591,7 +631,7 @@ class ModelLoader:
         options = LoadOptions(
             threads=self._starting_threads(card, option, request),
             batches=tuple(request.batches),
-            precision="fast",
+            precision=self._runtimes.precision(card, option),
             store=self._store,
             parallel=parallel,
         )
@@ -601,11 +641,12 @@ class ModelLoader:
         measured_batches = options.batches[:2] if on_cpu else options.batches
 
         def load(precision: Precision) -> tuple[Session, Mapping[int, int]]:
+            precision = options.precision if on_cpu else precision
             measured = replace(options, batches=measured_batches, precision=precision)
             return self._open_and_warm_up(option, file, measured, request)
 
         candidate = Candidate(card, variant, backend, device, option.probe)
-        admission = self._comparison.admit(
+        admission = self.comparison.admit(
             candidate, load, request.progress, request.cancel, has_overflowed=request.has_overflowed
         )
         session = admission.session
@@ -669,6 +710,7 @@ class ModelLoader:
                 work_ns=work_ns,
                 threads=options.threads,
                 on_not_finite=on_not_finite,
+                site_check=self.comparison.site_check(candidate, admission, codec),
             )
         except BaseException:
             session.unload()

@@ -63,6 +63,7 @@ class DeviceTakeover:
 
     def _step(self) -> None:
         with self._applying, suppress(Cancelled):
+            self._manager.withdraw_wrong_instances()
             are_rebuilds_started = self._manager.rebuild_overflowing()
             self._essential.intersection_update(self._manager.remote)
             for card in self._manager.interim_cards():

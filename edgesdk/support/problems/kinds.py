@@ -20,6 +20,7 @@ Kind = Literal[
     "disk",
     "certificate",
     "device",
+    "accuracy",
     "network",
     "task",
     "place",
@@ -93,6 +94,10 @@ KINDS: dict[Kind, KindRule] = {
     "disk": KindRule("The history or the state cannot be written", _LOSS),
     "certificate": KindRule("The node's certificate has expired, or is not being renewed", _LOSS),
     "device": KindRule("An accelerator is lost", _LOSS),
+    "accuracy": KindRule(
+        "An accelerator misses many or all of the objects that the CPU finds",
+        _CLUSTER_ADVICE | Outlet.READYZ | Outlet.CLUSTER_PAGE,
+    ),
     "network": KindRule("The network keeps offloaded frames from reaching a peer", _LOSS),
     "task": KindRule("A background task keeps failing", _LOSS),
     "place": KindRule("A place cannot count with one of its doors or zones", _LOSS),

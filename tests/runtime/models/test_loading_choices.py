@@ -11,7 +11,8 @@ from edgesdk.backends import onnxruntime, openvino
 from edgesdk.errors import OutOfMemory
 from edgesdk.inference import Device, discovery
 from edgesdk.models import load_card, memory
-from edgesdk.runtime.models import cpu_comparison, runtime_comparison, session
+from edgesdk.models.comparison import admission
+from edgesdk.runtime.models import runtime_comparison, session
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
 from edgesdk.runtime.models.workload import InferenceWorkload
@@ -120,7 +121,7 @@ def test_a_runtime_that_lost_is_used_for_a_gpu_that_it_lists_later(cards, tmp_pa
     monkeypatch.setattr(
         backend, "load", lambda artifact, _, options: load(artifact, "CPU", options)
     )
-    monkeypatch.setattr(cpu_comparison, "require_correct", lambda *arguments: None)
+    monkeypatch.setattr(admission, "require_correct", lambda *arguments: None)
 
     loader = ModelLoader(threads=1, speeds=speeds)
     devices = {instance.runs_on for instance in loader.load(card).instances}

@@ -8,20 +8,24 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from edgesdk.errors import ModelError
 from edgesdk.inference import ArtifactStore, Backend, Device, Probe
 from edgesdk.inference.host import driver_versions
-from edgesdk.inference.model_file import fingerprint
+from edgesdk.inference.model_file import fingerprint, sha256_of
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
+from edgesdk.models.comparison.tally import ObjectTally
 
 CORRECT = "correct"
 _RULES_VERSION = 1  # of the comparison; changing it has every device tested again
 _MAX_LENGTH = 600
-# Release 0.9 may have found these faults on a blank image alone, so they are tested again. Its
-# other verdicts still hold. Later releases store such a fault with the prefix.
+# Release 0.9 may have found these faults on a blank image alone, or without any object on the CPU,
+# so they are tested again. Its other faults still hold. Later releases store them with the prefix.
 _NEEDS_CONFIRMATION = re.compile(
     "differs from the CPU's|is constant|its best score is|compared with the CPU, it"
+    "|it detects only objects"
 )
 _CONFIRMED = "confirmed: "
 
@@ -33,9 +37,18 @@ def verdict_key(
     device: Device,
     probe: Probe,
     precision: str,
+    *,
+    for_any_size: bool = False,
 ) -> str:
-    """Returns a key that changes with the model, its test image, the device and its software."""
-    parts: list[object] = [_RULES_VERSION, card.digest, card.sha256_of(variant), precision]
+    """Returns a key that changes with the model, its test image, the device and its software.
+
+    With *for_any_size*, the card's file stands for the model, so that its input sizes share a key.
+    """
+    identity = card.digest
+    if for_any_size:
+        with suppress(ModelError):
+            identity = sha256_of(card.path)
+    parts: list[object] = [_RULES_VERSION, identity, card.sha256_of(variant), precision]
     parts += [backend.name, device, probe.version, probe.versions, driver_versions()]
     parts.append(platform.release())
     if hasattr(backend, "driver_version"):
@@ -49,7 +62,7 @@ def verdict_key(
 
 
 class Verdicts:
-    """Holds ``CORRECT`` or the description of a fault for each key. Thread-safe.
+    """Holds ``CORRECT``, the description of a fault or a tally for each key. Thread-safe.
 
     The *store* detects damage. Without a writable one, verdicts last as long as this object.
     """
@@ -60,24 +73,41 @@ class Verdicts:
 
     def get(self, key: str) -> str:
         """Returns the verdict, or "" if there is none."""
-        with suppress(OSError):
-            if self._store is not None and (path := self._store.get(key)):
-                verdict = path.read_text("utf-8", "replace")
-                if verdict.startswith(_CONFIRMED) or not _NEEDS_CONFIRMATION.search(verdict):
-                    return verdict.removeprefix(_CONFIRMED)
-        return self._unstored.get(key, "")
+        verdict = self._read(key)
+        if verdict.startswith(_CONFIRMED) or not _NEEDS_CONFIRMATION.search(verdict):
+            return verdict.removeprefix(_CONFIRMED)
+        return ""
 
     def put(self, key: str, verdict: str) -> None:
+        prefix = _CONFIRMED if _NEEDS_CONFIRMATION.search(verdict) else ""
+        self._write(key, prefix + verdict[:_MAX_LENGTH])
+
+    def get_tally(self, key: str) -> ObjectTally:
+        """Returns the tally, or an empty one."""
+        try:
+            return msgspec.json.decode(self._read(key), type=ObjectTally)
+        except msgspec.DecodeError:
+            return ObjectTally()
+
+    def put_tally(self, key: str, tally: ObjectTally) -> None:
+        self._write(key, msgspec.json.encode(tally).decode())
+
+    def _read(self, key: str) -> str:
+        with suppress(OSError):
+            if self._store is not None and (path := self._store.get(key)):
+                return path.read_text("utf-8", "replace")
+        return self._unstored.get(key, "")
+
+    def _write(self, key: str, text: str) -> None:
         def write(path: Path) -> None:
-            prefix = _CONFIRMED if _NEEDS_CONFIRMATION.search(verdict) else ""
-            path.write_text(prefix + verdict[:_MAX_LENGTH], "utf-8", "replace")
+            path.write_text(text, "utf-8", "replace")
 
         self.forget(key)
         if self._store is not None:
             with suppress(OSError):
                 self._store.put(key, write)
-        if not self.get(key):
-            self._unstored[key] = verdict
+        if not self._read(key):
+            self._unstored[key] = text
 
     def forget(self, key: str) -> None:
         self._unstored.pop(key, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -18,7 +18,6 @@ from edgesdk.errors import (
     CardError,
     DeviceLost,
     DeviceUnavailable,
-    EdgeError,
     InferFailed,
     PrepareFailed,
     WorkerCrashed,
@@ -27,22 +26,31 @@ from edgesdk.inference import (
     ArtifactStore,
     Backend,
     Device,
-    LoadOptions,
     Probe,
     Session,
-    open_session,
 )
-from edgesdk.inference.backend import Progress, device_errors, load_limits
+from edgesdk.inference.backend import Progress, load_limits
 from edgesdk.inference.discovery import CPU_RUNTIMES
 from edgesdk.inference.selftest import FAILED_SELF_TEST, require_correct
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
+from edgesdk.models.codec import Codec
+from edgesdk.models.comparison import reports, samples
+from edgesdk.models.comparison.quantised import (
+    cpu_session,
+    gross_fault,
+    reference_of,
+    shows_something,
+)
+from edgesdk.models.comparison.rounding import SessionDifference, compare_sessions
+from edgesdk.models.comparison.site_checks import SiteCheck, SiteCheckRounds
+from edgesdk.models.comparison.tally import ObjectTally
+from edgesdk.models.comparison.verdicts import CORRECT, Verdicts, verdict_key
 from edgesdk.models.postprocess.outputs import NOT_FINITE
 from edgesdk.models.validation import verify
 from edgesdk.models.validation.verify import VerifyResult
-from edgesdk.runtime.models.comparison.quantised import cpu_session, gross_fault, reference_of
-from edgesdk.runtime.models.comparison.rounding import rounding_fault
-from edgesdk.runtime.models.comparison.verdicts import CORRECT, Verdicts, verdict_key
+from edgesdk.support.problems.kinds import Kind
+from edgesdk.support.problems.problem import NodeProblem
 
 log = logging.getLogger(__name__)
 
@@ -50,8 +58,7 @@ Precision = Literal["exact", "fast"]
 Load = Callable[[Precision], tuple[Session, Mapping[int, int]]]
 """Returns a warmed-up session, and the duration of each batch size."""
 
-_TO_CONFIRM = "to confirm it, set golden.input in the card to an image from your camera"
-_WRONG = "wrong results"
+_NOT_CHECKED = "not checked"
 _OVERFLOW = f"{NOT_FINITE} on a camera's frames"
 # Drivers report a lack of memory as any kind of error, and the kernel answers it with SIGKILL.
 _TRANSIENT = re.compile(r"memory|alloc|resources|busy|SIGKILL|SIGTERM|did not respond", re.I)
@@ -73,18 +80,8 @@ def compare_with_cpu(card: ModelCard, file: Path, backend: Backend, device: str)
     if verdict.outcome != "runs":
         return verdict
     if reference is None:
-        return replace(verdict, detail="add a variant for the CPU to its card")
-    if fault := gross_fault(card, reference, verdict):
-        return replace(verdict, outcome="disagrees", detail=fault)
-
-    if any(box.score >= verify.EVIDENT for box in reference.detections or ()):
-        # Quantisation may move the many rows without an object by any amount.
-        reference = msgspec.structs.replace(reference, outputs={})
-    verdict = verify.judged(card, verdict, reference, verify.TOLERANCE)
-    if verdict.outcome == "disagrees":
-        detail = f"it {verdict.detail}, which quantisation may explain; {_TO_CONFIRM}"
-        return replace(verdict, outcome="runs", detail=detail)
-    return verdict if verdict.outcome == "agrees" else replace(verdict, outcome="runs")
+        return replace(verdict, detail=reports.NO_REFERENCE)
+    return reports.on_test_images(card, verdict, reference)
 
 
 @dataclass(frozen=True)
@@ -113,26 +110,43 @@ class Candidate:
             self.card, self.variant, self.backend, self.device, self.probe, precision
         )
 
-    def refusal(self, fault: str) -> DeviceUnavailable:
+    def tally_key(self, precision: Precision) -> str:
+        parts = self.card, self.variant, self.backend, self.device, self.probe, precision
+        return f"{verdict_key(*parts, for_any_size=True)}-tally"
+
+    @property
+    def chip(self) -> str:
+        return self.device.chip(self.backend.name)
+
+    def refusal(self, fault: str, *, is_on_site: bool = False) -> DeviceUnavailable:
         return DeviceUnavailable(
-            f"{fault}; to test it again, run: edgesdk models verify {self.card.name}",
+            f"{fault}; {reports.retest_advice(self.card, needs_objects=is_on_site)}",
             backend=self.backend.name,
             device=self.device.name,
-            detail=_WRONG,
+            detail=reports.WRONG,
         )
+
+    def refusal_on_site(self, tally: ObjectTally) -> DeviceUnavailable:
+        fault = reports.fault_of(self.variant.file, self.device.name, tally)
+        return self.refusal(fault, is_on_site=True)
 
 
 class Admission(NamedTuple):
     """Holds the result of a :data:`Load` that may get frames.
 
     *is_confirmed* means that it has just agreed with the same file on the CPU. *fallback* explains
-    why it uses float32.
+    why it uses float32. Unless it *has_reference*, nothing could be compared with it.
     """
 
     session: Session
     costs: Mapping[int, int]
     is_confirmed: bool = False
     fallback: str = ""
+    has_reference: bool = True
+
+    @property
+    def precision(self) -> Precision:
+        return "exact" if self.fallback else "fast"
 
 
 class CpuComparison:
@@ -140,13 +154,20 @@ class CpuComparison:
 
     Verdicts are remembered in *store*; with *retests*, earlier ones are replaced. Only wrong
     results exclude a device for good, since any other failure may pass.
+
+    Attributes:
+        rounds: Set on a node, which finishes comparisons on its own frames.
+        on_wrong: Called from any thread when those frames have shown wrong results.
     """
 
     def __init__(self, store: ArtifactStore | None = None, *, retests: bool = False) -> None:
+        self.rounds: SiteCheckRounds | None = None
+        self.on_wrong: Callable[[], object] = lambda: None
         self._store = store
-        self._verdicts = Verdicts(store)
+        self.verdicts = Verdicts(store)
         self._retests = retests
         self._fallbacks: dict[str, dict[str, str]] = {}
+        self._problems: dict[tuple[str, str], NodeProblem] = {}  # by card digest and device
 
     def fallbacks(self, card: ModelCard) -> dict[str, str]:
         """Returns why the latest load of *card* uses float32, by physical device."""
@@ -170,8 +191,7 @@ class CpuComparison:
             return Admission(*load("fast"))
 
         fallbacks = self._fallbacks.setdefault(candidate.card.name, {})
-        physical_device = candidate.device.chip(candidate.backend.name)
-        fallbacks.pop(physical_device, None)
+        fallbacks.pop(candidate.chip, None)
         fault = _OVERFLOW
         is_lasting = True
         # Holds the error of a model that builds at no precision. One attempt per start is enough.
@@ -190,54 +210,99 @@ class CpuComparison:
             admission = self._attempt(candidate, "exact", load, progress, cancel)
         except PrepareFailed as error:
             if is_lasting and not has_overflowed and _is_lasting(error):
-                self._verdicts.put(unbuildable_key, str(error))
+                self.verdicts.put(unbuildable_key, str(error))
             raise
 
-        self._verdicts.forget(unbuildable_key)
+        self.verdicts.forget(unbuildable_key)
         if is_lasting:  # the device works, so the precision was the cause
-            self._verdicts.put(candidate.key("fast"), fault)
+            self.verdicts.put(candidate.key("fast"), fault)
         fallback = f"uses float32, because float16 failed: {fault}"
         log.warning("%s on %s %s", candidate.card.name, candidate.device.name, fallback)
-        fallbacks[physical_device] = fallback
+        fallbacks[candidate.chip] = fallback
         return admission._replace(fallback=fallback)
 
     def forget_overflow(self, candidate: Candidate) -> None:
         """Lets the next start use float16 again, because float32 fails on real frames too."""
         key = candidate.key("fast")
-        if self._verdicts.get(key) == _OVERFLOW:
-            self._verdicts.forget(key)
+        if self.verdicts.get(key) == _OVERFLOW:
+            self.verdicts.forget(key)
 
     def _stored(self, key: str) -> str:
-        return "" if self._retests else self._verdicts.get(key)
+        return "" if self._retests else self.verdicts.get(key)
 
-    def test_device(
-        self, card: ModelCard, variant: Variant, backend: Backend, device: Device
-    ) -> VerifyResult | None:
-        """Runs *variant* as a node does. Returns None unless *device* is a local accelerator."""
-        candidate = Candidate(card, variant, backend, device, backend.probe())
-        if not candidate.is_compared:
+    def stored_tally(self, candidate: Candidate) -> ObjectTally:
+        """Returns the tally at the precision that nodes use for *candidate*."""
+        fast_tally = self.verdicts.get_tally(candidate.tally_key("fast"))
+        is_refused = self.verdicts.get(candidate.key("fast")) not in ("", CORRECT)
+        if candidate.has_float32 and (is_refused or fast_tally.verdict == "wrong"):
+            return self.verdicts.get_tally(candidate.tally_key("exact"))
+        return fast_tally
+
+    def site_check(
+        self, candidate: Candidate, admission: Admission, codec: Codec
+    ) -> SiteCheck | None:
+        """Returns the check that real frames must finish for *admission*, if there is one.
+
+        Raises EdgeError.
+        """
+        if self.rounds is None or not candidate.is_compared:
+            return None
+        card = candidate.card
+        key = candidate.tally_key(admission.precision)
+        tally = self.verdicts.get_tally(key)
+
+        constant = None
+        if not admission.has_reference:
+            subject = f"{candidate.variant.file} on {candidate.device.name}"
+            log.info("%s is not checked: %s", subject, reports.NO_REFERENCE)
+            if not tally.has_output:
+                constant = samples.constant_result(codec, admission.session)
+        self._note(candidate, tally, constant)
+
+        can_count = admission.has_reference and samples.has_objects(card)
+        can_count = can_count and bool(samples.cpu_variants(card))
+        if tally.verdict != "unchecked" or (constant is None and not can_count):
             return None
 
-        def load(precision: Precision) -> tuple[Session, Mapping[int, int]]:
-            options = LoadOptions(precision=precision, store=self._store)
-            return open_session(backend, card.model_file(variant), device.name, options), {}
+        def on_change(changed: ObjectTally) -> None:
+            self.verdicts.put_tally(key, changed)
+            self._note(candidate, changed)
+            if changed.verdict == "correct":
+                self.verdicts.put(candidate.key(admission.precision), CORRECT)
+                log.info("%s is correct on %s: %s", card.name, candidate.device.name, changed)
+            elif changed.verdict == "wrong":
+                self.on_wrong()
 
-        try:
-            card.check_file(variant)
-            with device_errors(backend.name, device.name):
-                admission = self.admit(candidate, load)
-                try:
-                    result = verify.measure(card, variant, admission.session, rounds=verify.ROUNDS)
-                finally:
-                    admission.session.unload()
-        except EdgeError as error:
-            is_wrong = isinstance(error, BackendError) and error.detail == _WRONG
-            outcome: verify.Outcome = "disagrees" if is_wrong else "failed"
-            return VerifyResult(variant.file, backend.name, outcome, str(error))
+        return SiteCheck(self.rounds, card, codec, admission.session, tally, on_change, constant)
 
-        if admission.is_confirmed and result.detections != []:
-            return replace(result, outcome="agrees", detail=admission.fallback)
-        return replace(result, detail=admission.fallback or result.detail)
+    def problems(self, digests: Collection[str]) -> list[NodeProblem]:
+        """Returns what real frames have shown about the models *digests*."""
+        problems = self._problems.copy()
+        return [problem for (digest, _), problem in problems.items() if digest in digests]
+
+    def _note(
+        self, candidate: Candidate, tally: ObjectTally, constant: object | None = None
+    ) -> None:
+        """Lists and logs the problem that *tally* or a *constant* result shows, or removes it."""
+        file = candidate.variant.file
+        device = candidate.device.name
+        key = candidate.card.digest, candidate.chip
+        kind: Kind = "accuracy"
+        if tally.verdict == "wrong":
+            text = str(candidate.refusal_on_site(tally))
+        elif tally.verdict == "lossy":
+            text = reports.loss_of(file, device, tally)
+        elif constant is not None:  # an empty scene may explain it
+            kind = "configuration"
+            text = f"{file} on {device}: {reports.constancy_of(constant)}"
+        else:
+            self._problems.pop(key, None)
+            return
+
+        problem = NodeProblem(kind, f"{candidate.card.name} on {candidate.chip}", text)
+        if self.rounds is not None and self._problems.get(key) != problem:
+            log.warning("%s", text)
+        self._problems[key] = problem
 
     def _attempt(
         self,
@@ -248,16 +313,23 @@ class CpuComparison:
         cancel: threading.Event | None,
     ) -> Admission:
         """Loads *candidate* at one precision, and compares it unless it has a verdict."""
+        tally_key = candidate.tally_key(precision)
+        tally = self.verdicts.get_tally(tally_key)
+        if tally.verdict == "wrong":  # the test images cannot refute that
+            self._note(candidate, tally)
+            raise candidate.refusal_on_site(tally)
+
         key = candidate.key(precision)
-        verdict = self._stored(key)
+        unchecked_key = f"{key}-unchecked"
+        verdict = self._stored(key) or self._stored(unchecked_key)
         if not verdict:
             require_correct(candidate.backend, candidate.device, self._store, precision, cancel)
-        elif verdict != CORRECT:
+        elif verdict not in (CORRECT, _NOT_CHECKED):
             raise candidate.refusal(verdict)
 
         with load_limits(cancel):
             session, costs = load(precision)
-        if verdict == CORRECT:
+        if verdict:
             return Admission(session, costs)
 
         try:
@@ -265,21 +337,27 @@ class CpuComparison:
                 raise Cancelled(f"loading {candidate.card.name} was cancelled")
             if progress is not None:
                 progress(1.0, "comparing with the CPU")
-            fault, is_same_file = _compare(candidate, session, precision)
-            if fault:
+            difference, is_same_file = _compare(candidate, session, precision)
+            if difference is not None and difference.fault:
                 file = candidate.variant.file
-                verdict = f"{file} gives {_WRONG} on {candidate.device.name}: {fault}"
-                self._verdicts.put(key, verdict)
+                verdict = reports.fault_of(file, candidate.device.name, difference.fault)
+                self.verdicts.put(key, verdict)
                 raise candidate.refusal(verdict)
         except BaseException:
             session.unload()
             raise
 
-        if fault is None:  # the CPU may be able to run it at the next start
-            self._verdicts.forget(key)
+        self.verdicts.forget(key)
+        self.verdicts.forget(unchecked_key)
+        if difference is None:  # the CPU may be able to run it at the next start
+            return Admission(session, costs, has_reference=False)
+
+        if difference.is_conclusive:
+            self.verdicts.put(key, CORRECT)
+            self.verdicts.put_tally(tally_key, msgspec.structs.replace(tally, is_exempt=True))
         else:
-            self._verdicts.put(key, CORRECT)
-        return Admission(session, costs, is_same_file)
+            self.verdicts.put(unchecked_key, _NOT_CHECKED)
+        return Admission(session, costs, is_same_file and difference.is_conclusive)
 
 
 def _is_lasting(error: BackendError) -> bool:
@@ -291,10 +369,9 @@ def _is_lasting(error: BackendError) -> bool:
 
 def _compare(
     candidate: Candidate, session: Session, precision: Precision
-) -> tuple[str | None, bool]:
-    """Returns the fault of *session*, and whether the reference was the same file on the CPU.
-
-    The fault is empty if the results agree, and None if there is no reference.
+) -> tuple[SessionDifference | None, bool]:
+    """Returns how *session* differs on the test images, and whether the reference was the same
+    file on the CPU. The difference is None if there is no reference.
     """
     card = candidate.card
     variant = candidate.variant
@@ -305,7 +382,7 @@ def _compare(
                 variant.precision,
                 on_cpu.describe().precision,
             ):
-                return rounding_fault(card, variant, on_cpu, session, is_strict=is_strict), True
+                return compare_sessions(card, variant, on_cpu, session, is_strict=is_strict), True
 
         reference, distance = reference_of(card, candidate.backend.name)
         result = verify.measure(card, variant, session, distance)
@@ -314,5 +391,11 @@ def _compare(
     except InferFailed as error:
         if error.detail != NOT_FINITE:
             raise
-        return NOT_FINITE, False
-    return None if reference is None else gross_fault(card, reference, result), False
+        return SessionDifference(NOT_FINITE, True), False
+    if reference is None:
+        return None, False
+
+    # A few drawn objects say little about quantisation, so real ones decide wherever they can.
+    can_count = samples.has_objects(card) and bool(samples.cpu_variants(card))
+    is_conclusive = shows_something(reference) and not can_count
+    return SessionDifference(gross_fault(card, reference, result), is_conclusive), False

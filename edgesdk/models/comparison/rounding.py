@@ -13,6 +13,8 @@ from edgesdk.inference import Session, Tensors
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Classify, Embed, Raw, Variant
 from edgesdk.models.codec import Codec
+from edgesdk.models.comparison.quantised import VISIBLE_SCORE
+from edgesdk.models.comparison.tally import CONFIDENT_SCORE
 from edgesdk.models.validation.batch_check import probe_inputs
 from edgesdk.models.validation.probe import (
     SHRINK_FACTORS,
@@ -24,9 +26,6 @@ from edgesdk.models.validation.probe import (
 )
 from edgesdk.models.validation.verify import BUILT_IN_NMS
 
-# Detections are compared from the first score if strict, and otherwise from the second.
-_VISIBLE_SCORE = 0.25
-_CONFIDENT_SCORE = 0.5
 _SCORE_TOLERANCE = 0.15
 _COMPARED_BOXES = 20
 _MAX_UNMATCHED_SHARE = 0.25  # in a crowd, rounding changes which boxes survive NMS
@@ -41,36 +40,49 @@ _FAINT_CONTRAST = 0.125  # of the drawing that confirms a fault on a blank image
 _NOT_FINITE = "is not finite"
 
 
-class _Result(NamedTuple):
+class ImageResult(NamedTuple):
     """The outputs for one image by role, and a detector's boxes, best first."""
 
     outputs: Tensors
     boxes: list[ProbeBox] | None
 
 
-def rounding_fault(
+class SessionDifference(NamedTuple):
+    """Holds a *fault*, or "". It *is_conclusive* unless a detector has found no object."""
+
+    fault: str
+    is_conclusive: bool
+
+
+def compare_sessions(
     card: ModelCard, variant: Variant, on_cpu: Session, on_device: Session, *, is_strict: bool
-) -> str:
-    """Describes how *on_device* differs from *on_cpu*; "" if it does not. Raises EdgeError.
+) -> SessionDifference:
+    """Returns how *on_device* differs from *on_cpu* on the test images. Raises EdgeError.
 
     *is_strict* suits a device that can still use float32, where a false alarm costs only speed.
     """
     cpu_codec = Codec(card, variant, on_cpu.describe())
     device_codec = Codec(card, variant, on_device.describe())
+    is_conclusive = False
 
     def fault_on(image: Any) -> str:
+        nonlocal is_conclusive
         try:
-            expected = _run(cpu_codec, on_cpu, image)
+            expected = run_image(cpu_codec, on_cpu, image)
         except InferFailed:  # a model may divide by the contrast of a blank image
             return ""
-        actual = _run(device_codec, on_device, image)
+        actual = run_image(device_codec, on_device, image)
+
+        boxes = expected.boxes
+        if boxes is None or best_score(boxes) >= _compared_score(card, boxes, is_strict):
+            is_conclusive = True
 
         fault = _output_fault(card, expected, actual, is_strict)
         if not fault and expected.boxes is not None and actual.boxes is not None:
             fault = _detection_fault(card, expected.boxes, actual.boxes, is_strict)
         return fault
 
-    for image in _images(cpu_codec):
+    for image in comparison_images(cpu_codec):
         fault = fault_on(image)
         # Normalising a blank image magnifies the CPU's own rounding, so its values prove nothing.
         if fault and not fault.endswith(_NOT_FINITE) and cpu_codec.features is None:
@@ -78,8 +90,12 @@ def rounding_fault(
             if pixels.min() == pixels.max():
                 fault = fault_on((_with_faint_drawing(pixels), colour, None))
         if fault:
-            return fault
-    return ""
+            return SessionDifference(fault, True)
+    return SessionDifference("", is_conclusive)
+
+
+def best_score(boxes: Sequence[ProbeBox]) -> float:
+    return boxes[0].score if boxes else 0.0
 
 
 def _with_faint_drawing(blank: NDArray[np.uint8]) -> NDArray[np.uint8]:
@@ -89,23 +105,25 @@ def _with_faint_drawing(blank: NDArray[np.uint8]) -> NDArray[np.uint8]:
     return blend.astype(np.uint8)
 
 
-def _images(codec: Codec) -> Iterator[Any]:
+def comparison_images(codec: Codec) -> Iterator[Any]:
     yield from probe_inputs(codec)
     if codec.features is None:
         for distance in SHRINK_FACTORS:
             yield distant_image(*codec.size, distance), "RGB", None
 
 
-def _run(codec: Codec, session: Session, image: Any) -> _Result:
+def run_image(codec: Codec, session: Session, image: Any) -> ImageResult:
     feeds, geometries = codec.encode([image], codec.batch)
     outputs = session.infer(feeds)
     if isinstance(codec.card.decode, Classify | Embed | Raw):
         codec.decode(outputs, geometries)
-        return _Result(codec.by_role(outputs), None)
-    return _Result(codec.by_role(outputs), probe_boxes(codec, outputs, geometries)[0])
+        return ImageResult(codec.by_role(outputs), None)
+    return ImageResult(codec.by_role(outputs), probe_boxes(codec, outputs, geometries)[0])
 
 
-def _output_fault(card: ModelCard, expected: _Result, actual: _Result, is_strict: bool) -> str:
+def _output_fault(
+    card: ModelCard, expected: ImageResult, actual: ImageResult, is_strict: bool
+) -> str:
     if "count" in expected.outputs and expected.boxes is not None:
         return ""  # the rows beyond the count may hold anything
 
@@ -142,7 +160,7 @@ def _is_blank(reference: NDArray[Any], output: NDArray[Any]) -> bool:
     """Returns whether a detector's *output* has only one value, although *reference* varies."""
     if not output.size or not np.isfinite(reference).all():
         return False
-    return bool(output.min() == output.max() and np.ptp(reference) > _VISIBLE_SCORE)
+    return bool(output.min() == output.max() and np.ptp(reference) > VISIBLE_SCORE)
 
 
 def _is_close(reference: NDArray[Any], output: NDArray[Any]) -> bool:
@@ -154,17 +172,24 @@ def _is_close(reference: NDArray[Any], output: NDArray[Any]) -> bool:
     return bool(error <= _RELATIVE_ERROR * magnitude + _ABSOLUTE_ERROR)
 
 
+def _compared_score(card: ModelCard, expected: list[ProbeBox], is_strict: bool) -> float:
+    """Returns the score from which the CPU's boxes *expected* need a match."""
+    return VISIBLE_SCORE if is_strict and not _has_threshold(card, expected) else CONFIDENT_SCORE
+
+
 def _detection_fault(
     card: ModelCard, expected: list[ProbeBox], actual: list[ProbeBox], is_strict: bool
 ) -> str:
     # Built-in NMS has a threshold, and rounding may take a low score across it.
     has_nms = _has_threshold(card, expected)
-    cpu_best = expected[0].score if expected else 0.0
-    device_best = actual[0].score if actual else 0.0
+    cpu_best = best_score(expected)
+    device_best = best_score(actual)
+    if cpu_best < VISIBLE_SCORE and not is_strict:
+        return ""  # without an object, only the cheap change to float32 is justified
     if not has_nms and cpu_best >= _FAINT_SCORE and device_best < _BLIND_FRACTION * cpu_best:
         return f"its best score is {device_best:.2g}, and the CPU's is {cpu_best:.2g}"
 
-    min_score = _VISIBLE_SCORE if is_strict and not has_nms else _CONFIDENT_SCORE
+    min_score = _compared_score(card, expected, is_strict)
     tolerance = _SCORE_TOLERANCE if is_strict else 2 * _SCORE_TOLERANCE
     for verb, boxes, others in (("misses", expected, actual), ("invents", actual, expected)):
         compared = [box for box in boxes[:_COMPARED_BOXES] if box.score >= min_score]
@@ -180,7 +205,7 @@ def _detection_fault(
 def _has_match(box: ProbeBox, others: Sequence[ProbeBox], tolerance: float) -> bool:
     for other in others:
         # Rounding may tip an uncertain object into another class.
-        fits_class = other.label_id == box.label_id or box.score < _CONFIDENT_SCORE
+        fits_class = other.label_id == box.label_id or box.score < CONFIDENT_SCORE
         if fits_class and other.score >= box.score - tolerance and same_object(box.box, other.box):
             return True
     return False

@@ -1,8 +1,7 @@
 """Compares an accelerator's variant of a model with the card's variant for the CPU.
 
-Coral, Hailo and Rockchip devices have no self-test, so this is their only evidence. Their variants
-are quantised, which leaves three outcomes: the results agree, they are wrong beyond what
-quantisation can explain, or they lie in between. Only wrong results take a device out of service.
+This is the comparison on the test images, before the device gets frames. Such variants are
+quantised, so it takes a device out of service only for results that quantisation cannot explain.
 """
 
 from __future__ import annotations
@@ -16,19 +15,17 @@ from typing import NamedTuple
 import numpy as np
 
 from edgesdk.errors import EdgeError
-from edgesdk.inference import Session, discover, open_session
-from edgesdk.inference.backend import PROCESSOR
+from edgesdk.inference import BackendEntry, LoadOptions, Session, discover, open_session
+from edgesdk.inference.backend import PROCESSOR, device_errors
+from edgesdk.inference.discovery import own_runtime
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Classify, Variant
+from edgesdk.models.comparison.tally import CONFIDENT_SCORE, TRACE_SCORE
 from edgesdk.models.validation import verify
 from edgesdk.models.validation.probe import SHRINK_FACTORS, ProbeBox, same_object
 from edgesdk.models.validation.verify import GoldenDocument, GoldenOutput, VerifyResult
 
-# Quantisation does not move a score from above the first to below the second.
-_CONFIDENT_SCORE = 0.5
-_TRACE_SCORE = 0.05
-# Nor does it round a score above this to zero.
-_VISIBLE_SCORE = 0.25
+VISIBLE_SCORE = 0.25  # a box from this score is an object, which quantisation cannot round away
 # The limits of the RMS error, as fractions of the reference's standard deviation and of its range.
 _MAX_ERROR_OF_DEVIATION = 0.7
 _MAX_ERROR_OF_RANGE = 0.1
@@ -41,10 +38,18 @@ class Reference(NamedTuple):
     distance: int = 1
 
 
+def shows_something(reference: GoldenDocument) -> bool:
+    """Returns whether *reference* can serve for a comparison. A detector's needs an object."""
+    boxes = reference.detections
+    return boxes is None or any(box.score >= VISIBLE_SCORE for box in boxes)
+
+
 def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResult) -> str:
     """Describes how *verdict* differs from *reference* beyond quantisation; "" if it does not."""
     expected = reference.detections
     actual = verdict.detections
+    if not shows_something(reference):
+        return ""
     if expected is None or actual is None:
         for role, output in reference.outputs.items():
             if _is_unrelated(output, verdict.outputs.get(role), isinstance(card.decode, Classify)):
@@ -53,9 +58,9 @@ def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResul
 
     # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
     has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
-    min_score = _VISIBLE_SCORE if has_raw_scores and not actual else _CONFIDENT_SCORE
+    min_score = VISIBLE_SCORE if has_raw_scores and not actual else CONFIDENT_SCORE
     missed = _best_unconfirmed_box(expected, actual, min_score)
-    invented = _best_unconfirmed_box(actual, expected, _CONFIDENT_SCORE)
+    invented = _best_unconfirmed_box(actual, expected, CONFIDENT_SCORE)
     differing = missed or invented
     if not differing:
         return ""
@@ -78,7 +83,7 @@ def _best_unconfirmed_box(
     *boxes* are sorted best first.
     """
     confident_boxes = [box for box in boxes if box.score >= min_score]
-    traces = [other for other in others if other.score >= _TRACE_SCORE]
+    traces = [other for other in others if other.score >= TRACE_SCORE]
     for box in confident_boxes:
         for trace in traces:
             if trace.label_id == box.label_id and same_object(box.box, trace.box):
@@ -95,8 +100,8 @@ def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores
     error = np.subtract(actual.samples, expected.samples)
     if not np.isfinite(error).all():
         return True
-    if is_scores and np.abs(error).max() <= _CONFIDENT_SCORE:  # uncertain classes may swap places
-        return actual.high == actual.low and expected.high - expected.low > _VISIBLE_SCORE
+    if is_scores and np.abs(error).max() <= CONFIDENT_SCORE:  # uncertain classes may swap places
+        return actual.high == actual.low and expected.high - expected.low > VISIBLE_SCORE
 
     limit = max(
         _MAX_ERROR_OF_DEVIATION * np.std(expected.samples),
@@ -124,14 +129,25 @@ def reference_of(card: ModelCard, backend: str) -> Reference:
 
 
 @contextmanager
-def cpu_session(card: ModelCard, variant: Variant) -> Iterator[Session | None]:
-    """Loads *variant* on the CPU in float32 for the block. Yields None if no backend can."""
+def cpu_session(
+    card: ModelCard, variant: Variant, *, threads: int = 0, needs_own_runtime: bool = False
+) -> Iterator[Session | None]:
+    """Loads *variant* on the CPU in float32 for the block. Yields None if no backend can.
+
+    It prefers the format's own runtime. Unless it *needs_own_runtime*, one that is already imported
+    comes first, since that takes no further memory.
+    """
+
+    def rank(entry: BackendEntry) -> tuple[bool, bool]:
+        is_free = entry.name in sys.modules and not needs_own_runtime
+        return not is_free, entry.name != own_runtime(variant.file)
+
     session = None
-    # A runtime that is already imported takes no further memory.
-    for entry in sorted(discover(), key=lambda entry: entry.name not in sys.modules):
+    options = LoadOptions(threads)
+    for entry in sorted(discover(), key=rank):
         if entry.name in variant.backends and entry.backend is not None and entry.probe().available:
-            with suppress(EdgeError):
-                session = open_session(entry.backend, card.model_file(variant), PROCESSOR)
+            with suppress(EdgeError), device_errors(entry.name):
+                session = open_session(entry.backend, card.model_file(variant), PROCESSOR, options)
                 break
     try:
         yield session

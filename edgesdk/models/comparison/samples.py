@@ -1,0 +1,166 @@
+"""Runs the same real images on a device and on the CPU, and adds their objects to a tally."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import pickle
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from edgesdk.errors import InferFailed, ModelUnsupported
+from edgesdk.inference import Session, discover
+from edgesdk.inference.discovery import CPU_RUNTIMES
+from edgesdk.models.card import ModelCard
+from edgesdk.models.card_schema import Classify, Embed, Raw, Variant
+from edgesdk.models.codec import Codec
+from edgesdk.models.comparison.quantised import cpu_session
+from edgesdk.models.comparison.tally import ObjectTally
+from edgesdk.models.preprocess import Geometry, ResizedImage
+from edgesdk.models.validation.batch_check import probe_inputs
+from edgesdk.models.validation.probe import ProbeBox, probe_boxes
+from edgesdk.models.validation.verify import BUILT_IN_NMS
+from edgesdk.values import Classification
+
+_WHOLE_IMAGE = (0.0, 0.0, 1.0, 1.0)
+
+
+class Samples(NamedTuple):
+    """Holds real *images* of a *card*, as the device's codec resizes them.
+
+    *form* and *colour* are that codec's; see :class:`~edgesdk.models.codec.Codec`.
+    """
+
+    card: ModelCard
+    images: Sequence[ResizedImage]
+    form: int
+    colour: str
+
+    @classmethod
+    def of(cls, card: ModelCard, codec: Codec, images: Sequence[ResizedImage]) -> Samples:
+        return cls(card, images, codec.form, codec.input.colour.removesuffix("A"))
+
+
+def has_objects(card: ModelCard) -> bool:
+    """Returns whether the results of *card* can be counted: it detects or classifies images."""
+    return card.document.backbone is None and not isinstance(card.decode, Embed | Raw)
+
+
+def cpu_runtimes() -> set[str]:
+    """Returns the backends for the CPU that are installed and allowed. It imports no runtime."""
+    names = set()
+    for entry in discover():
+        module = CPU_RUNTIMES.get(entry.name)
+        if module and entry.backend is not None and importlib.util.find_spec(module):
+            names.add(entry.name)
+    return names
+
+
+def cpu_variants(card: ModelCard) -> list[Variant]:
+    """Returns the variants that can run on the CPU here, the quantised ones last."""
+    runtimes = cpu_runtimes()
+    variants = [variant for variant in card.variants if runtimes & set(variant.backends)]
+    return sorted(filter(card.is_present, variants), key=lambda v: v.precision == "int8")
+
+
+def objects_on_cpu(samples: Samples) -> list[list[ProbeBox]]:
+    """Returns the CPU's objects in each image. Raises EdgeError."""
+    card = samples.card
+    for variant in cpu_variants(card):
+        with cpu_session(card, variant, threads=1, needs_own_runtime=True) as session:
+            if session is not None:
+                codec = Codec(card, variant, session.describe())
+                return [_objects(codec, session, samples, image) for image in samples.images]
+    raise ModelUnsupported(f"no variant of {card.name} loads on the CPU")
+
+
+def objects_in_child(request: bytes) -> bytes:
+    """Calls :func:`objects_on_cpu` for a :class:`~edgesdk.support.child.Child`, with pickles."""
+    return pickle.dumps(objects_on_cpu(pickle.loads(request)))  # noqa: S301 (from the parent)
+
+
+def tallied(
+    tally: ObjectTally,
+    codec: Codec,
+    session: Session,
+    samples: Samples,
+    on_cpu: Iterable[Sequence[ProbeBox]],
+) -> ObjectTally:
+    """Returns *tally* with the objects *on_cpu*, until it has a verdict. Raises EdgeError.
+
+    *session* runs only the images in which the CPU has found something new.
+    """
+    for image, expected in zip(samples.images, on_cpu, strict=False):
+        if tally.verdict == "unchecked" and tally.new_objects(expected):
+            actual = _objects(codec, session, samples, image)
+            tally = tally.add(expected, actual, has_nms=_has_nms(codec))
+    return tally
+
+
+def constant_result(codec: Codec, session: Session) -> object | None:
+    """Returns the :func:`result_of` *session* if that is the same for all test images, or else
+    None. Built-in NMS explains a result that is always empty. Raises EdgeError."""
+    if codec.features is not None:
+        return None
+
+    results = []
+    for image in probe_inputs(codec):
+        with suppress(InferFailed):  # a model may divide by the contrast of a blank image
+            results.append(result_of(codec, session, codec.shrink([image])[0]))
+    if len(results) < 2 or any(result != results[0] for result in results):
+        return None
+    return None if results[0] == [] and _has_nms(codec) else results[0]
+
+
+def result_of(codec: Codec, session: Session, image: ResizedImage) -> object:
+    """Returns a value that is equal for equal results: a detector's boxes, or else a digest."""
+    feeds, geometries = codec.encode([_as_own_frame(image)], codec.batch)
+    outputs = session.infer(feeds)
+    if isinstance(codec.card.decode, Classify | Embed | Raw):
+        return hashlib.sha256(b"".join(array.tobytes() for array in outputs.values())).digest()
+    return probe_boxes(codec, outputs, geometries)[0]
+
+
+def _has_nms(codec: Codec) -> bool:
+    return isinstance(codec.card.decode, BUILT_IN_NMS)
+
+
+def _as_own_frame(image: ResizedImage) -> ResizedImage:
+    height, width, _ = image.image.shape
+    return image._replace(geometry=Geometry(width, height, 0, 0, 1, 1))
+
+
+def _objects(
+    codec: Codec, session: Session, samples: Samples, image: ResizedImage
+) -> list[ProbeBox]:
+    """Returns the objects in *image*, best first, as fractions of its frame. A classifier's object
+    is the whole image."""
+    source: Any = _as_own_frame(image)
+    if codec.form != samples.form:  # this variant has another input, and so resizes it again
+        source = image.image[..., 0] if samples.colour == "GRAY" else image.image
+        source = source, samples.colour, None
+
+    feeds, geometries = codec.encode([source], codec.batch)
+    outputs = session.infer(feeds)
+    if isinstance(codec.card.decode, Classify):
+        (result,) = codec.decode(outputs, geometries)
+        assert isinstance(result, Classification)
+        classes = zip(result.label_ids, result.scores, strict=True)
+        boxes = [ProbeBox(label_id, score, _WHOLE_IMAGE) for label_id, score in classes]
+    else:
+        (boxes,) = probe_boxes(codec, outputs, geometries)
+    return [_in_frame(box, image) for box in boxes]
+
+
+def _in_frame(box: ProbeBox, image: ResizedImage) -> ProbeBox:
+    height, width, _ = image.image.shape
+    geometry = image.geometry
+    pixels = np.array([box.box], np.float32) * np.array([width, height] * 2, np.float32)
+    fractions = geometry.to_frame(pixels) / np.tile(
+        [geometry.frame_width, geometry.frame_height], 2
+    )
+    return replace(box, box=tuple(fractions[0].round(4).tolist()))

@@ -1,0 +1,70 @@
+"""The count of the CPU's objects that a device finds separates blind, lossy and correct ones."""
+
+import pytest
+
+from edgesdk.models.comparison.tally import ObjectTally
+from edgesdk.models.validation.probe import ProbeBox
+
+
+def box(place, score, label=0):
+    return ProbeBox(label, score, (place / 100, 0.0, (place + 1) / 100, 0.1))
+
+
+def tally_of(scores, *, has_nms=True):
+    """Counts one object per image, to which the device gives each of *scores*."""
+    tally = ObjectTally()
+    for place, score in enumerate(scores):
+        if tally.verdict == "unchecked":
+            on_device = [box(place, score)] if score else []
+            tally = tally.add([box(place, 0.6)], on_device, has_nms=has_nms)
+    return tally
+
+
+def finding(found, total):
+    return [0.5 if (i + 1) * found // total > i * found // total else 0.2 for i in range(total)]
+
+
+@pytest.mark.parametrize(
+    ("found", "total", "verdict"),
+    [
+        (60, 60, "correct"),
+        (53, 60, "correct"),
+        (45, 60, "correct"),
+        (36, 60, "lossy"),
+        (23, 52, "lossy"),
+        (5, 60, "wrong"),
+        (0, 60, "wrong"),
+        (3, 19, "unchecked"),
+        (19, 19, "unchecked"),
+    ],
+)
+def test_the_share_of_objects_decides(found, total, verdict):
+    assert tally_of(finding(found, total)).verdict == verdict
+
+
+def test_a_device_without_any_trace_is_blind_early():
+    assert tally_of([0] * 7).verdict == "unchecked"
+    assert tally_of([0] * 8).verdict == "wrong"
+    assert tally_of([0], has_nms=False).verdict == "wrong"
+    assert ObjectTally().add([box(i, 0.9) for i in range(3)], [], has_nms=True).verdict == "wrong"
+
+
+def test_images_without_objects_prove_nothing():
+    for on_device in ([], [box(i, 0.99) for i in range(20)]):
+        assert ObjectTally().add([box(0, 0.3)], on_device, has_nms=False) == ObjectTally()
+
+
+def test_a_parked_car_counts_once():
+    tally = ObjectTally()
+    for label in [0, 1] * 50:
+        tally = tally.add([box(7, 0.55, label)], [], has_nms=True)
+    assert (len(tally.objects), tally.verdict) == (1, "unchecked")
+
+
+def test_a_device_that_sees_objects_everywhere_is_wrong():
+    tally = ObjectTally()
+    for place in range(8):
+        tally = tally.add([box(place, 0.8)], [box(i, 0.6) for i in range(20)], has_nms=False)
+    assert tally.verdict == "wrong"
+    assert "8 of the 8 objects" in str(tally)
+    assert "152 that are not there" in str(tally)
