@@ -110,6 +110,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The format requested from a V4L2 device, such as ``mjpeg``; empty uses its default. For
     HTTP, ``hls`` once the server has responded with a playlist.
     """
+    is_recorded: bool = False
+    """Whether the node records this V4L2 device, which therefore keeps a usable format."""
     substream: Source | None = None
     """The same camera at a lower resolution. Only a node's worker uses it."""
     main_stream: Source | None = None

@@ -246,6 +246,8 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
     replace = msgspec.structs.replace
     source = parse_source(camera.uri)
     source = replace(source, decode=source.decode or node.decode or "", onvif_id=camera.onvif_id)
+    if source.kind is Kind.V4L2 and camera.keep:
+        source = replace(source, is_recorded=True)
     if camera.substream is not None:
         substream = parse_source(camera.substream)
         if source.is_network_camera and substream.is_network_camera:

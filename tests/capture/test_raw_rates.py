@@ -112,7 +112,8 @@ def test_the_argument_fps_replaces_the_rate_of_raw_files(tmp_path, caplog, patte
         (10, 100, {}, 100, True),
         (30, 1_000_000, {}, 25, True),  # as rpicam-vid on a Raspberry Pi 5
         (60, 60, {}, 60, False),
-        (120, 120, {"x264-params": "force-cfr=1"}, 120, False),
+        (120, 120, {}, 120, False),
+        (100, 100, {"x264-params": "force-cfr=1"}, 100, False),
     ],
 )
 def test_a_clock_of_x264_is_not_trusted(tmp_path, rate, clock, options, expected_rate, is_warned):

@@ -9,9 +9,10 @@ import pytest
 from edgesdk.capture import Source, parse_source, worker
 from edgesdk.capture.readers import ffmpeg_open
 from edgesdk.capture.v4l2 import formats
-from edgesdk.config import load_config
+from edgesdk.config import CameraConfig, Config, load_config
 from edgesdk.errors import CaptureError
 from edgesdk.node.diagnostics import camera
+from edgesdk.runtime.node_spec import resolve
 
 URI = "v4l2:/dev/video0"
 NAMES = {b"YUYV": "yuyv422", b"MJPG": "mjpeg", b"NV12": "nv12", b"H264": "h264"}
@@ -99,3 +100,21 @@ def test_without_a_requested_rate_a_node_keeps_the_format_and_doctor_advises(mon
     test = camera.diagnose_camera(URI)
     assert (test.ready, test.fps, test.steps[-1].state) == (True, 1, "limited")
     assert "30 FPS with format=mjpeg" in test.steps[-1].next_step
+
+
+@pytest.mark.parametrize(
+    ("fps", "raw_fps", "keep", "expected_format"),
+    [
+        (30, 10, None, "mjpeg"),
+        (30, 10, 3600, "yuyv422"),
+        (30, 1, 3600, "mjpeg"),
+        (60, 10, None, "yuyv422"),
+        (60, 1, None, "mjpeg"),
+    ],
+)
+def test_a_node_changes_the_format_unless_it_records_a_usable_one(
+    monkeypatch, fps, raw_fps, keep, expected_format
+):
+    MockWebcam(monkeypatch, {"yuyv422": raw_fps, "mjpeg": 30})
+    config = Config(cameras={"door": CameraConfig(uri=f"{URI}?fps={fps}", keep=keep)})
+    assert MockReader(resolve(config, standing=True).sources["door"]).codec == expected_format

@@ -10,8 +10,9 @@ from edgesdk.capture.frames import DEFAULT_FPS
 _MIN_PLAUSIBLE_FPS = 0.1
 _MAX_PLAUSIBLE_FPS = 300.0
 # x264 states its clock unless the rate is fixed. FFmpeg makes that clock the frame rate by default,
-# so only a value above the usual rates is doubted.
+# so only an unusual value is doubted. Faster cameras run at multiples of 30 FPS.
 _MAX_USUAL_FPS = 60.5
+_FAST_CAMERA_STEP_FPS = 30
 
 
 class RawRate(NamedTuple):
@@ -28,7 +29,8 @@ def raw_rate(stated_fps: float, remedy: str, *, is_variable: bool = False) -> Ra
     *remedy* tells the user how to set another rate. A stream whose rate *is_variable* states
     only an upper limit.
     """
-    if is_variable and _MAX_USUAL_FPS < stated_fps <= _MAX_PLAUSIBLE_FPS:
+    is_usual = stated_fps <= _MAX_USUAL_FPS or round(stated_fps) % _FAST_CAMERA_STEP_FPS == 0
+    if is_variable and not is_usual and stated_fps <= _MAX_PLAUSIBLE_FPS:
         note = (
             f"the file runs at {stated_fps:.4g} FPS, but its rate is variable, so that may be only "
             "its encoder's clock, and times and speeds may be wrong; to set the true rate, "

@@ -19,6 +19,7 @@ from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
 from edgesdk.capture.v4l2.formats import faster_formats, reaches
 from edgesdk.errors import CaptureError
+from edgesdk.support.model_references import WATCH_FPS
 from edgesdk.support.redaction import split_url
 
 if TYPE_CHECKING:
@@ -200,10 +201,12 @@ def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> Inp
 def _at_requested_rate(
     container: InputContainer, source: Source, options: dict[str, str]
 ) -> InputContainer:
-    """Opens a device again if its driver has lowered the rate, and another format reaches it."""
+    """Opens a device again if its driver has lowered the rate, and another format is faster."""
     stream = container.streams.video[0]
     fps = float(stream.average_rate or source.fps)
-    if reaches(fps, source.fps):
+    # MJPEG is recorded as it is, and takes many times the space of encoded raw frames.
+    is_usable = reaches(fps, WATCH_FPS)
+    if reaches(fps, source.fps) or (is_usable and source.is_recorded):
         return container
 
     size = stream.codec_context.width, stream.codec_context.height
@@ -211,6 +214,8 @@ def _at_requested_rate(
         size = source.width, source.height
     rates = faster_formats(source.location, *size, fps)
     names = [name for name, highest_fps in rates.items() if reaches(highest_fps, source.fps)]
+    if not names and not is_usable:
+        names = sorted(rates, key=rates.__getitem__, reverse=True)
     if not names:
         return container
 

@@ -51,6 +51,7 @@ _REMEMBERED_IMAGES = 32
 _THUMBNAIL_SIDE = 48
 _CHANGED_LEVELS = 24
 _CHANGED_SHARE = 0.002
+_SKIP_CYCLE = 5
 
 _Item = TypeVar("_Item")
 
@@ -87,6 +88,8 @@ class SiteCheck:
         self._images: list[ResizedImage] = []
         self._thumbnails: deque[NDArray[np.int16]] = deque(maxlen=_REMEMBERED_IMAGES)
         self._next_sample_s = 0.0
+        self._repeats = 0
+        self._inputs_to_skip = 0
         self._gathered_s = math.inf
         self._paused_until_s = 0.0
         self._pause_factor = _MIN_PAUSE_FACTOR
@@ -105,9 +108,16 @@ class SiteCheck:
         with self._lock:
             if now_s < self._next_sample_s:
                 return
+            if self._inputs_to_skip:
+                self._inputs_to_skip -= 1
+                return
+
             self._next_sample_s = now_s + _SAMPLE_INTERVAL_S
             (resized,) = self._codec.shrink([image])
             if not self._remember(resized.image):
+                # Or a still camera could be first at every sample, in step with a busy one.
+                self._repeats += 1
+                self._inputs_to_skip = self._repeats % _SKIP_CYCLE
                 return
 
             self._images.append(resized._replace(image=resized.image.copy()))

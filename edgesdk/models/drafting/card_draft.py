@@ -42,6 +42,7 @@ from edgesdk.models.signature import input_quantisation
 from edgesdk.support.files import write_atomically
 
 _COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
+_DARKNET_NAMES = {"motorbike", "aeroplane", "sofa", "tvmonitor"}
 _PRECISIONS = {"fp32+int8": "int8"}
 _EXPORTER_READERS = (ultralytics_reader, rfdetr_reader)
 # DETR's softmax gives even doubtful objects 0.7. Its successors with a sigmoid score like a YOLO.
@@ -328,7 +329,11 @@ class _Drafting:
         has_one_head = decoding.task == "classify" and len(decoding.outputs) == 1
         if not labels and (decoding.task == "detect" or has_one_head):
             labels, notes = labels_beside(self._file.path, decoding, self._nms_classes)
-            self._doubtful += notes
+            is_darknet = len(labels) == 80 and _DARKNET_NAMES.issubset(labels.values())
+            if is_darknet and not decoding.has_label_file:  # applications ask for COCO's spelling
+                labels = {}
+            else:
+                self._doubtful += notes
         if not labels and is_coco_sized and decoding.task == "detect":
             labels = parse_labels(_COCO.read_text())
             if decoding.classes == 80:

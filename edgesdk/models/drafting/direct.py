@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 # Raise it when drafting corrects a wrong card, so that the cached drafts of files are made again.
 _DRAFTING_REVISION = 4
-# Its drafts lack only what later ones add. They stay in use, since operator ids depend on them.
+# Its drafts stay in use, although a new one may be better, since operator ids depend on them.
 _KEPT_REVISION = 3
 
 

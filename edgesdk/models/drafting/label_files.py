@@ -53,7 +53,7 @@ def labels_beside(
 def _read(file: Path, decoding: OutputFormat) -> dict[int, str]:
     labels = read_labels(file.parent, file.name)
 
-    # Names such as "30 kmh" or "1 euro" begin with no id.
+    # Names such as "30 kmh" begin with no id, nor do those that would then repeat.
     if decoding.has_label_file:
         has_ids = set(labels) == set(range(len(labels)))
     else:

@@ -479,6 +479,7 @@ class _Examination:
             return
 
         self._faster_formats = faster_formats(source.location, width, height, self._fps)
+        self._faster_formats.pop(source.input_format, None)
         rates = self._faster_formats.items()
         offers = [f"{fps:.3g} FPS with format={name}" for name, fps in rates]
         advice = "request a smaller width and height in the URI; dim light also slows a camera down"

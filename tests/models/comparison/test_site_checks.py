@@ -18,6 +18,7 @@ from edgesdk.models.comparison import admission, site_checks
 from edgesdk.node.diagnostics.accelerators import check_accelerators
 from edgesdk.node.diagnostics.trials import try_devices
 from edgesdk.runtime import Node
+from edgesdk.support.background import advance_loop_time
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import onnx_file
 from tests.waiting import wait_for
@@ -130,10 +131,13 @@ class Site:
         numbers = iter(range(10**9))
 
         def step():
-            instance.encode([(draw(next(numbers)), "BGR", None)])
+            advance_loop_time(0.5)
+            image = draw(next(numbers))
+            for pixels in [scene(0, 0), image] * 4:  # a still camera is always first
+                instance.encode([(pixels, "BGR", None)])
             return until()
 
-        wait_for(step, "the check goes on", skip_s=0.5)
+        wait_for(step, "the check goes on")
 
     def doctor(self):
         devices = {"mock": ["chip"]}
@@ -232,7 +236,8 @@ def test_a_correct_device_is_checked_once(site, without_child, monkeypatch):
     site.add(CORRECT * 0.9)
     with site.node() as node:
         check = site.instances(node)["mock:chip"].site_check
-        site.show(node, lambda: site.doctor().state == "ok" and check.tally.verdict == "correct")
+        site.show(node, lambda: check.tally.verdict == "correct")
+        wait_for(lambda: site.doctor().state == "ok", "the stored verdict")
         assert problems(node) == []
 
     monkeypatch.delattr(admission, "cpu_session")

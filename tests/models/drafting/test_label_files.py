@@ -83,3 +83,10 @@ def test_a_cached_draft_follows_the_file_unless_it_predates_the_rule(tmp_path, m
     (tmp_path / "labelmap.txt").write_text("cat\ndog\n")
     assert direct.card_of_file(model, tmp_path / "old").digest == digest
     assert direct.card_of_file(model, tmp_path / "new").labels == FROM_0
+
+
+def test_darknets_names_get_cocos_spelling(tmp_path):
+    names = ["motorbike", "aeroplane", "sofa", "tvmonitor", *(f"class {n}x" for n in range(76))]
+    (tmp_path / "labels.txt").write_text("\n".join(names))
+    model = blobs.yolo_v8(tmp_path / "m.onnx")
+    assert load_card(write_draft(model)[0]).labels[3] == "motorcycle"
