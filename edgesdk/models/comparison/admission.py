@@ -238,6 +238,16 @@ class CpuComparison:
             return self.verdicts.get_tally(candidate.tally_key("exact"))
         return fast_tally
 
+    def site_refusal(self, candidate: Candidate) -> str:
+        """Returns why real frames have excluded *candidate* at every precision, or else ""."""
+        if not candidate.is_compared or not candidate.card.is_present(candidate.variant):
+            return ""
+        tally = self.stored_tally(candidate)
+        if tally.verdict != "wrong":
+            return ""
+        self._note(candidate, tally)
+        return str(candidate.refusal_on_site(tally))
+
     def site_check(
         self, candidate: Candidate, admission: Admission, codec: Codec
     ) -> SiteCheck | None:
@@ -254,7 +264,10 @@ class CpuComparison:
         constant = None
         if not admission.has_reference:
             subject = f"{candidate.variant.file} on {candidate.device.name}"
-            log.info("%s is not checked: %s", subject, reports.NO_REFERENCE)
+            remark = ""
+            if samples.has_only_zero_scores(codec, admission.session):
+                remark = f" ({reports.ZERO_SCORES})"
+            log.info("%s is not checked%s: %s", subject, remark, reports.NO_REFERENCE)
             if not tally.has_output:
                 constant = samples.constant_result(codec, admission.session)
         self._note(candidate, tally, constant)
@@ -281,7 +294,7 @@ class CpuComparison:
         return [problem for (digest, _), problem in problems.items() if digest in digests]
 
     def _note(
-        self, candidate: Candidate, tally: ObjectTally, constant: object | None = None
+        self, candidate: Candidate, tally: ObjectTally, constant: bytes | None = None
     ) -> None:
         """Lists and logs the problem that *tally* or a *constant* result shows, or removes it."""
         file = candidate.variant.file
@@ -292,9 +305,9 @@ class CpuComparison:
             text = str(candidate.refusal_on_site(tally))
         elif tally.verdict == "lossy":
             text = reports.loss_of(file, device, tally)
-        elif constant is not None:  # an empty scene may explain it
+        elif constant is not None:
             kind = "configuration"
-            text = f"{file} on {device}: {reports.constancy_of(constant)}"
+            text = f"{file} on {device}: {reports.CONSTANT}"
         else:
             self._problems.pop(key, None)
             return

@@ -18,6 +18,7 @@ from edgesdk.models.codec import Codec
 from edgesdk.models.comparison import reports, samples
 from edgesdk.models.comparison.admission import Admission, Candidate, CpuComparison, Precision
 from edgesdk.models.comparison.quantised import reference_of, shows_something
+from edgesdk.models.comparison.runtimes import RuntimeComparison, is_foreign
 from edgesdk.models.comparison.samples import Samples
 from edgesdk.models.comparison.tally import ObjectTally
 from edgesdk.models.validation import verify
@@ -41,15 +42,17 @@ class DeviceTests:
     def __call__(
         self, card: ModelCard, variant: Variant, backend: Backend, device: Device
     ) -> VerifyResult | None:
-        """Runs *variant* on *device*. Without frames, it returns None for all but accelerators."""
+        """Runs *variant* on *device*. Returns None if it has nothing to add to the golden test."""
         candidate = Candidate(card, variant, backend, device, backend.probe())
-        if not candidate.is_compared and not self._frames:
-            return None
-
         try:
             card.check_file(variant)
             with device_errors(backend.name, device.name):
-                return self._test(candidate)
+                if fault := self._runtime_fault(candidate):
+                    detail = f"{fault}; nodes use the format's own runtime, or else float32"
+                    return VerifyResult(variant.file, backend.name, "disagrees", detail)
+                if not candidate.is_compared and not self._frames:
+                    return None
+                return self._test(candidate, self._take_refusals(candidate) if self._frames else {})
         except EdgeError as error:
             if isinstance(error, BackendError) and error.detail == reports.WRONG:
                 return VerifyResult(
@@ -57,7 +60,22 @@ class DeviceTests:
                 )
             return VerifyResult(variant.file, backend.name, "failed", str(error))
 
-    def _test(self, candidate: Candidate) -> VerifyResult:
+    def _runtime_fault(self, candidate: Candidate) -> str:
+        if not is_foreign(candidate):
+            return ""
+        runtimes = RuntimeComparison(self._store, ())
+        runtimes.forget(candidate)
+        file = candidate.card.model_file(candidate.variant)
+        options = LoadOptions(precision="fast")
+        session = open_session(candidate.backend, file, candidate.device.name, options)
+        try:
+            runtimes.finds_fault(candidate, session)
+        finally:
+            session.unload()
+        return runtimes.fault(candidate)
+
+    def _test(self, candidate: Candidate, refusals: dict[str, ObjectTally]) -> VerifyResult:
+        """*refusals* are the tallies that the frames may refute. The others are stored again."""
         card = candidate.card
         variant = candidate.variant
 
@@ -66,7 +84,6 @@ class DeviceTests:
             file = card.model_file(variant)
             return open_session(candidate.backend, file, candidate.device.name, options), {}
 
-        refusals = self._take_refusals(candidate) if self._frames else {}
         try:
             admission = self._comparison.admit(candidate, load)
             try:
@@ -83,9 +100,17 @@ class DeviceTests:
 
         if self._frames and result.outcome != "failed" and not tally.objects:
             result = _without_objects(card, result)
-        if candidate.is_compared:
-            tally = self._update(key, tally)
         result = reports.with_tally(result, tally)
+
+        stored = self._update(key, tally) if candidate.is_compared else tally
+        can_fall_back = candidate.is_compared and candidate.has_float32 and not admission.fallback
+        if stored.verdict == "wrong" and can_fall_back:
+            return self._test(candidate, {})  # in float32, as a node goes on
+        if stored != tally:
+            own_detail = result.detail
+            result = reports.with_tally(result, stored)
+            if self._frames:
+                result = replace(result, detail=f"{own_detail}; earlier, {result.detail}")
         return replace(result, detail="; ".join(filter(None, (admission.fallback, result.detail))))
 
     def _take_refusals(self, candidate: Candidate) -> dict[str, ObjectTally]:
@@ -135,14 +160,16 @@ class DeviceTests:
         session = admission.session
         codec = Codec(candidate.card, candidate.variant, session.describe())
         key = candidate.tally_key(admission.precision)
-        constant = None
+        images = (
+            codec.shrink([(frame, "BGR", None) for frame in self._frames]) if self._frames else []
+        )
         if not self._verdicts.get_tally(key).has_output:
             constant = samples.constant_result(codec, session)
-
-        if constant is not None:
-            images = codec.shrink([(frame, "BGR", None) for frame in self._frames])
-            if all(samples.result_of(codec, session, image) == constant for image in images):
-                return replace(result, outcome="failed", detail=reports.constancy_of(constant))
+            digests = (samples.output_digest(codec, session, image) for image in images)
+            if constant is not None and all(digest == constant for digest in digests):
+                return replace(result, outcome="failed", detail=reports.CONSTANT)
+            if samples.has_only_zero_scores(codec, session, images):
+                return replace(result, outcome="failed", detail=reports.ZERO_SCORES)
             self._verdicts.put_tally(key, ObjectTally(has_output=True))
 
         is_final = candidate.card.document.golden is None

@@ -15,6 +15,8 @@ from edgesdk.models.validation.verify import GoldenDocument, Outcome, VerifyResu
 WRONG = "wrong results"
 NO_REFERENCE = "there is nothing to compare with; add a variant for the CPU to its card"
 NOTHING_FOUND = "not checked, because the CPU finds no object in the test images"
+ZERO_SCORES = "every score is zero so far; if the images showed objects, the conversion is wrong"
+CONSTANT = "its output is the same for every image; convert the model again"
 _NODES_GO_ON = "a node finishes the check on its cameras' frames"
 
 
@@ -50,7 +52,7 @@ def with_tally(result: VerifyResult, tally: ObjectTally) -> VerifyResult:
         return result
 
     verdict = tally.verdict
-    outcome: Outcome = "agrees" if tally.share >= MIN_SHARE else "runs"
+    outcome: Outcome = "agrees" if verdict == "correct" or tally.share >= MIN_SHARE else "runs"
     detail = str(tally)
     if verdict in ("lossy", "wrong"):
         outcome = "disagrees"
@@ -73,12 +75,3 @@ LOSSY_REMEDY = "convert the model again, with calibration images from your camer
 
 def loss_of(file: str, device: str, tally: ObjectTally) -> str:
     return f"{file} misses many objects on {device}: {tally}; {LOSSY_REMEDY}"
-
-
-def constancy_of(constant: object) -> str:
-    """Describes a device's result that is *constant* for all images, with the remedy."""
-    fault = "every score is zero" if constant == [] else "its output is the same"
-    return (
-        f"{fault} for every image so far; if they showed objects, the conversion is wrong. "
-        "To check it, add a variant for the CPU to its card"
-    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import pickle
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -45,6 +45,13 @@ class Samples(NamedTuple):
         return cls(card, images, codec.form, codec.input.colour.removesuffix("A"))
 
 
+class CpuObjects(NamedTuple):
+    """Holds the CPU's objects *by_image*, and the longer side of its variant's input in pixels."""
+
+    by_image: list[list[ProbeBox]]
+    input_side: int
+
+
 def has_objects(card: ModelCard) -> bool:
     """Returns whether the results of *card* can be counted: it detects or classifies images."""
     return card.document.backbone is None and not isinstance(card.decode, Embed | Raw)
@@ -67,14 +74,15 @@ def cpu_variants(card: ModelCard) -> list[Variant]:
     return sorted(filter(card.is_present, variants), key=lambda v: v.precision == "int8")
 
 
-def objects_on_cpu(samples: Samples) -> list[list[ProbeBox]]:
+def objects_on_cpu(samples: Samples) -> CpuObjects:
     """Returns the CPU's objects in each image. Raises EdgeError."""
     card = samples.card
     for variant in cpu_variants(card):
         with cpu_session(card, variant, threads=1, needs_own_runtime=True) as session:
             if session is not None:
                 codec = Codec(card, variant, session.describe())
-                return [_objects(codec, session, samples, image) for image in samples.images]
+                by_image = [_objects(codec, session, samples, image) for image in samples.images]
+                return CpuObjects(by_image, max(codec.size))
     raise ModelUnsupported(f"no variant of {card.name} loads on the CPU")
 
 
@@ -88,41 +96,61 @@ def tallied(
     codec: Codec,
     session: Session,
     samples: Samples,
-    on_cpu: Iterable[Sequence[ProbeBox]],
+    on_cpu: CpuObjects,
+    pace: Callable[[Sequence[ResizedImage]], Iterable[ResizedImage]] = iter,
 ) -> ObjectTally:
     """Returns *tally* with the objects *on_cpu*, until it has a verdict. Raises EdgeError.
 
-    *session* runs only the images in which the CPU has found something new.
+    *session* runs only the images in which the CPU has found something new. They pass
+    through *pace*, which may pause or end early.
     """
-    for image, expected in zip(samples.images, on_cpu, strict=False):
+    has_smaller_input = max(codec.size) < on_cpu.input_side
+    for image, expected in zip(pace(samples.images), on_cpu.by_image, strict=False):
         if tally.verdict == "unchecked" and tally.new_objects(expected):
             actual = _objects(codec, session, samples, image)
-            tally = tally.add(expected, actual, has_nms=_has_nms(codec))
+            tally = tally.add(
+                expected, actual, has_nms=_has_nms(codec), has_smaller_input=has_smaller_input
+            )
     return tally
 
 
-def constant_result(codec: Codec, session: Session) -> object | None:
-    """Returns the :func:`result_of` *session* if that is the same for all test images, or else
-    None. Built-in NMS explains a result that is always empty. Raises EdgeError."""
-    if codec.features is not None:
+def constant_result(codec: Codec, session: Session) -> bytes | None:
+    """Returns the digest of the output of *session* if that is the same for all test images, or
+    else None. Built-in NMS explains an output without boxes. Raises EdgeError."""
+    if codec.features is not None or (_has_nms(codec) and not _has_boxes(codec, session, ())):
         return None
+    digests = {output_digest(codec, session, image) for image in _test_images(codec)}
+    return digests.pop() if len(digests) == 1 else None
 
-    results = []
-    for image in probe_inputs(codec):
+
+def output_digest(codec: Codec, session: Session, image: ResizedImage) -> bytes:
+    feeds, _ = codec.encode([image], codec.batch)
+    return hashlib.sha256(b"".join(map(np.ndarray.tobytes, session.infer(feeds).values()))).digest()
+
+
+def has_only_zero_scores(
+    codec: Codec, session: Session, images: Sequence[ResizedImage] = ()
+) -> bool:
+    """Returns whether a detector without NMS scores nothing in the test images and in *images*.
+
+    A correct 8-bit model may do so, since it rounds faint scores to zero.
+    """
+    is_detector = has_objects(codec.card) and not isinstance(codec.card.decode, Classify)
+    return is_detector and not _has_nms(codec) and not _has_boxes(codec, session, images)
+
+
+def _has_boxes(codec: Codec, session: Session, images: Sequence[ResizedImage]) -> bool:
+    for image in (*_test_images(codec), *images):
+        feeds, geometries = codec.encode([image], codec.batch)
         with suppress(InferFailed):  # a model may divide by the contrast of a blank image
-            results.append(result_of(codec, session, codec.shrink([image])[0]))
-    if len(results) < 2 or any(result != results[0] for result in results):
-        return None
-    return None if results[0] == [] and _has_nms(codec) else results[0]
+            if probe_boxes(codec, session.infer(feeds), geometries)[0]:
+                return True
+    return False
 
 
-def result_of(codec: Codec, session: Session, image: ResizedImage) -> object:
-    """Returns a value that is equal for equal results: a detector's boxes, or else a digest."""
-    feeds, geometries = codec.encode([_as_own_frame(image)], codec.batch)
-    outputs = session.infer(feeds)
-    if isinstance(codec.card.decode, Classify | Embed | Raw):
-        return hashlib.sha256(b"".join(array.tobytes() for array in outputs.values())).digest()
-    return probe_boxes(codec, outputs, geometries)[0]
+def _test_images(codec: Codec) -> Iterator[ResizedImage]:
+    for image in probe_inputs(codec):
+        yield from codec.shrink([image])
 
 
 def _has_nms(codec: Codec) -> bool:

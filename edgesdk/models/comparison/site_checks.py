@@ -24,11 +24,10 @@ from edgesdk.inference import Session
 from edgesdk.models.card import ModelCard
 from edgesdk.models.codec import Codec
 from edgesdk.models.comparison import samples
-from edgesdk.models.comparison.samples import Samples
+from edgesdk.models.comparison.samples import CpuObjects, Samples
 from edgesdk.models.comparison.tally import ObjectTally
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.preprocess import ResizedImage
-from edgesdk.models.validation.probe import ProbeBox
 from edgesdk.support.background import BackgroundLoop, Interval, loop_time
 from edgesdk.support.child import Child, ChildFailure
 
@@ -62,8 +61,8 @@ class SiteCheck:
     Args:
         rounds: Runs its rounds.
         on_change: Receives each new tally, on the thread of the rounds.
-        constant: Without a variant for the CPU, its result for all test images. The check then
-            only waits for another result.
+        constant: Without a variant for the CPU, the digest of its output for all test images. The
+            check then only waits for another output.
     """
 
     def __init__(
@@ -74,7 +73,7 @@ class SiteCheck:
         session: Session,
         tally: ObjectTally,
         on_change: Callable[[ObjectTally], None],
-        constant: object | None = None,
+        constant: bytes | None = None,
     ) -> None:
         self.tally = tally
         self._rounds = rounds
@@ -168,15 +167,17 @@ class SiteCheck:
     def _tallied(self, images: list[ResizedImage]) -> ObjectTally:
         if self._constant is not None:
             for image in self._rounds.paced(images):
-                if samples.result_of(self._codec, self._session, image) != self._constant:
+                if samples.output_digest(self._codec, self._session, image) != self._constant:
                     return replace(self.tally, has_output=True)
             return self.tally
 
         if not has_spare_memory(self._card):
             raise ChildFailure("there is too little free memory")
         batch = Samples.of(self._card, self._codec, images)
-        on_cpu = self._rounds.paced(self._rounds.objects_on_cpu(batch))
-        return samples.tallied(self.tally, self._codec, self._session, batch, on_cpu)
+        on_cpu = self._rounds.objects_on_cpu(batch)
+        return samples.tallied(
+            self.tally, self._codec, self._session, batch, on_cpu, pace=self._rounds.paced
+        )
 
 
 class SiteCheckRounds:
@@ -202,7 +203,7 @@ class SiteCheckRounds:
             if self._child is not None:
                 self._child.kill()
 
-    def objects_on_cpu(self, batch: Samples) -> list[list[ProbeBox]]:
+    def objects_on_cpu(self, batch: Samples) -> CpuObjects:
         """Returns the CPU's objects in each image. Raises ChildFailure and OSError."""
         child = Child(f"{samples.__name__}:objects_in_child", priority="low")
         with self._lock:
@@ -210,7 +211,7 @@ class SiteCheckRounds:
             if self._loop.is_stopped:
                 child.kill()
         reply = child.call(pickle.dumps(batch), _CHILD_TIMEOUT_S)
-        objects: list[list[ProbeBox]] = pickle.loads(reply)  # noqa: S301 (from its own child)
+        objects: CpuObjects = pickle.loads(reply)  # noqa: S301 (from its own child)
         return objects
 
     def paced(self, items: Sequence[_Item]) -> Iterator[_Item]:

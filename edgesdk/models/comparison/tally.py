@@ -55,6 +55,7 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
         most_in_image: The most *objects* in one image.
         has_output: Whether it has returned more than scores of zero, or one constant result.
         is_exempt: The test images have proved it correct, so real images are not needed.
+        has_smaller_input: Its variant is meant to see less than the CPU's, and so is never lossy.
     """
 
     objects: tuple[ProbeBox, ...] = ()
@@ -64,6 +65,7 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
     most_in_image: int = 0
     has_output: bool = False
     is_exempt: bool = False
+    has_smaller_input: bool = False
 
     def new_objects(self, on_cpu: Sequence[ProbeBox]) -> list[ProbeBox]:
         """Returns those of one image's boxes, best first, that :meth:`add` would count."""
@@ -75,7 +77,12 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
         return objects
 
     def add(
-        self, on_cpu: Sequence[ProbeBox], on_device: Sequence[ProbeBox], *, has_nms: bool
+        self,
+        on_cpu: Sequence[ProbeBox],
+        on_device: Sequence[ProbeBox],
+        *,
+        has_nms: bool,
+        has_smaller_input: bool = False,
     ) -> ObjectTally:
         """Returns the tally with one more image. A device that *has_nms* may return no box."""
         objects = self.new_objects(on_cpu)
@@ -91,6 +98,7 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
             self,
             objects=(*self.objects, *objects),
             found=self.found + sum(score >= _FOUND_SCORE for score in scores),
+            has_smaller_input=has_smaller_input,
             traced=self.traced + sum(score >= TRACE_SCORE for score in scores),
             invented=invented,
             most_in_image=max(self.most_in_image, len(objects)),
@@ -108,6 +116,8 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
             return "wrong"
         if count < _FIRST_STAGE.objects:
             return "correct" if self.is_exempt else "unchecked"
+        if self.has_smaller_input:
+            return "wrong" if self.traced <= _NEARLY_BLIND_SHARE * count else "correct"
         if self.share <= _NEARLY_BLIND_SHARE:
             return "wrong"
 
@@ -134,6 +144,8 @@ class ObjectTally(msgspec.Struct, frozen=True, omit_defaults=True):
         count = len(self.objects)
         noun = "object" if count == 1 else "objects"
         text = f"it finds {self.found} of the {count} {noun} that the CPU finds in real images"
+        if self.has_smaller_input:
+            text += " with its larger input"
         if self._invents:
             return f"{text}, and {self.invented} that are not there"
         return text if self.has_output else f"{text}, because every score is zero"

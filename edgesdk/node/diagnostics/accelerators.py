@@ -104,8 +104,9 @@ def _trial_check(
         evidence = f"; {trial.detail}" if trial.detail else ", with the same result as the CPU"
         return Check(name, "ok", summary + evidence, level="agrees")
     detail = f"{summary}; agreement with the CPU is not confirmed"
-    step = f"{trial.detail or 'add a variant for the CPU'}; "
-    step += "run edgesdk models verify NAME PHOTO_OR_CAMERA"
+    step = trial.detail or "add a variant for the CPU"
+    if trial.comparison:
+        step += "; to check it now, run edgesdk models verify NAME PHOTO_OR_CAMERA"
     return Check(name, "limited", detail, step, level="ran")
 
 

@@ -32,6 +32,7 @@ from edgesdk.models.card import ModelCard, at_size
 from edgesdk.models.codec import Codec
 from edgesdk.models.comparison.admission import Candidate, CpuComparison, Precision
 from edgesdk.models.comparison.overflows import OverflowCounter
+from edgesdk.models.comparison.runtimes import RuntimeComparison
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.batch_check import validate_batches
 from edgesdk.runtime.execution.request import MAX_GROUP
@@ -59,7 +60,6 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.device_report import DeviceReport
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, LoadedModel
-from edgesdk.runtime.models.runtime_agreement import RuntimeComparison
 from edgesdk.runtime.models.runtime_comparison import (
     load_in_child,
     may_have_accelerator,
@@ -524,7 +524,7 @@ class ModelLoader:
             self._speeds.put(keys[option], paces_ns[option])
             is_best = self._preferred or paces_ns[option] == best_ns
             # After a fault, the next attempt refuses the option or changes its precision.
-            if is_best and not self._runtimes.finds_fault(card, option, loaded.session):
+            if is_best and not self._runtimes.finds_fault(option.candidate(card), loaded.session):
                 return loaded
             loaded.unload()
         return None
@@ -537,7 +537,9 @@ class ModelLoader:
             return
         for option in by_device[PROCESSOR]:
             keys = self._speed_key(model.card, option), self._work_key(model.card, option)
-            was_tried = any(map(self._speeds.get, keys)) or self._runtimes.fault(model.card, option)
+            was_tried = any(map(self._speeds.get, keys)) or self._runtimes.fault(
+                option.candidate(model.card)
+            )
             if was_tried and option.backend.name != model.spec.backend:
                 self.records.note_loser(model.card, option.backend.name)
 
@@ -570,7 +572,8 @@ class ModelLoader:
         """Returns the ways to run *card*, by physical device. Several backends may offer one.
 
         With *late*, only backends whose devices can appear at run time are considered. With
-        *needs_one*, no further runtime is imported once one is found.
+        *needs_one*, no further runtime is imported once one is found, and a device that real
+        frames have shown to be wrong does not count.
         """
         entries = discover()
         if late:
@@ -604,7 +607,11 @@ class ModelLoader:
                 for device in devices:
                     assert entry.backend is not None
                     option = RunOption(variant, entry.backend, device, entry.probe())
-                    by_device.setdefault(option.runs_on, []).append(option)
+                    refusal = needs_one and self.comparison.site_refusal(option.candidate(card))
+                    if refusal:
+                        refusals.append((f"{entry.name}: {refusal}", None))
+                    else:
+                        by_device.setdefault(option.runs_on, []).append(option)
 
         if not by_device and not refusals:
             backend_names = sorted({str(variant.backend) for variant in card.variants})
@@ -615,6 +622,7 @@ class ModelLoader:
         variant = option.variant
         backend = option.backend
         device = option.device
+        candidate = option.candidate(card)
         file = card.model_file(variant)
         support = backend.supports(file, device.name)
         if not support:
@@ -631,7 +639,7 @@ class ModelLoader:
         options = LoadOptions(
             threads=self._starting_threads(card, option, request),
             batches=tuple(request.batches),
-            precision=self._runtimes.precision(card, option),
+            precision=self._runtimes.precision(candidate),
             store=self._store,
             parallel=parallel,
         )
@@ -645,7 +653,6 @@ class ModelLoader:
             measured = replace(options, batches=measured_batches, precision=precision)
             return self._open_and_warm_up(option, file, measured, request)
 
-        candidate = Candidate(card, variant, backend, device, option.probe)
         admission = self.comparison.admit(
             candidate, load, request.progress, request.cancel, has_overflowed=request.has_overflowed
         )

@@ -18,6 +18,7 @@ from edgesdk.models.comparison import admission, site_checks
 from edgesdk.node.diagnostics.accelerators import check_accelerators
 from edgesdk.node.diagnostics.trials import try_devices
 from edgesdk.runtime import Node
+from edgesdk.runtime.models.manager import open_sessions
 from edgesdk.support.background import advance_loop_time
 from edgesdk.testing.devices import StandInBackend
 from edgesdk.testing.models import onnx_file
@@ -259,17 +260,34 @@ def test_an_empty_scene_decides_nothing_and_costs_ever_less(site, without_child,
         assert site.instances(node)["mock:chip"].site_check is not None
 
 
-def test_without_a_variant_for_the_cpu_only_a_constant_result_is_reported(site, in_process):
+def test_without_a_variant_for_the_cpu_zero_scores_are_no_problem(site, in_process, caplog):
     site.add(CORRECT, [ON_DEVICE])
     assert "nothing to compare with" in site.doctor().next_step
-    assert "every score is zero" in site.verify(in_process)[1]["detail"]
+    with caplog.at_level("INFO"), site.node() as node:
+        site.show(node, lambda: not problems(node))  # these boxes never vary either
+    assert "every score is zero" in caplog.text
+    assert "output is the same for every image" in caplog.text
 
-    with site.node() as node:
-        ((kind, text),) = problems(node)
-        assert (kind, "every score is zero" in text) == ("configuration", True)
-        site.show(node, lambda: not problems(node))
-    code, result = site.verify(in_process)
+    code, result = site.verify(in_process, site.photos(1))
     assert (code, "nothing to compare with" in result["detail"]) == (0, True)
+
+
+def test_a_refused_device_is_an_obstacle_so_that_a_member_offloads(site, in_process):
+    site.add(BLIND)
+    card = load_card(site.folder / "green.toml")
+    loader = open_sessions(ModelRegistry(site.cache), NodeConfig(backends=("mock",)))
+    assert not loader.obstacle(card)
+    site.verify(in_process, site.photos(1))
+    assert "wrong results" in loader.obstacle(card)
+
+
+def test_verify_goes_on_in_float32_as_a_node_does(site, in_process):
+    site.device.kind = "gpu"
+    site.device.is_float16_blind = True
+    site.add(CORRECT)
+    for photos in (site.photos(1), site.photos(2, lambda number: scene(number, 0))):
+        code, result = site.verify(in_process, photos)
+        assert (code, "uses float32" in result["detail"]) == (0, True)
 
 
 def test_verify_counts_on_photos_and_can_lift_a_refusal(site, in_process):

@@ -68,3 +68,12 @@ def test_a_device_that_sees_objects_everywhere_is_wrong():
     assert tally.verdict == "wrong"
     assert "8 of the 8 objects" in str(tally)
     assert "152 that are not there" in str(tally)
+
+
+@pytest.mark.parametrize(("score", "verdict"), [(0.1, "correct"), (0.01, "wrong")])
+def test_a_smaller_input_may_miss_objects(score, verdict):
+    tally = ObjectTally()
+    for place in range(20):
+        on_cpu = [box(place, 0.6)]
+        tally = tally.add(on_cpu, [box(place, score)], has_nms=False, has_smaller_input=True)
+    assert tally.verdict == verdict

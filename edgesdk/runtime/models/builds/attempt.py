@@ -11,6 +11,7 @@ from edgesdk.errors import BackendUnavailable, EdgeError, ModelError
 from edgesdk.inference import Backend, Device, Probe
 from edgesdk.models.card import ModelCard
 from edgesdk.models.card_schema import Variant
+from edgesdk.models.comparison.admission import Candidate
 
 if TYPE_CHECKING:
     from edgesdk.runtime.models.builds.device_builds import Refusals
@@ -31,6 +32,9 @@ class RunOption:
     @property
     def runs_on(self) -> str:
         return self.device.chip(self.backend.name)
+
+    def candidate(self, card: ModelCard) -> Candidate:
+        return Candidate(card, self.variant, self.backend, self.device, self.probe)
 
 
 @dataclass

@@ -6,7 +6,8 @@ from edgesdk.backends import openvino
 
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.models import load_card
-from edgesdk.runtime.models import runtime_agreement, session
+from edgesdk.models.comparison import runtimes
+from edgesdk.runtime.models import session
 from edgesdk.runtime.models.session import ModelLoader
 from tests.backends.test_cpu_comparison import CARD, detector
 
@@ -66,7 +67,7 @@ def scores_times(factor):
 )
 def test_the_choice_is_made_once(tmp_path, monkeypatch, distort, options, winner):
     assert loaded_with(tmp_path, monkeypatch, distort, **options)[0] == winner
-    monkeypatch.delattr(runtime_agreement, "cpu_session")
+    monkeypatch.delattr(runtimes, "cpu_session")
     assert loaded_with(tmp_path, monkeypatch, distort, **options)[0] == winner
 
 

@@ -17,8 +17,8 @@ from edgesdk.errors import BackendError, EdgeError
 from edgesdk.inference import ArtifactStore, Session
 from edgesdk.inference.discovery import CPU_RUNTIMES, own_runtime
 from edgesdk.inference.host import processor
-from edgesdk.models.card import ModelCard
 from edgesdk.models.codec import Codec
+from edgesdk.models.comparison.admission import Candidate
 from edgesdk.models.comparison.quantised import cpu_session
 from edgesdk.models.comparison.rounding import (
     best_score,
@@ -30,7 +30,6 @@ from edgesdk.models.comparison.samples import cpu_runtimes
 from edgesdk.models.comparison.verdicts import CORRECT, Verdicts
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.verify import BUILT_IN_NMS
-from edgesdk.runtime.models.builds.attempt import RunOption
 
 log = logging.getLogger(__name__)
 
@@ -54,86 +53,93 @@ class RuntimeComparison:
         self._preferred = preferred
         self._logged: set[str] = set()
 
-    def fault(self, card: ModelCard, option: RunOption) -> str:
-        """Returns how the results of *option* are known to differ, or else ""."""
-        verdict = self._verdicts.get(_key(card, option)) if _is_foreign(option) else ""
+    def fault(self, candidate: Candidate) -> str:
+        """Returns how the results of *candidate* are known to differ, or else ""."""
+        verdict = self._verdicts.get(_key(candidate)) if is_foreign(candidate) else ""
         return "" if verdict == CORRECT else verdict
 
-    def precision(self, card: ModelCard, option: RunOption) -> Literal["exact", "fast"]:
-        """Returns the precision at which *option* may run on the CPU.
+    def precision(self, candidate: Candidate) -> Literal["exact", "fast"]:
+        """Returns the precision at which *candidate* may run on the CPU.
 
         Raises BackendError if its results differ, and the format's own runtime can replace it.
         """
-        fault = self.fault(card, option)
+        fault = self.fault(candidate)
         if not fault:
             return "fast"
 
-        own = own_runtime(option.variant.file)
-        allowed = set(self._preferred or CPU_RUNTIMES) & set(option.variant.backends)
+        own = own_runtime(candidate.variant.file)
+        allowed = set(self._preferred or CPU_RUNTIMES) & set(candidate.variant.backends)
         if own in allowed & cpu_runtimes():
-            raise BackendError(fault, backend=option.backend.name, device=option.device.name)
+            raise BackendError(fault, backend=candidate.backend.name, device=candidate.device.name)
         if fault not in self._logged:
             self._logged.add(fault)
             log.warning("%s, so it computes in float32; %s may be faster", fault, own)
         return "exact"
 
-    def finds_fault(self, card: ModelCard, option: RunOption, session: Session) -> bool:
-        """Compares *session*, unless *option* has a verdict. Returns whether it finds a fault."""
-        is_quantised = "int8" in (option.variant.precision, session.describe().precision)
-        is_chosen_by_speed = not self._preferred and own_runtime(option.variant.file) in (
-            cpu_runtimes() & set(option.variant.backends)
+    def forget(self, candidate: Candidate) -> None:
+        self._verdicts.forget(_key(candidate))
+
+    def finds_fault(self, candidate: Candidate, session: Session) -> bool:
+        """Compares *session*, unless *candidate* has a verdict. Returns whether it differs."""
+        is_quantised = "int8" in (candidate.variant.precision, session.describe().precision)
+        is_chosen_by_speed = not self._preferred and own_runtime(candidate.variant.file) in (
+            cpu_runtimes() & set(candidate.variant.backends)
         )
-        if not _is_foreign(option) or not (is_quantised or is_chosen_by_speed):
+        if not is_foreign(candidate) or not (is_quantised or is_chosen_by_speed):
             return False
-        key = _key(card, option)
-        if self._verdicts.get(key) or not has_spare_memory(card):
+        key = _key(candidate)
+        if self._verdicts.get(key) or not has_spare_memory(candidate.card):
             return False
 
         try:
-            fault = _compare(card, option, session, is_quantised=is_quantised)
+            fault = _compare(candidate, session, is_quantised=is_quantised)
         except EdgeError as error:  # the frames report a model that fails
-            log.debug("the runtimes of %s were not compared: %s", card.name, error)
+            log.debug("the runtimes of %s were not compared: %s", candidate.card.name, error)
             fault = ""
         self._verdicts.put(key, fault or CORRECT)
         return bool(fault)
 
 
-def _is_foreign(option: RunOption) -> bool:
-    name = option.backend.name
-    is_cpu_runtime = option.device.kind == "cpu" and name in CPU_RUNTIMES
-    return is_cpu_runtime and own_runtime(option.variant.file) not in ("", name)
+def is_foreign(candidate: Candidate) -> bool:
+    """Returns whether *candidate* runs on the CPU in another runtime than its format's own."""
+    name = candidate.backend.name
+    is_cpu_runtime = candidate.device.kind == "cpu" and name in CPU_RUNTIMES
+    return is_cpu_runtime and own_runtime(candidate.variant.file) not in ("", name)
 
 
-def _key(card: ModelCard, option: RunOption) -> str:
+def _key(candidate: Candidate) -> str:
     """Returns a key that all input sizes of a file share."""
-    parts = card.sha256_of(option.variant), option.backend.name, option.probe.version, processor()
+    parts = (
+        candidate.card.sha256_of(candidate.variant),
+        candidate.backend.name,
+        candidate.probe.version,
+        processor(),
+    )
     return "verdict-runtime-" + hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
-def _compare(card: ModelCard, option: RunOption, session: Session, *, is_quantised: bool) -> str:
+def _compare(candidate: Candidate, session: Session, *, is_quantised: bool) -> str:
     """Returns the fault of *session*, or "". Without the format's own runtime, the reference is
     float32 in its own."""
-    variant = option.variant
-    with cpu_session(card, variant, needs_own_runtime=True) as reference:
+    variant = candidate.variant
+    with cpu_session(candidate.card, variant, needs_own_runtime=True) as reference:
         if reference is None:
             return ""
-        fault, _ = compare_sessions(card, variant, reference, session, is_strict=False)
+        fault, _ = compare_sessions(candidate.card, variant, reference, session, is_strict=False)
         if is_quantised and not fault:
-            fault = _saturation_fault(card, option, reference, session)
+            fault = _saturation_fault(candidate, reference, session)
         if not fault:
             return ""
 
         spec = reference.describe()
-        other = "float32" if spec.backend == option.backend.name else spec.backend
-        return f"{variant.file} on {option.backend.name} disagrees with {other}: {fault}"
+        other = "float32" if spec.backend == candidate.backend.name else spec.backend
+        return f"{variant.file} on {candidate.backend.name} disagrees with {other}: {fault}"
 
 
-def _saturation_fault(
-    card: ModelCard, option: RunOption, reference: Session, session: Session
-) -> str:
+def _saturation_fault(candidate: Candidate, reference: Session, session: Session) -> str:
     """Describes how an 8-bit detector's scores or outputs differ; "" if they do not."""
-    reference_codec = Codec(card, option.variant, reference.describe())
-    codec = Codec(card, option.variant, session.describe())
+    reference_codec = Codec(candidate.card, candidate.variant, reference.describe())
+    codec = Codec(candidate.card, candidate.variant, session.describe())
 
     highest_score = 0.0
     error = 0.0
@@ -154,7 +160,7 @@ def _saturation_fault(
                 error = max(error, float(rms_error / output.std()))
 
     limit = _MAX_OUTPUT_ERROR if highest_score >= _FAINT_SCORE else _MAX_UNSCORED_ERROR
-    has_ordered_rows = isinstance(card.decode, BUILT_IN_NMS)  # rounding reorders them
+    has_ordered_rows = isinstance(candidate.card.decode, BUILT_IN_NMS)  # rounding reorders them
     if error > limit and not has_ordered_rows:
         return f"its output differs by {error:.0%} of its standard deviation"
     return ""
