@@ -1,7 +1,7 @@
 """Counts how many of the CPU's objects a device finds in real images, and judges the count.
 
-On photos and road scenes, correct INT8 variants of YOLOv5n and YOLOv8n find 85 to 99 % of the
-objects by these rules, and a poorly quantised YOLOX-Nano finds 50 to 65 %.
+On photos and road scenes, correct INT8 variants of YOLOv5n and YOLOv8n find 90 to 98 % of the
+objects by these rules, and a poorly quantised YOLOX-Nano finds 55 to 64 %.
 """
 
 from __future__ import annotations
