@@ -47,8 +47,8 @@ PRELOADED = (
     *("edgesdk.capture.worker", "edgesdk.cli.agent", "edgesdk.cli.main", "edgesdk.cli.run"),
     *("edgesdk.cluster.member", "edgesdk.deployment.service", "edgesdk.history.node_history"),
     *("edgesdk.history.verbs", "edgesdk.history.web_view", "edgesdk.integrations.clients.server"),
-    *("edgesdk.node.peer_cameras", "edgesdk.node.running", "edgesdk.node.site.edits"),
-    *("edgesdk.node.sharing.service", "edgesdk.node.web.app", "edgesdk.programs"),
+    *("edgesdk.node.peer_cameras", "edgesdk.node.running", "edgesdk.site.edits.edits"),
+    *("edgesdk.site.sharing.service", "edgesdk.node.web.app", "edgesdk.programs"),
     *("edgesdk.runtime.isolation.server", "edgesdk.support.web.server"),
     *("edgesdk.cli.manage", "numpy.ma"),
 )

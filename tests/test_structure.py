@@ -50,18 +50,19 @@ ALLOWED = {
     "history": RUNTIME | {"runtime.isolation", "sinks", "support.web"},
     "integrations": RUNTIME | {"balance", "cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
-    "node.sharing": RUNTIME | {"balance", "cluster"},
-    "node.presence": RUNTIME | {"balance", "cluster", "integrations", "node.sharing"},
-    "node.places": RUNTIME | {"cluster", "history", "integrations"},
-    "node.site": RUNTIME | {"cluster", "deployment", "node.sharing"},
+    "site": set(),
+    "site.sharing": RUNTIME | {"balance", "cluster", "history"},
+    "site.presence": RUNTIME | {"balance", "cluster", "integrations", "site.sharing"},
+    "site.places": RUNTIME | {"cluster", "history", "integrations"},
+    "site.edits": RUNTIME | {"cluster", "deployment", "site.sharing"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
     "node.diagnostics": RUNTIME | {"cluster", "integrations", "node.host"},
     "node.demo": RUNTIME | {"cluster", "node.host", "node.web", "support.web"},
-    "node.tour": RUNTIME | {"cluster", "history", "node.host", "node.site"},
+    "node.tour": RUNTIME | {"cluster", "history", "node.host", "site.edits"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
-    | {"node.diagnostics", "node.places", "node.presence", "node.sharing", "node.site"}
+    | {"node.diagnostics", "site.places", "site.presence", "site.sharing", "site.edits"}
     | {"node.web", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
@@ -80,7 +81,7 @@ NAMED_ON_PURPOSE = {
     # Names of loggers, not imports.
     "support.log": {"cluster", "integrations", "models", "node.web"},
     # Recognises a built-in application by its address.
-    "node.site.overlay": {"programs"},
+    "site.edits.overlay": {"programs"},
     "history.replay.segment_applications": {"programs"},
     # Recognises the command line of a job that release 9540f5f started; never runs it.
     "node.host.process": {"cli"},
@@ -178,9 +179,9 @@ def test_each_module_is_in_a_layer() -> None:
     assert [layer for layer in ALLOWED if not modules_of(layer)] == []
 
 
-def test_the_package_has_at_most_24_top_level_entries() -> None:
+def test_the_package_has_at_most_25_top_level_entries() -> None:
     entries = {module.partition(".")[0] for module in FILES}
-    assert len(entries - {"__init__", "__main__", "backends"}) <= 24
+    assert len(entries - {"__init__", "__main__", "backends"}) <= 25
 
 
 def test_a_folder_has_at_most_20_modules() -> None:

@@ -112,7 +112,7 @@ def init(
     if directory is not None and config is None:
         authority = Authority.create(directory, name)
     elif directory is None and config is not None and not name:
-        from edgesdk.node.site.setup import authority_of, create_cluster
+        from edgesdk.site.edits.setup import authority_of, create_cluster
 
         authority = Authority(authority_of(create_cluster(config), config))
     else:
@@ -246,7 +246,7 @@ def remove(
     message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
     lines = list(_describe_push(push_results, offline=offline))
     if config is not None:
-        from edgesdk.node.site.setup import reload_agent, unlist_nodes
+        from edgesdk.site.edits.setup import reload_agent, unlist_nodes
 
         cameras = unlist_nodes(config, [name])
         if cameras or entry.role == "node":  # it may have been only a spare
@@ -300,7 +300,7 @@ def _open(directory: Path | None, config: Path | None) -> Authority:
 
 def _authority_folder(config: Path) -> Path:
     from edgesdk.config import load_config
-    from edgesdk.node.site.setup import authority_of
+    from edgesdk.site.edits.setup import authority_of
 
     return authority_of(load_config(config, warns=False), config)
 

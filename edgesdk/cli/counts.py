@@ -188,7 +188,7 @@ def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None
 def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -> CountReport:
     from edgesdk.history.store.location import history_root
     from edgesdk.history.web_view import HistoryPage
-    from edgesdk.node.places.offline import stored_reports
+    from edgesdk.site.places.offline import stored_reports
 
     root = history_root(settings, folder)
     page = HistoryPage(root, lambda: None, config=settings)

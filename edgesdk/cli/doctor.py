@@ -87,7 +87,7 @@ def doctor(
     if config is not None:
         from edgesdk.config import load_config
         from edgesdk.node.check import check_node
-        from edgesdk.node.places.check import check_places
+        from edgesdk.site.places.check import check_places
 
         settings = load_config(config)
         checked = check_node(settings)

@@ -66,7 +66,7 @@ def export(
 def _warn_of_other_nodes(settings: Config, camera: str, span: Span) -> None:
     """Warns if *camera* is shared, and has run on another node during *span*."""
     from edgesdk.config import state_directory
-    from edgesdk.node.sharing.owner_log import OwnerLog
+    from edgesdk.site.sharing.owner_log import OwnerLog
     from edgesdk.support.time_units import MILLISECOND
 
     begun = []

@@ -62,8 +62,8 @@ def _with_shared_cameras(settings: Config) -> tuple[Config, str]:
         return settings, ""
 
     with suppress(ImportError, ConfigError):
-        from edgesdk.node.site.entry_store import open_entry_store
-        from edgesdk.node.site.overlay import merge_entries
+        from edgesdk.site.edits.entry_store import open_entry_store
+        from edgesdk.site.edits.overlay import merge_entries
 
         entries = open_entry_store(settings)
         if entries is not None and entries.applied is not None:

@@ -9,7 +9,7 @@ from edgesdk.cli.display import print_table
 from edgesdk.errors import UsageError
 from edgesdk.history.operation_body import converted
 from edgesdk.history.places.report import OccupancyCorrection, PlaceFigures, PlaceReport, gap_text
-from edgesdk.node.places.offline import store_correction
+from edgesdk.site.places.offline import store_correction
 
 if TYPE_CHECKING:
     from edgesdk.config import Config

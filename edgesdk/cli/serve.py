@@ -438,7 +438,7 @@ def invite_command(
     authority = pool_folder() / "authority"
     if config is not None:
         from edgesdk.cli.site import invite_with_config
-        from edgesdk.node.site.setup import create_cluster
+        from edgesdk.site.edits.setup import create_cluster
 
         if client is None:
             invite_with_config(
@@ -465,7 +465,7 @@ def invite_command(
 
 def _cancel_tokens(config: Path | None) -> None:
     from edgesdk.cluster.enrolment.join import cancel_invitations
-    from edgesdk.node.site.setup import authority_of
+    from edgesdk.site.edits.setup import authority_of
 
     authority = pool_folder() / "authority"
     if config is not None:

@@ -15,10 +15,12 @@ from edgesdk.errors import JoinError, UsageError
 from edgesdk.node.diagnostics.gpu import gpu_advice
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
-from edgesdk.node.site.invitation import invitation_server, open_invitation
-from edgesdk.node.site.node_lists import NODES_PER_CAMERA
-from edgesdk.node.site.rejoin import rejoin
-from edgesdk.node.site.setup import (
+from edgesdk.runtime.agent import Agent
+from edgesdk.runtime.node_spec import node_name
+from edgesdk.site.edits.invitation import invitation_server, open_invitation
+from edgesdk.site.edits.node_lists import NODES_PER_CAMERA
+from edgesdk.site.edits.rejoin import rejoin
+from edgesdk.site.edits.setup import (
     cameras_to_share,
     create_cluster,
     join_site,
@@ -26,9 +28,7 @@ from edgesdk.node.site.setup import (
     reload_agent,
     why_local,
 )
-from edgesdk.node.site.takeover import take_over
-from edgesdk.runtime.agent import Agent
-from edgesdk.runtime.node_spec import node_name
+from edgesdk.site.edits.takeover import take_over
 
 
 def invite_with_config(

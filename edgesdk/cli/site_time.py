@@ -28,7 +28,7 @@ def _site_time_zone(settings: Config) -> str | None:
 
     # Reading the history needs neither the extra "cluster" nor access to the site's entries.
     with suppress(ImportError, ConfigError):
-        from edgesdk.node.site.entry_store import open_entry_store
+        from edgesdk.site.edits.entry_store import open_entry_store
 
         if (entries := open_entry_store(settings)) is not None:
             return entries.time_zone(settings)

@@ -99,7 +99,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
 
     warnings = config_warnings(config, config.cameras, own_rules, _plans(applications))
     if config.places:
-        from edgesdk.node.places.check import local_warnings
+        from edgesdk.site.places.check import local_warnings
 
         warnings += local_warnings(config, _plans(applications))
     warnings += accelerator_warnings(attached_accelerators(backends), cards.values(), registry)

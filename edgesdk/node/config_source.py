@@ -25,9 +25,9 @@ from edgesdk.support.background import BackgroundLoop
 
 if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
-    from edgesdk.node.site.entry_store import EntryStore
     from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
+    from edgesdk.site.edits.entry_store import EntryStore
 
 log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.transport.endpoint import Handler, Peer
     from edgesdk.config import ClusterConfig, Config, NodeConfig
-    from edgesdk.node.site.entry_store import EntryStore
     from edgesdk.runtime.agent import Agent
     from edgesdk.runtime.service import NodeService
+    from edgesdk.site.edits.entry_store import EntryStore
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ def entry_store_of(config: Config) -> EntryStore | None:
     ConfigError."""
     if config.cluster is None:
         return None
-    from edgesdk.node.site.entry_store import open_entry_store
+    from edgesdk.site.edits.entry_store import open_entry_store
 
     return open_entry_store(config)
 

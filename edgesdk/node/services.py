@@ -27,7 +27,6 @@ from edgesdk.node.history import history_of
 from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
 from edgesdk.node.memory_releaser import MemoryReleaser
-from edgesdk.node.places.service import PlaceService
 from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
@@ -36,6 +35,7 @@ from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
+from edgesdk.site.places.service import PlaceService
 from edgesdk.support.problems import NodeProblem, texts_of
 from edgesdk.support.snapshot import (
     AbsentNode,
@@ -49,10 +49,10 @@ from edgesdk.support.snapshot import (
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.history.counts.exchange import CountExchange
-    from edgesdk.node.presence.service import SitePresence
-    from edgesdk.node.sharing.service import CameraSharing
     from edgesdk.runtime import Node
     from edgesdk.sinks import Sink
+    from edgesdk.site.presence.service import SitePresence
+    from edgesdk.site.sharing.service import CameraSharing
 
 log = logging.getLogger(__name__)
 
@@ -152,7 +152,7 @@ class NodeServices(NodeHost):
         ]
         notifier = self._notifications.notifier
         if member is not None:
-            from edgesdk.node.presence.service import SitePresence
+            from edgesdk.site.presence.service import SitePresence
 
             self._presence = SitePresence(agent, member, notifier, self._problems)
             services.append(self._presence)
@@ -166,7 +166,7 @@ class NodeServices(NodeHost):
     def _create_count_services(self, member: Member) -> list[NodeService]:
         from edgesdk.history.counts.exchange import CountExchange
         from edgesdk.history.node_history import LiveHistory
-        from edgesdk.node.silence_recorder import SilenceRecorder
+        from edgesdk.site.sharing.silence_recorder import SilenceRecorder
 
         node = self.agent.node
         assert isinstance(node.inference.history, LiveHistory)
@@ -174,11 +174,11 @@ class NodeServices(NodeHost):
         return [SilenceRecorder(node), self._count_exchange]
 
     def _create_sharing(self, member: Member) -> list[NodeService]:
-        from edgesdk.node.fitness_probe import FitnessProbe
-        from edgesdk.node.sharing.head_exchange import HeadExchange
-        from edgesdk.node.sharing.service import CameraSharing
-        from edgesdk.node.site.edits import SharedEdits
-        from edgesdk.node.site.entry_store import EntryStore
+        from edgesdk.site.edits.edits import SharedEdits
+        from edgesdk.site.edits.entry_store import EntryStore
+        from edgesdk.site.sharing.fitness_probe import FitnessProbe
+        from edgesdk.site.sharing.head_exchange import HeadExchange
+        from edgesdk.site.sharing.service import CameraSharing
 
         source = self.source
         node = self.agent.node

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.history.places.logs import PlaceCounter
     from edgesdk.node.config_source import ConfigSource
-    from edgesdk.node.places.service import PlaceService
     from edgesdk.runtime.agent import Agent
+    from edgesdk.site.places.service import PlaceService
 
 log = logging.getLogger(__name__)
 
@@ -295,7 +295,7 @@ class WatchEditor(NodeService):
         config = self._agent.node.config
         if not config.places and not wanted:
             return []
-        from edgesdk.node.places.check import edit_warnings
+        from edgesdk.site.places.check import edit_warnings
 
         own_name = self._agent.node.name
         if self._member is not None:

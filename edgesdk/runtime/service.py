@@ -70,7 +70,7 @@ class CountCopier(Protocol):
 
 
 class NodePlaces(Protocol):
-    """Gives the figures of places; see ``node.places``. Only the first method never raises."""
+    """Gives the figures of places; see ``site.places``. Only the first method never raises."""
 
     def last_statuses(self) -> Mapping[str, PlaceStatus]:
         """Returns the occupancy of this node's places, without waiting."""

@@ -14,7 +14,7 @@ from edgesdk.core.frames import FrameProperties, PixelFormat
 from edgesdk.core.packets import PacketWriter
 from edgesdk.core.ring import RingWriter
 from edgesdk.node.host.own_cameras import OwnCamera, own_cameras
-from edgesdk.node.site.setup import cameras_to_share
+from edgesdk.site.edits.setup import cameras_to_share
 
 DEVICES = {
     0: ("uvcvideo", 0x04200001),

@@ -17,7 +17,6 @@ from edgesdk.history.node_history import open_history
 from edgesdk.history.store.backlog import restore_backlog
 from edgesdk.history.store.location import state_file
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
-from edgesdk.node.presence.register import NodeRegister
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.management import assignment
@@ -26,6 +25,7 @@ from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxLimits
+from edgesdk.site.presence.register import NodeRegister
 from edgesdk.support.stores import FOLDER_MARK
 from tests.waiting import PATIENCE
 

@@ -53,11 +53,6 @@ from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import read_choices
 from edgesdk.models.registry import pin_of
-from edgesdk.node.presence.register import NodeRegister
-from edgesdk.node.sharing.owner_log import OwnerLog
-from edgesdk.node.site.entries import decode_entry
-from edgesdk.node.site.entry_store import EntryStore
-from edgesdk.node.site.node_lists import spares_of
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.accounting.problem_log import ProblemLog
@@ -72,6 +67,11 @@ from edgesdk.runtime.programs import ProgramStore
 from edgesdk.sinks import SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import DiskOutbox, OutboxLimits
+from edgesdk.site.edits.entries import decode_entry
+from edgesdk.site.edits.entry_store import EntryStore
+from edgesdk.site.edits.node_lists import spares_of
+from edgesdk.site.presence.register import NodeRegister
+from edgesdk.site.sharing.owner_log import OwnerLog
 from edgesdk.support.durations import DiskSpace
 from tests.conftest import records_of
 from tests.waiting import PATIENCE

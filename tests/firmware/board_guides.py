@@ -19,7 +19,7 @@ from tests.capture.test_devices import gstreamer  # noqa: F401
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.firmware import square
 from tests.firmware.test_camera_app import ROOT, camera_app  # noqa: F401
-from tests.node.site.test_manual import Machine
+from tests.site.edits.test_manual import Machine
 from tests.waiting import PATIENCE, wait_for
 
 PIPELINE = (

@@ -14,15 +14,15 @@ from urllib.request import Request, urlopen
 import pytest
 
 from edgesdk.history.video import playback
-from edgesdk.node.sharing.claims import ClaimState
 from edgesdk.runtime.models import costs
+from edgesdk.site.sharing.claims import ClaimState
 from edgesdk.support.background import loop_time_ns
 from tests.integrations.clients import test_cameras as client_cameras
 from tests.integrations.clients.reference_client import jpeg_of
 from tests.integrations.clients.test_cameras import site  # noqa: F401
 from tests.integrations.home_assistant.mock_camera import write_detector
 from tests.leaks import assert_leaves_nothing
-from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.site.sharing.test_running_nodes import nodes  # noqa: F401
 from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from edgesdk.support.listen import free_port
 from edgesdk.support.problems import KINDS, Kind, NodeProblem, OpenProblems, Outlet
 from edgesdk.support.snapshot import NodeSnapshot
 from tests.integrations.notifications.test_notifier import WebServer
-from tests.node.sharing.test_running_nodes import nodes  # noqa: F401
+from tests.site.sharing.test_running_nodes import nodes  # noqa: F401
 from tests.waiting import wait_for
 
 

@@ -12,9 +12,9 @@ import tomlkit
 from edgesdk import start_node
 from edgesdk.config import load_config
 from edgesdk.config.watch_settings import WatchSettings, check_only_params_differ, write_params
-from edgesdk.node.places.check import edit_warnings
 from edgesdk.node.web import node_accounts
 from edgesdk.node.web.node_accounts import NodeAccounts
+from edgesdk.site.places.check import edit_warnings
 from edgesdk.support.toml import loads
 from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.node.shop import PORCH_ZONE, write_shop

@@ -11,8 +11,8 @@ from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.operation_body import NodeTimeline, OperationBody
 from edgesdk.history.store.location import read_note
 from edgesdk.history.view_requests import TIMELINE, VERB
-from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.runtime.node_spec import node_name
+from edgesdk.site.sharing.owner_log import OwnerLog
 from edgesdk.support.node_requests import NodeRequest
 
 if TYPE_CHECKING:

@@ -19,8 +19,8 @@ from edgesdk.errors import EdgeError
 from edgesdk.history.counts.report import CounterReport, CountReport
 from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.node.host.process import NodeProcess, stop_all
-from edgesdk.node.site.invitation import open_invitation
-from edgesdk.node.site.setup import create_cluster, join_site
+from edgesdk.site.edits.invitation import open_invitation
+from edgesdk.site.edits.setup import create_cluster, join_site
 from edgesdk.support.files import write_atomically
 from edgesdk.support.listen import free_port
 

@@ -22,8 +22,8 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.web_view import HistoryPage
 from edgesdk.support.time_units import DAY, HOUR, MILLISECOND, SECOND
 from tests.history.stored import StoringNode
-from tests.node.sharing.simulation import SimulatedSite
-from tests.node.sharing.test_failover import disturb
+from tests.site.sharing.simulation import SimulatedSite
+from tests.site.sharing.test_failover import disturb
 
 # Noon of the day before yesterday, and a minute before it, so that runs span two hours.
 NOON_NS = (time.time_ns() // DAY - 2) * DAY + 12 * HOUR

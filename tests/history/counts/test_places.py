@@ -25,7 +25,7 @@ from edgesdk.history.places.report import OccupancyCorrection, PlaceStatus
 from edgesdk.history.places.store import PlaceStore
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.store.archive import Archive
-from edgesdk.node.places.limits import LimitWatch
+from edgesdk.site.places.limits import LimitWatch
 from edgesdk.support.stores import FOLDER_MARK, mark_folder
 from tests.history.counts.test_counts import DAY, at, site_time_zone, store, use_zone  # noqa: F401
 from tests.history.stored import SECOND

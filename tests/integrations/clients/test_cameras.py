@@ -16,9 +16,9 @@ from edgesdk.core.ring import PixelFormat, RingReader
 from edgesdk.errors import UsageError
 from edgesdk.history.counts.silences import CHECK_US
 from edgesdk.integrations.clients import session
-from edgesdk.node.silence_recorder import SilenceRecorder
 from edgesdk.programs import watch
 from edgesdk.runtime.shm_cleanup import shm_name
+from edgesdk.site.sharing.silence_recorder import SilenceRecorder
 from tests.integrations.clients.reference_client import (
     NV12,
     PING,
