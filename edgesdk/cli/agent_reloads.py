@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from edgesdk.node.config_source import log_failed_reload
+from edgesdk.runtime.management.inputs import FILE
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
 
 if TYPE_CHECKING:
@@ -26,14 +27,15 @@ class AgentReloads:
 
     def __init__(self, running: RunningNode, is_stopping: Callable[[], bool]) -> None:
         self._agent = running.agent
-        self._source = running.config_source
+        self._reconfigurer = running.agent.reconfigurer
         self._is_stopping = is_stopping
-        self.is_postponed = False
+        self.is_postponed = False  # as systemd's status says
 
     @property
     def is_due(self) -> bool:
         """Whether :meth:`resume` should be called now."""
-        is_waiting = self._source.has_postponed and self._agent.node.reload_awaits_build
+        pending = self._reconfigurer.pending(FILE)
+        is_waiting = pending is not None and self._reconfigurer.awaits_build(pending)
         return self.is_postponed and not is_waiting
 
     def reload(self) -> str:
@@ -48,13 +50,11 @@ class AgentReloads:
         return self._problem_of(self._apply_postponed)
 
     def _apply_file(self) -> None:
-        with self._source.reloading(None):
-            self._agent.reload(may_postpone=True)
+        self._agent.reload(may_postpone=True)
 
     def _apply_postponed(self) -> None:
-        with self._source.resuming() as is_wanted:
-            if is_wanted:
-                self._agent.reload(may_postpone=True, resumes=True)
+        if pending := self._reconfigurer.pending(FILE):
+            self._reconfigurer.wait(pending, may_postpone=True)
 
     def _problem_of(self, apply: Callable[[], None]) -> str:
         try:
@@ -67,5 +67,5 @@ class AgentReloads:
                 log_failed_reload(error)
             return _REFUSED
         finally:
-            self.is_postponed = self._source.has_postponed
+            self.is_postponed = self._reconfigurer.pending(FILE) is not None
         return ""

@@ -51,9 +51,22 @@ def _edit_locked(
 ) -> None:
     try:
         original = file.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be edited: {error}") from None
+    replace_config(file, edited_content(file, original, change, check))
+
+
+def edited_content(
+    file: Path,
+    original: bytes,
+    change: Callable[[tomlkit.TOMLDocument], None],
+    check: Callable[[str], None],
+) -> bytes:
+    """Returns what :func:`edit_config` makes of *file* if that holds *original*."""
+    try:
         document = tomlkit.parse(original.decode("utf-8-sig").replace("\r\n", "\n"))
         change(document)
-    except (OSError, TOMLKitError) as error:
+    except TOMLKitError as error:
         raise ConfigError(f"{file} cannot be edited: {error}") from None
     text = tomlkit.dumps(document)
     parse_config(text, file=str(file), warns=False)
@@ -62,7 +75,7 @@ def _edit_locked(
     if b"\r\n" in original:
         text = text.replace("\n", "\r\n")
     prefix = codecs.BOM_UTF8 if original.startswith(codecs.BOM_UTF8) else b""
-    replace_config(file, prefix + text.encode())
+    return prefix + text.encode()
 
 
 def set_values(file: Path, values: Mapping[tuple[str, ...], Any]) -> None:

@@ -15,7 +15,6 @@ from edgesdk.support.problems import NodeProblem, OpenProblems
 if TYPE_CHECKING:
     from edgesdk.config import CameraConfig, Config
     from edgesdk.graph.plan import ExecutionPlan
-    from edgesdk.node.config_source import ConfigSource
     from edgesdk.runtime import Node
 
 log = logging.getLogger(__name__)
@@ -67,9 +66,8 @@ def _recording_problem(camera: CameraConfig) -> str:
 class ConfigWarnings(NodeService):
     """Keeps the warnings of the running *node*, and logs each when it first applies."""
 
-    def __init__(self, node: Node, source: ConfigSource) -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
-        self._source = source
         self._lock = threading.Lock()
         self._is_started = False
         self._checked: tuple[object, object] = None, None  # a plan and its specification
@@ -93,7 +91,7 @@ class ConfigWarnings(NodeService):
             spec = node.spec
             is_checked = plan is self._checked[0] and spec is self._checked[1]
             if self._is_started and plan is not None and not is_checked:
-                own_rules = self._source.own_rules
+                own_rules = node.reconfigurer.applied.file.config.notifications
                 warnings = config_warnings(spec.config, spec.cameras, own_rules, [plan])
                 self._problems.update(NodeProblem("configuration", "", text) for text in warnings)
                 self._checked = plan, spec

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
-from edgesdk.node.config_source import StartAgain
+from edgesdk.node.config_source import StartAgain, origin_of
 from edgesdk.node.services import NodeServices
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress, no_progress
@@ -203,10 +203,10 @@ class RunningNode:
         Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
         """
         self.node.owner.require()
-        with self.config_source.reloading(config):
-            if self._stopping.is_set():
-                raise UsageError("the node is closed; start a new one with start_node")
-            return self.agent.reload()
+        origin = None if config is None else origin_of(config)
+        if self._stopping.is_set():
+            raise UsageError("the node is closed; start a new one with start_node")
+        return self.agent.reconfigurer.wait(self.agent.submit_file(origin))
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`close`."""

@@ -93,7 +93,7 @@ class NodeServices(NodeHost):
 
         with self.source.starting(), ExitStack() as closing:  # closes the node
             self.agent: Agent = Agent(
-                self.source.read,
+                self.source,
                 folder=folder or self.source.folder,
                 member=partial(self._create_member, closing),
                 history=partial(history_of, plan=lambda: self.agent.node.plan),
@@ -158,7 +158,7 @@ class NodeServices(NodeHost):
             services.append(self._presence)
         if agent.standing:  # a trial run may use only a part of the file
             self._places = PlaceService(node, member, self._presence, notifier)
-            services += [ConfigWarnings(node, self.source), self._places]
+            services += [ConfigWarnings(node), self._places]
         if member is not None:
             services += self._create_sharing(member)  # last, so that it hands over first
         return services
@@ -184,7 +184,7 @@ class NodeServices(NodeHost):
         node = self.agent.node
         if source.entries is None:  # the member has just replaced a damaged bundle
             source.entries = EntryStore(state_directory(node.config.node), member.credentials)
-        edits = SharedEdits(self.agent, member, source.entries, partial(source.reloading, None))
+        edits = SharedEdits(self.agent, member, source.entries)
         entries = source.entries
         probe = FitnessProbe(node, lambda: entries.faults, self._notifications.unsent_rules)
         self._sharing = CameraSharing(node, member, edits, probe.measure, self._problems)
@@ -195,14 +195,16 @@ class NodeServices(NodeHost):
         with self.source.starting():
             self.agent.start(progress, cancel)
         self._running_node = self.agent.node
-        self.source.mark_applied()
         with self._lock:
             for service in self._services:
                 service.start()
                 self._started.append(service)
 
+    def work_changed(self) -> None:
+        for service in list(self._started):
+            service.work_changed()
+
     def reloaded(self) -> None:
-        self.source.mark_applied()
         with self._lock:
             for service in self._started:
                 try:

@@ -8,23 +8,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from edgesdk.config.editing import check_editable, edit_config, replace_config
+from edgesdk.config.editing import check_editable
 from edgesdk.config.watch_settings import (
     WatchEdit,
     WatchSettings,
-    check_only_params_differ,
     edited_params,
     settings_of,
-    write_params,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.node.config_source import ConfigSource, content_of
+from edgesdk.node.params_edit import ParamsEdit
 from edgesdk.runtime.loader import load_application
+from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld
@@ -33,7 +36,6 @@ from edgesdk.support.verbs import Verb, read_body
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.history.places.logs import PlaceCounter
-    from edgesdk.node.config_source import ConfigSource
     from edgesdk.runtime.agent import Agent
     from edgesdk.site.places.service import PlaceService
 
@@ -204,72 +206,48 @@ class WatchEditor(NodeService):
 
     def _file_refusal(self) -> str:
         """Returns why the file cannot be edited; empty if it can."""
-        source = self._source
-        if source.file is None or source.applied_content is None or not self._agent.standing:
-            return "this node does not run as an agent of a configuration file"
-        if source.content() != source.applied_content:
-            if self._agent.node.reload_awaits_build:
-                return f"a change of {source.file} awaits an accelerator's build; save after that"
-            return f"{source.file} has changed on disk; reload or restart the node first"
         try:
-            check_editable(source.file)
+            _, file, content, _ = self._agent.reconfigurer.latest().file
+            if not isinstance(file, Path) or content is None or not self._agent.standing:
+                return "this node does not run as an agent of a configuration file"
+            if content_of(file) != content:
+                return f"{file} has changed on disk; reload or restart the node first"
+            check_editable(file)
         except ConfigError as error:
             return str(error)
         return ""
 
     def _save(self, camera: str, edit: WatchEdit, account: str, caller: str = "") -> WatchSettings:
-        with self._source.reloading(None):
-            settings = self._own_settings(camera)
-            if settings.refusal:
-                raise EdgeError(settings.refusal)
-            if settings.revision != edit.revision:
-                raise EdgeError("the camera's settings have changed since you opened them")
+        reconfigurer = self._agent.reconfigurer
+        with ExitStack() as undoing:
+            with reconfigurer.lock:
+                settings = self._own_settings(camera)
+                if settings.refusal:
+                    raise EdgeError(settings.refusal)
+                if settings.revision != edit.revision:
+                    raise EdgeError("the camera's settings have changed since you opened them")
 
-            entry = self._agent.node.config.apps[settings.app]
-            before = dict(entry.params or {})
-            after = edited_params(before, edit.params)
-            changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
-            if not changed_keys:
-                return settings
-            load_application(entry.app).with_params(**after).build()
+                entry = self._agent.node.config.apps[settings.app]
+                before = dict(entry.params or {})
+                after = edited_params(before, edit.params)
+                params_edit = ParamsEdit(settings.app, before, after)
+                if not params_edit.keys:
+                    return settings
+                load_application(entry.app).with_params(**after).build()
 
-            self._write_and_reload(settings.app, after, account)
-            log.info("%s edited camera %s: %s", account, camera, ", ".join(changed_keys))
+                undoing.enter_context(params_edit.written(reconfigurer, account))
+                change = Change(edit=params_edit.applied_to, recomposes=True, amends_file=True)
+                submitted = reconfigurer.submit(change)
+            reconfigurer.wait(submitted)
+        log.info("%s edited camera %s: %s", account, camera, ", ".join(params_edit.keys))
 
-            places = self._places()
-            wanted = {} if places is None else places.counters_by_peer()
-            wanted.pop(caller, None)  # it names its places itself
+        places = self._places()
+        wanted = {} if places is None else places.counters_by_peer()
+        wanted.pop(caller, None)  # it names its places itself
 
-            warnings = self._orphaned_rules(camera, before, after)
-            warnings += self._orphaned_places(
-                camera, before, replace(settings, params=after), wanted
-            )
-            return replace(self._own_settings(camera), warnings=warnings)
-
-    def _write_and_reload(self, app: str, params: Mapping[str, Any], account: str) -> None:
-        file = self._source.file
-        original = self._source.applied_content
-        assert file is not None
-        assert original is not None
-
-        def check(text: str) -> None:
-            check_only_params_differ(original.decode("utf-8-sig"), text, app, params)
-
-        try:
-            edit_config(file, partial(write_params, app=app, params=params), check)
-        except ConfigError as error:
-            raise EdgeError(str(error)) from None
-
-        written = self._source.content()
-        try:
-            self._agent.reload(keep_quarantine=True)
-        except BaseException as error:
-            if self._source.content() == written:  # a reload is long enough for another edit
-                replace_config(file, original)
-            if not isinstance(error, EdgeError):
-                raise
-            log.warning("the edit of %s was undone, because it cannot run: %s", account, error)
-            raise EdgeError(f"the node cannot run it, so {file} was restored: {error}") from None
+        warnings = self._orphaned_rules(camera, before, after)
+        warnings += self._orphaned_places(camera, before, replace(settings, params=after), wanted)
+        return replace(self._own_settings(camera), warnings=warnings)
 
     def _orphaned_rules(
         self, camera: str, before: Mapping[str, Any], after: Mapping[str, Any]

@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -19,17 +20,17 @@ from edgesdk.runtime.lease import ManagerLease
 from edgesdk.runtime.management.assignment import (
     DeployedApplication,
     NodeAssignment,
-    assigned,
     check_saved_format,
-    effective_config,
     forget,
     read_assignments,
     recall,
     remember,
 )
+from edgesdk.runtime.management.inputs import FILE, Change, ConfigSupply, Inputs
+from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
-from edgesdk.runtime.node_spec import Changes, state_directory, with_sources
+from edgesdk.runtime.node_spec import Changes, state_directory
 from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
 from edgesdk.runtime.pipeline.operator_state import (
     StateBundle,
@@ -58,6 +59,13 @@ class _Results(msgspec.Struct, frozen=True):
     offset: int = 0
 
 
+def _assigning(assignment: NodeAssignment) -> Change:
+    def edit(inputs: Inputs) -> Inputs:
+        return replace(inputs, assignment=assignment)
+
+    return Change("assignment", edit, rereads=assignment.apps.keys())
+
+
 class Agent:
     """Runs a standing node: one that stays up, and whose work can change. Thread-safe.
 
@@ -75,7 +83,7 @@ class Agent:
 
     def __init__(
         self,
-        load: Callable[[], Config],
+        load: Callable[[], Config] | ConfigSupply,
         *,
         member: Callable[[Agent, Config], ClusterMember | None] = lambda agent, config: None,
         history: Callable[[Config], FrameHistory | None] = lambda config: None,
@@ -88,24 +96,24 @@ class Agent:
         assembled: bool = False,
         host: NodeHost | None = None,
     ) -> None:
-        self._load = load
+        supply = load if isinstance(load, ConfigSupply) else ConfigSupply(load)
+        inputs = Inputs(supply.read())
+        own, commit = supply.compose(inputs, inputs)
+        commit()
+
         self._folder = folder
-        self._lock = threading.Lock()
-        self._own = load()
-        self._state = state_directory(self._own.node)
+        self._assigning = threading.Lock()  # also guards the states that await an assignment
+        self._state = state_directory(own.node)
         self._programs = ProgramStore(self._state / UPLOADED_FOLDER, self._assigned_programs)
-        self._assigned = NodeAssignment()
-        self._deployed: Mapping[str, DeployedApplication] = {}
-        self._cameras = dict(cameras or {})
         self._states: States = {}
         self.lease = ManagerLease()
         self.is_managed = False  # whether it has ever had an assignment
         self.has_finished = False
         self._has_callers_work = not standing or bool(apps or cameras)
         self._has_frame_limit = frames is not None
-        self.standing = standing or self._own.cluster is not None or self._own.serve is not None
-        cluster_member = member(self, self._own)
-        frame_history = history(self._own)
+        self.standing = standing or own.cluster is not None or own.serve is not None
+        cluster_member = member(self, own)
+        frame_history = history(own)
         # A program that embeds a node outside a cluster must not take over this machine's streams.
         self._restores = self.standing and not (cluster_member is None and (apps or cameras))
 
@@ -113,7 +121,7 @@ class Agent:
             self.node = Node(
                 apps,
                 cameras,
-                config=self._own,
+                config=own,
                 out=out,
                 frames=frames,
                 member=cluster_member,
@@ -126,6 +134,9 @@ class Agent:
             if frame_history is not None:
                 frame_history.close()
             raise
+        self.reconfigurer = self.node.reconfigurer
+        self.reconfigurer.supply = supply
+        self.reconfigurer.applied = inputs
 
     def verbs(self) -> dict[str, Verb]:
         """Returns the requests by which administrators change what this node runs."""
@@ -146,7 +157,8 @@ class Agent:
         If the assignment can no longer run, that is only logged: the configuration file has
         priority.
         """
-        with self._lock:
+        # A request that arrives meanwhile waits for the start.
+        with self._assigning, self.reconfigurer.lock:
             self.node.start(progress, cancel)
             if not self._restores:
                 return
@@ -154,9 +166,8 @@ class Agent:
                 assignment = recall(self._state, self._folder, self._programs)
                 if assignment is not None:
                     self._keep_results(assignment)
-                    config = assigned(self._own, assignment)
-                    self.node.apply(config, progress, cancel, keep_quarantine=True)
-                    self._assigned = assignment
+                    change = replace(_assigning(assignment), progress=progress, cancel=cancel)
+                    self.reconfigurer.change(change)
                     self.is_managed = True
             except Cancelled:
                 raise
@@ -171,18 +182,25 @@ class Agent:
         Raises the errors of :meth:`Node.apply`, including a ConfigError that lists every error. The
         node is then unchanged.
         """
-        with self._lock:
-            own = self._load()
-            config = effective_config(self._with_cameras(own), self._assigned, self._deployed)
-            changes = self.node.apply(
-                config, keep_quarantine=keep_quarantine, may_postpone=may_postpone, resumes=resumes
+        submitted = self.reconfigurer.pending(FILE) if resumes else None
+        submitted = submitted or self.submit_file(keep_quarantine=keep_quarantine)
+        return self.reconfigurer.wait(submitted, may_postpone=may_postpone)
+
+    def submit_file(
+        self, origin: Path | Config | None = None, *, keep_quarantine: bool = False
+    ) -> SubmittedChange:
+        """Reads *origin*, by default the current file, and submits it. No other change reads it."""
+        reconfigurer = self.reconfigurer
+        with reconfigurer.lock:
+            file = reconfigurer.supply.read(origin or reconfigurer.latest().file.origin)
+            change = Change(
+                FILE,
+                lambda inputs: replace(inputs, file=file),
+                recomposes=True,
+                rereads=None,
+                lifts_quarantine=not keep_quarantine,
             )
-            self._own = own
-            log.info("configuration reloaded: %s", changes)
-            if changes.restart_needed:
-                log.warning("restart the agent to change: %s", ", ".join(changes.restart_needed))
-        self.node.host.reloaded()  # without the lock, which a starting service may need
-        return changes
+            return reconfigurer.submit(change)
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
         """Replaces the assignment with *document* (see :class:`NodeAssignment`); None clears it.
@@ -190,26 +208,21 @@ class Agent:
         It runs in addition to the configuration file, and is saved once it runs. Raises as
         :meth:`reload` does.
         """
-        with self._lock:
+        with self._assigning:
             check_saved_format(self._state)  # before anything changes
             assignment = NodeAssignment()
             if document is not None:
                 assignment = read_assignments(document, self._folder, self._programs)
-            config = effective_config(self.own_config, assignment, self._deployed)
             states, self._states = self._states, {}
             until_ns = time.monotonic_ns() + int(assignment.awaits_s * 1e9)
+            awaiting = dict.fromkeys(assignment.awaits, until_ns)
             try:
                 # The current jobs run until the switch, and beyond it if it is refused.
-                self._keep_results(self._assigned, assignment)
-                changes = self.node.apply(
-                    config,
-                    states=states,
-                    keep_quarantine=True,
-                    awaiting=dict.fromkeys(assignment.awaits, until_ns),
-                )
-                self._assigned = assignment
+                self._keep_results(self.assignments, assignment)
+                change = replace(_assigning(assignment), states=states, awaiting=awaiting)
+                changes = self.reconfigurer.change(change)
             finally:
-                self._keep_results(self._assigned)
+                self._keep_results(self.assignments)
             self.is_managed = True
             log.info("assigned to this node: %s", changes)
             if document is None:
@@ -228,7 +241,7 @@ class Agent:
 
     def check_accepts_programs(self) -> None:
         """Raises ProgramError unless this node has opted in to uploaded programs."""
-        if not self._own.node.programs:
+        if not self.file_config.node.programs:
             raise ProgramError(
                 "this node does not accept programs; to allow them, set programs = true under "
                 "[node]"
@@ -240,23 +253,22 @@ class Agent:
         Deploying it again unchanged ends a quarantine. Nothing is saved. Raises as :meth:`reload`
         does.
         """
-        with self._lock:
-            previous_app = self._deployed.get(name)
-            deployed = {
-                key: deployment for key, deployment in self._deployed.items() if key != name
-            }
+
+        def edit(inputs: Inputs) -> Inputs:
+            deployed = {key: other for key, other in inputs.deployed.items() if key != name}
             if app is not None:
                 deployed[name] = app
-            config = effective_config(self.own_config, self._assigned, deployed)
-            changes = self.node.apply(config, keep_quarantine=app != previous_app)
-            self._deployed = deployed
-            return changes
+            return replace(inputs, deployed=deployed)
+
+        is_unchanged = app == self.reconfigurer.applied.deployed.get(name)
+        change = Change(f"deployment {name}", edit, rereads={name}, lifts_quarantine=is_unchanged)
+        return self.reconfigurer.change(change)
 
     def origins(self) -> dict[str, str]:
         """Returns where each application is from: ``configuration``, ``manage`` or ``deploy``."""
-        origin_of = dict.fromkeys(self._deployed, "deploy")
-        origin_of |= dict.fromkeys(self._assigned.apps, "manage")
-        origin_of |= dict.fromkeys(self._own.apps, "configuration")
+        origin_of = dict.fromkeys(self.reconfigurer.applied.deployed, "deploy")
+        origin_of |= dict.fromkeys(self.assignments.apps, "manage")
+        origin_of |= dict.fromkeys(self.file_config.apps, "configuration")
         names = (placement.application.name for placement in self.node.spec.placements)
         # An unknown one in the node's configuration is being deployed or assigned right now.
         return {
@@ -280,23 +292,20 @@ class Agent:
     @property
     def file_config(self) -> Config:
         """Returns the configuration as it was loaded, without the cameras that the caller added."""
-        return self._own
+        return self.reconfigurer.own
 
     @property
     def own_config(self) -> Config:
         """Returns the configuration without assignments and deployments."""
-        return self._with_cameras(self._own)
-
-    def _with_cameras(self, config: Config) -> Config:
-        return msgspec.structs.replace(config, cameras=with_sources(config, self._cameras))
+        return self.reconfigurer.with_cameras(self.file_config)
 
     def _assigned_programs(self) -> set[str]:
-        return {version_of_address(app.app) for app in self._assigned.apps.values()}
+        return {version_of_address(app.app) for app in self.assignments.apps.values()}
 
     def assigned_models(self) -> set[str]:
         """Returns the pins of the models that the assignment uses."""
         pins: set[str] = set()
-        for app in self._assigned.apps.values():
+        for app in self.assignments.apps.values():
             for _, model in app.model_pins or ():
                 pins.update(model.removeprefix(PINNED).split("+"))
         return pins
@@ -347,7 +356,7 @@ class Agent:
         """
         bundle = read_body(document, StateBundle, ConfigError, "malformed request")
         received = states_of(bundle, time.monotonic_ns())
-        with self._lock:
+        with self._assigning, self.reconfigurer.lock:
             started = import_states(received, bundle.cameras, self.node.feeds, self.node.dispatcher)
             pending = {key: state for key, state in received.items() if key[0] not in started}
             # States that name no camera are sent ahead of an assignment, in several parts.
@@ -360,11 +369,11 @@ class Agent:
         has_unread_results = jobs is not None and any(
             job_stats.pending for job_stats in jobs.stats().values()
         )
-        return has_unread_results or bool(self._assigned.apps) or self._lock.locked()
+        return has_unread_results or bool(self.assignments.apps) or self._assigning.locked()
 
     @property
     def assignments(self) -> NodeAssignment:
-        return self._assigned
+        return self.reconfigurer.applied.assignment
 
     def stop(self) -> None:
         """Stops the node as :meth:`Node.stop` does; cancels a reload in progress."""

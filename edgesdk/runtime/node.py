@@ -37,7 +37,8 @@ from edgesdk.runtime.execution.spare_control import SpareControl
 from edgesdk.runtime.health import HealthMonitor
 from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
-from edgesdk.runtime.models.builds.device_builds import StillBuilding
+from edgesdk.runtime.management.inputs import Change
+from edgesdk.runtime.management.reconfigurer import Reconfigurer
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.list_status import ListStatus
 from edgesdk.runtime.models.loaded_model import RemoteModel
@@ -48,6 +49,7 @@ from edgesdk.runtime.models.thread_count import ThreadControl
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
+    LoadedApplications,
     NodeSpec,
     cache_directory,
     node_name,
@@ -86,6 +88,7 @@ _EXECUTORS_S = 0.9
 _DISPATCHER_S = 1.3
 _SINKS_S = 1.7
 _SINKS_MIN_S = 0.2
+_WHOLE_CONFIG = "configuration"  # the subject of apply
 
 
 class Node(DeprecatedNodeMembers):
@@ -148,7 +151,7 @@ class Node(DeprecatedNodeMembers):
         # For a node that is never started.
         weakref.finalize(self, self.owner.call_if_current, self._workers.close)
         try:
-            self.spec = self._resolve(config or Config())
+            self.spec = self._resolve(config or Config(), {})
         except BaseException:
             self._workers.close()
             raise
@@ -162,10 +165,8 @@ class Node(DeprecatedNodeMembers):
         self._stopped_ns = 0
         self._joined = False
         self._lock = threading.Lock()
-        self._applying = threading.Lock()
         self._stopping = threading.Event()
         self._finished = threading.Event()
-        self._postponed_spec: NodeSpec | None = None
         self.plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, by their origin
 
@@ -220,7 +221,7 @@ class Node(DeprecatedNodeMembers):
             self.registry,
             self.model_manager,
             self._stopping,
-            replan=self._replan,
+            replan=lambda: self.reconfigurer.replan(),
             is_member=member is not None,
         )
         self._list_status = ListStatus(
@@ -251,12 +252,24 @@ class Node(DeprecatedNodeMembers):
             switch=self._switch,
             stopping=self._stopping,
             finished=self._finished,
+            fallbacks=self.fallbacks,
+        )
+        self.reconfigurer = Reconfigurer(
+            config,
+            self._uris,
+            self._reloader,
+            self._workers,
+            self.model_manager.builds,
+            self.host,
+            resolve=self._resolve,
+            check=self._check_reconfigurable,
+            stopping=self._stopping,
         )
         self._takeover = DeviceTakeover(
-            self.model_manager, self._applying, self._reloader.replace_interim_models
+            self.model_manager, self.reconfigurer.lock, self._reloader.replace_interim_models
         )
 
-    def _resolve(self, config: Config) -> NodeSpec:
+    def _resolve(self, config: Config, loaded: LoadedApplications) -> NodeSpec:
         return resolve(
             config,
             self._apps,
@@ -264,6 +277,7 @@ class Node(DeprecatedNodeMembers):
             out=self._out,
             standing=self._standing,
             workers=self._workers,
+            loaded=loaded,
         )
 
     def _parallel(self) -> int:
@@ -391,7 +405,7 @@ class Node(DeprecatedNodeMembers):
 
         Models are loaded first, while the node keeps running. The method returns the changes once
         removed streams have finished, which takes at most two seconds unless an operator hangs.
-        Concurrent calls are serialised.
+        Concurrent calls take turns, but one that waits for a build lets the others pass.
 
         *states* holds operator states from another node for the operators that start now. Cameras
         in *awaiting* wait for their states until the time given there, extended by the time spent
@@ -406,52 +420,41 @@ class Node(DeprecatedNodeMembers):
         was stopped. After an error, the node is unchanged.
         """
         self.owner.require()
+        submitted = self.reconfigurer.pending(_WHOLE_CONFIG) if resumes else None
+        if submitted is None or submitted.change.config != config:
+            change = Change(
+                _WHOLE_CONFIG,
+                config=config,
+                rereads=None,
+                lifts_quarantine=not keep_quarantine,
+                states=states or {},
+                awaiting=awaiting or {},
+                progress=progress,
+                cancel=cancel,
+            )
+            submitted = self.reconfigurer.submit(change)
+        return self.reconfigurer.wait(submitted, may_postpone=may_postpone)
+
+    def _check_reconfigurable(self) -> None:
+        self.owner.require()
         if not self._standing:
             raise UsageError(
                 "this node cannot be reconfigured; create it with Node(..., standing=True)"
             )
-        with self._applying:
-            if not self.ready:
-                raise UsageError("start the node before reconfiguring it")
-            cancel = cancel or self._stopping
-            lifts_quarantine = False
-            try:
-                spec = (resumes and self._take_postponed(config)) or self._resolve(config)
-                changes, self.fallbacks["applications"] = self._reloader.reload(
-                    spec, progress, cancel, states or {}, awaiting or {}, may_postpone=may_postpone
-                )
-                lifts_quarantine = not keep_quarantine
-                if not self.reload_awaits_build:
-                    self._postponed_spec = None
-            except StillBuilding:
-                self._postponed_spec = spec
-                raise
-            finally:
-                waiting = self._postponed_spec.applications if self._postponed_spec else []
-                self._workers.keep([*self.spec.applications, *waiting], lift=lifts_quarantine)
-            return changes
-
-    def _take_postponed(self, config: Config) -> NodeSpec | None:
-        spec = self._postponed_spec
-        self._postponed_spec = None
-        return spec if spec is not None and spec.config == config else None
+        if not self.ready:
+            raise UsageError("start the node before reconfiguring it")
 
     @property
     def reload_awaits_build(self) -> bool:
         """Whether :meth:`apply` was postponed, and a build that it needs is still running."""
-        return self._reloader.awaits_build
-
-    def _replan(self) -> None:
-        with self._applying:
-            self._reloader.reload(self.spec, no_progress, self._stopping, {}, {})
+        return self.reconfigurer.awaits_build()
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         """Opens and closes cameras that have ``nodes``, as their sharing with peers requires.
 
         Nothing is compiled or loaded. It raises as :meth:`apply` does, and waits for that.
         """
-        with self._applying:
-            self._reloader.switch_cameras(opening, closing)
+        self.reconfigurer.switch_cameras(opening, closing)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until every camera has ended (or reached ``frames``) and all results are emitted.

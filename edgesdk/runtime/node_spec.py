@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.capture import Kind, Source, parse_source
-from edgesdk.config import CameraConfig, Config, NodeConfig
+from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
 from edgesdk.config.reload_effects import OnReload, changed_keys
@@ -97,12 +98,33 @@ class ApplicationCameras:
     cameras: tuple[str, ...]
 
 
+LoadedApplications = Mapping[str, tuple[ApplicationConfig, Application[Any]]]
+"""The applications of a configuration by name, each with the entry that it was loaded from."""
+
+
+def _application_of(
+    name: str, config: Config, workers: ApplicationWorkers | None, loaded: LoadedApplications
+) -> Application[Any]:
+    """Returns the one of *loaded* if only its cameras have changed, and otherwise loads it."""
+    entry = config.apps[name]
+    if name in loaded:
+        loaded_entry, application = loaded[name]
+        if entry == loaded_entry:
+            return application
+        if entry.cameras is not None and entry == replace(loaded_entry, cameras=entry.cameras):
+            application = application.renamed(name)
+            application.cameras = entry.cameras
+            return application
+    return load_entry(name, entry, workers)
+
+
 def _applications(
     apps: Sequence[Application[Any] | str],
     config: Config,
     cameras: Iterable[str],
     standing: bool,
     workers: ApplicationWorkers | None,
+    loaded: LoadedApplications,
 ) -> list[ApplicationCameras]:
     """Returns the cameras that each of *apps*, and of *config*'s applications, runs on."""
     camera_list = ", ".join(cameras)
@@ -112,9 +134,8 @@ def _applications(
     requested: list[tuple[Application[Any], Sequence[str] | None]] = [
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
-    requested += [
-        (load_entry(name, entry, workers), entry.cameras) for name, entry in config.apps.items()
-    ]
+    for name, entry in config.apps.items():
+        requested.append((_application_of(name, config, workers, loaded), entry.cameras))
     may_idle = standing or bool(_recorded_cameras(config))
     if not requested and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
@@ -198,6 +219,13 @@ class NodeSpec:
         return [placement.application for placement in self.placements]
 
     @property
+    def loaded_applications(self) -> LoadedApplications:
+        entries = self.config.apps
+        return {
+            app.name: (entries[app.name], app) for app in self.applications if app.name in entries
+        }
+
+    @property
     def pairs(self) -> list[tuple[str, str]]:
         """Returns applications and the cameras that they run on, by name."""
         return [(app.name, camera) for app, camera in self._applications_on_cameras()]
@@ -243,7 +271,6 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
 
     A sub-stream that is a ring becomes the source, because the node analyses it as any other ring.
     """
-    replace = msgspec.structs.replace
     source = parse_source(camera.uri)
     source = replace(source, decode=source.decode or node.decode or "", onvif_id=camera.onvif_id)
     if source.kind is Kind.V4L2 and camera.keep:
@@ -273,11 +300,12 @@ def resolve(
     out: Path | None = None,
     standing: bool = False,
     workers: ApplicationWorkers | None = None,
+    loaded: LoadedApplications | None = None,
 ) -> NodeSpec:
     """Returns the specification of a node with *config*, *apps*, *cameras* and *out*.
 
     *cameras* holds URIs by name. Isolated applications are loaded into *workers*; without them,
-    into this process.
+    into this process. Those that are *loaded* with the same settings are not read again.
 
     Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
     application without any of its cameras, unless the node is *standing*.
@@ -292,7 +320,9 @@ def resolve(
             )
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
-    placements = _applications(apps, config, all_cameras, standing, workers)
+    if workers is not None:
+        workers.time_zone = config.node.time_zone
+    placements = _applications(apps, config, all_cameras, standing, workers, loaded or {})
     return NodeSpec(config, all_cameras, sources, placements, out)
 
 

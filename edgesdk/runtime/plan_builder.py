@@ -170,12 +170,10 @@ class PlanBuilder:
         plan: ExecutionPlan,
         progress: Progress,
         cancel: threading.Event,
-        *,
-        may_postpone: bool = False,
     ) -> dict[str, KnownModel]:
         """Loads the models of *spec* compiled as *plan*. Returns the required ones by digest.
 
-        If it *may_postpone*, it raises StillBuilding instead of waiting for a long build.
+        Raises StillBuilding if a running stream would have to wait for a long build.
         """
         inference = self._inference
         holds_frames = plan.shares_pixels or inference.observers or spec.config.web.has_ui
@@ -184,16 +182,14 @@ class PlanBuilder:
 
         standing = self._standing or inference.member is not None
         manager = inference.model_manager
-        limits = partial(self._wait_limits, spec, plan, may_postpone)
+        limits = partial(self._wait_limits, spec, plan)
         models = prepare_models(
             plan, manager, self._registry, progress, cancel, standing=standing, limits=limits
         )
         self._model_lists.load_at_hand(plan, spec, progress, cancel, limits("").interim_s)
         return models
 
-    def _wait_limits(
-        self, spec: NodeSpec, plan: ExecutionPlan, may_postpone: bool, digest: str
-    ) -> WaitLimits:
+    def _wait_limits(self, spec: NodeSpec, plan: ExecutionPlan, digest: str) -> WaitLimits:
         """Returns how long to wait for the builds of the model *digest*."""
         has_services = self._inference.history is not None or self._inference.member is not None
         has_other_work = has_services or spec.config.web.has_ui
@@ -216,7 +212,6 @@ class PlanBuilder:
             is_running=running is not None,
             has_other_work=has_other_work and self.may_start_unserved,
             interrupts_stream=not new_streams.isdisjoint(running_spec.pairs),
-            may_postpone=may_postpone,
             max_cost_ns=max_cost_ns,
         )
 

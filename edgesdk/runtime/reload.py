@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,6 @@ from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.loaded_model import KnownModel
-from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import Changes, NodeSpec, Pairs, compare
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.sinks import Sink
@@ -22,6 +22,7 @@ from edgesdk.sinks import Sink
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.result_store import ResultStore
     from edgesdk.runtime.inference_service import InferenceService
+    from edgesdk.runtime.management.inputs import Change
     from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
     from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
     from edgesdk.runtime.plan_builder import PlanBuilder
@@ -46,7 +47,7 @@ class PreparedPlan:
 
 
 class Reloader:
-    """Reconfigures the parts of a node that starts with *spec*. The node serialises the calls.
+    """Reconfigures the parts of a node that starts with *spec*. Only its Reconfigurer calls it.
 
     A reload has three steps: do everything that can fail while the node keeps running, switch on
     the dispatcher between two frames, and release what is no longer used.
@@ -55,6 +56,7 @@ class Reloader:
     switch: puts prepared pipelines into use, given the cameras that await states.
     stopping: is set when the node stops.
     finished: is set while all cameras have ended.
+    fallbacks: receives a warning for each fallback model.
 
     Attributes:
         current: What the node runs now. Its start sets it first.
@@ -72,6 +74,7 @@ class Reloader:
         switch: Callable[[PipelineDiff, Mapping[str, int]], None],
         stopping: threading.Event,
         finished: threading.Event,
+        fallbacks: dict[str, Sequence[str]],
     ) -> None:
         self._models = inference.model_manager
         self._operators = inference.operator_registry
@@ -83,58 +86,36 @@ class Reloader:
         self._switch_pipelines = switch
         self._stopping = stopping
         self._finished = finished
+        self._fallbacks = fallbacks
         self._first_config = spec.config
         self.current: PreparedPlan | None = None
-        self._postponed_models: frozenset[str] = frozenset()  # by digest
         self._reloads = 0
         # By stream, the reload that started it.
         self._since: Pairs = dict.fromkeys(spec.pairs, 0)
 
+    @property
+    def spec(self) -> NodeSpec:
+        assert self.current is not None
+        return self.current.diff.spec
+
+    def unload_unless_running(self, digests: AbstractSet[str]) -> None:
+        assert self.current is not None
+        self._models.unload_all(digests - self.current.diff.plan.models.keys())
+
     def reload(
         self,
         spec: NodeSpec,
-        progress: Progress,
+        change: Change,
         cancel: threading.Event,
-        states: States,
-        awaiting: Mapping[str, int],
-        *,
-        may_postpone: bool = False,
-    ) -> tuple[Changes, Sequence[str]]:
-        """Implements ``Node.apply``. Also returns a warning for each fallback model."""
-        if not may_postpone:
-            return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
+        held: Collection[str],
+        commit: Callable[[], None] = lambda: None,
+    ) -> Changes:
+        """Switches the node to *spec*, and calls *commit* on the dispatcher just before that.
 
-        assert self.current is not None
-        earlier_postponed_models = self._postponed_models
-        self._postponed_models = frozenset()
-        try:
-            return self._reload(spec, progress, cancel, states, awaiting, may_postpone)
-        except StillBuilding:
-            raise
-        except BaseException:
-            if self._is_building(earlier_postponed_models):  # a typo does not cancel the build
-                self._postponed_models = earlier_postponed_models
-            raise
-        finally:
-            wanted_models = self._postponed_models.union(self.current.diff.plan.models)
-            self._models.unload_all(earlier_postponed_models - wanted_models)
-
-    @property
-    def awaits_build(self) -> bool:
-        return self._is_building(self._postponed_models)
-
-    def _is_building(self, digests: Collection[str]) -> bool:
-        return any(build.card.digest in digests for build in self._models.builds.in_progress())
-
-    def _reload(
-        self,
-        spec: NodeSpec,
-        progress: Progress,
-        cancel: threading.Event,
-        states: States,
-        awaiting: Mapping[str, int],
-        may_postpone: bool,
-    ) -> tuple[Changes, Sequence[str]]:
+        The models *held* stay loaded. Raises as ``Node.apply``, and then has released what it
+        loaded, except after StillBuilding.
+        """
+        progress = change.progress
         assert self.current is not None
         old_spec = self.current.diff.spec
         old_plan = self.current.diff.plan
@@ -152,13 +133,11 @@ class Reloader:
         old_sinks = sinks.opened()
         prepared: PreparedPlan | None = None
         try:
-            models = self._plans.load_models(
-                spec, plan, progress, cancel, may_postpone=may_postpone
-            )
-            prepared = self._prepare(spec, plan, models, states)
-            self._switch(prepared, since, awaiting, start_ns)
-        except StillBuilding:  # its models and builds stay for the next attempt
-            self._postponed_models = frozenset(plan.models)
+            models = self._plans.load_models(spec, plan, progress, cancel)
+            prepared = self._prepare(spec, plan, models, change.states)
+            self._switch(prepared, since, change.awaiting, start_ns, commit)
+        except StillBuilding as error:  # its models and builds stay for the next attempt
+            error.models = frozenset(plan.models)
             raise
         except BaseException:
             if prepared is not None:
@@ -172,15 +151,15 @@ class Reloader:
             sinks.close_some(set(sinks.opened()) - set(old_sinks), _CLOSE_SINKS_S)
             raise
 
+        self._fallbacks["applications"] = fallbacks
         self._release_unused(prepared, plan)
-        unloaded = self._models.settle(prepared.models, old_plan.models)
+        unloaded = self._models.settle(prepared.models, old_plan.models, held)
         loaded = (self._models.models.keys() & prepared.models.keys()) - old_models
-        changes = msgspec.structs.replace(
+        return msgspec.structs.replace(
             compare(old_spec, spec, old_plan, plan, first_config=self._first_config),
             models_loaded=sorted(prepared.models[digest].card.name for digest in loaded),
             models_unloaded=sorted(unloaded),
         )
-        return changes, fallbacks
 
     def replace_interim_models(self) -> None:
         """Moves the pipelines to the successors of their interim models. Raises as a reload."""
@@ -247,7 +226,12 @@ class Reloader:
         return sinks
 
     def _switch(
-        self, prepared: PreparedPlan, since: Pairs, awaiting: Mapping[str, int], start_ns: int
+        self,
+        prepared: PreparedPlan,
+        since: Pairs,
+        awaiting: Mapping[str, int],
+        start_ns: int,
+        commit: Callable[[], None] = lambda: None,
     ) -> None:
         """Puts *prepared* into use on the dispatcher. Raises Cancelled and EdgeError."""
         deadline = time.monotonic() + _SWITCH_S
@@ -256,6 +240,7 @@ class Reloader:
         def switch() -> None:
             if self._stopping.is_set() or time.monotonic() >= deadline:
                 return
+            commit()
             self._finished.clear()  # there may be cameras again
             self._since = since
             self.current = prepared

@@ -44,6 +44,10 @@ class NodeService(ABC):
     def close(self) -> None:
         """Stops it, also if it has not started."""
 
+    def work_changed(self) -> None:  # noqa: B027
+        """Is called after every change to what the node runs, also an assignment or a deployment.
+        Is called on any thread, and must not block."""
+
     def verbs(self) -> Mapping[str, Verb]:
         """Returns the requests that it answers for the cluster."""
         return {}
@@ -100,8 +104,11 @@ class NodeHost:
     def swept(self) -> None:
         """Is called after each sweep of the dispatcher, and after its failure."""
 
+    def work_changed(self) -> None:
+        """Is called after each committed change."""
+
     def reloaded(self) -> None:
-        """Is called after each successful reload of an agent's configuration. It may block."""
+        """Is called next if the change is not an assignment or a deployment. It may block."""
 
     def served_pool(self) -> PoolView | None:
         """Returns the status of the detector pool that this node serves."""

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.config import ApplicationConfig
+from edgesdk.config.time_zones import machine_time_zone
 from edgesdk.errors import GraphError
 from edgesdk.graph.application import Application, BuiltApplication
 from edgesdk.graph.source_files import discard_cached, is_current
@@ -89,11 +90,15 @@ class ApplicationWorkers:
 
     One thread at a time may change it; any may close it. Use it as a context manager, or call
     :meth:`close`.
+
+    Attributes:
+        time_zone: That of the workers that are loaded next, which this process may not have yet.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._forks = ForkServer(_START, "application workers", {})
+        self.time_zone: str | None = None
         self._closed = False
         self._loading: WorkerSupervisor | None = None
         self._loaded: dict[tuple[object, WorkerSupervisor], IsolatedApplication] = {}
@@ -119,6 +124,7 @@ class ApplicationWorkers:
                 discard_cached(file)
 
         supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
+        supervisor.time_zone = self.time_zone or machine_time_zone()
         if self._closed:
             supervisor.close()
         supervisor.load()

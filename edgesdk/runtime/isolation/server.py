@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from edgesdk.config.time_zones import use_time_zone
 from edgesdk.core.yuv import Plane, YuvImage
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph.application import Application, BuiltApplication
@@ -102,7 +103,9 @@ class _Code:
         folder: str,
         path: list[str],
         builds: list[BuildRequest],
+        time_zone: str | None,
     ) -> graphs.DescribedApplication:
+        use_time_zone(time_zone)
         with contextlib.suppress(OSError):
             os.chdir(folder)
         sys.path[:] = path

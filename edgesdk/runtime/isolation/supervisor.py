@@ -100,6 +100,7 @@ class WorkerSupervisor:
         self.first_calls: dict[str, float] = {}
         self._entry = entry
         self._address = entry.app
+        self.time_zone: str | None = None
         self._forks = forks
         self._lock = threading.Lock()
         self._starting = threading.Lock()
@@ -231,7 +232,7 @@ class WorkerSupervisor:
                 raise ApplicationFailed("the application was stopped")
             try:
                 code = self.name, self._address, self._entry.params
-                load = *code, os.getcwd(), sys.path, list(self._graphs)
+                load = *code, os.getcwd(), sys.path, list(self._graphs), self.time_zone
                 memory = self.limits.memory
                 worker = ApplicationProcess(
                     self._forks, self.name, memory, load, self._on_worker_exit

@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from concurrent.futures import Future
 from contextlib import suppress
@@ -97,6 +97,12 @@ def download_progress(
 def raise_if_cancelled(cancel: threading.Event) -> None:
     if cancel.is_set():
         raise Cancelled("stopped before the first frame")
+
+
+def _still_building(card: ModelCard) -> StillBuilding:
+    error = StillBuilding(f"model {card.name!r} {AWAITS_DEVICE}")
+    error.digest = card.digest
+    return error
 
 
 def _without(models: Mapping[str, _Model], digest: str) -> dict[str, _Model]:
@@ -278,7 +284,7 @@ class ModelManager:
             raise
 
         if limits.must_serve:
-            raise StillBuilding(f"model {card.name!r} {AWAITS_DEVICE}")
+            raise _still_building(card)
         try:
             return model or self._await_device(card)
         except CardError:  # only the loaded model can complete its card
@@ -744,15 +750,17 @@ class ModelManager:
                 self._abandon(digest)
         return [name for digest, name in names.items() if self.unload(digest)]
 
-    def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
+    def settle(
+        self, needed: Mapping[str, KnownModel], before: Iterable[str], held: Collection[str] = ()
+    ) -> list[str]:
         """Unloads the models that the applications no longer need, and returns their names.
 
         *needed* holds their models by card digest, and *before* the digests that they needed
         earlier. In a cluster, peers may use a model that this node no longer needs, so it stays
         until another is replaced, or its room is needed. Needed models load while peers run their
-        requests.
+        requests. Those that are *held* for a later change stay.
         """
-        unused = self.models.keys() - needed.keys() - self._optional
+        unused = self.models.keys() - needed.keys() - self._optional - {*held}
         if not self._may_offload:
             return self.unload_all(unused)
 

@@ -32,7 +32,7 @@ class DeviceTakeover:
     """
 
     def __init__(
-        self, manager: ModelManager, applying: threading.Lock, switch: Callable[[], None]
+        self, manager: ModelManager, applying: threading.RLock, switch: Callable[[], None]
     ) -> None:
         self._manager = manager
         self._applying = applying

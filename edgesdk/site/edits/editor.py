@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -28,19 +28,22 @@ MAX_PROGRAM_BYTES = 4 << 20
 
 
 def build_entries(
-    config: Config, pairs: Sequence[tuple[str, str]], administrator: Credentials
+    config: Config,
+    pairs: Sequence[tuple[str, str]],
+    administrator: Credentials,
+    pack: Callable[[str, ApplicationConfig], tuple[ApplicationConfig, bytes]] | None = None,
 ) -> tuple[dict[str, IndexedCamera], dict[str, bytes]]:
     """Returns the shared cameras of *config*, and their entries and programs by SHA-256.
 
-    *pairs* are the applications and their cameras. Equal settings give equal digests. Raises
-    EdgeError.
+    *pairs* are the applications and their cameras. *pack* replaces :func:`portable_application`.
+    Equal settings give equal digests. Raises EdgeError.
     """
     shared = {name: camera for name, camera in config.cameras.items() if camera.nodes}
     shared_pairs = [(app, name) for app, name in pairs if app in config.apps and name in shared]
     apps = {}
     programs = {}
     for app in dict.fromkeys(app for app, _ in shared_pairs):
-        apps[app], programs[app] = portable_application(app, config.apps[app])
+        apps[app], programs[app] = (pack or portable_application)(app, config.apps[app])
 
     spares = spares_of(config)
     cameras = {}

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.config import ApplicationConfig
 from edgesdk.errors import Cancelled, EdgeError, MalformedMessage, UsageError
+from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.service import NodeService
 from edgesdk.site.edits.entries import (
     CameraIndex,
@@ -49,27 +52,19 @@ class SharedEdits(NodeService):
     revisions that the peers of *member* announce. So does an editor that has not seen a revision,
     until ``edgesdk cluster take-over`` has copied that into its file.
 
-    *reloading* returns a context that excludes other reloads.
-
     Attributes:
         revision: The latest revision that this node can pass on; 0 for none.
         on_revision: Is called when that has changed.
         is_applying: It is reloading the node with a new revision.
     """
 
-    def __init__(
-        self,
-        agent: Agent,
-        member: Member,
-        store: EntryStore,
-        reloading: Callable[[], AbstractContextManager[None]],
-    ) -> None:
+    def __init__(self, agent: Agent, member: Member, store: EntryStore) -> None:
         self._agent = agent
         self._member = member
         self._store = store
         cluster = agent.own_config.cluster
         self._bundle = None if cluster is None else cluster.bundle
-        self._reloading = reloading
+        self._packed: dict[str, tuple[object, tuple[ApplicationConfig, bytes]]] = {}
         self.revision = 0 if store.latest is None else store.latest.signed.index().revision
         self.on_revision: Callable[[], object] = lambda: None
         self._peer_revisions: dict[str, int] = {}
@@ -209,7 +204,9 @@ class SharedEdits(NodeService):
         from edgesdk.site.edits.editor import build_entries, site_settings
 
         administrator = Credentials.load(authority / "operator.bundle")
-        cameras, blobs = build_entries(config, self._agent.node.spec.pairs, administrator)
+        cameras, blobs = build_entries(
+            config, self._agent.node.spec.pairs, administrator, self._pack
+        )
         site = site_settings(config, store.site_id)
         if store.pending is not None and store.has_unseen_revision:
             unseen = store.pending.signed.index()
@@ -240,6 +237,18 @@ class SharedEdits(NodeService):
         self._announce(index.revision)
         store.save()
         return ""
+
+    def _pack(self, name: str, entry: ApplicationConfig) -> tuple[ApplicationConfig, bytes]:
+        """Packs an application once after each load, since its file may hold half an edit later."""
+        from edgesdk.site.edits.editor import portable_application
+
+        running = self._agent.node.spec.loaded_applications
+        self._packed = {key: value for key, value in self._packed.items() if key in running}
+        loaded, packed = self._packed.get(name, (None, None))
+        if packed is None or loaded != running.get(name):
+            packed = portable_application(name, entry)
+            self._packed[name] = running.get(name), packed
+        return packed
 
     def _fetch(self) -> None:
         """Fetches the latest revision that a peer has and this node wants."""
@@ -326,16 +335,9 @@ class SharedEdits(NodeService):
         return problems
 
     def _reload_with(self, revision: SharedRevision) -> None:
-        store = self._store
-        with self._reloading():
-            previous = store.applied
-            store.applied = revision
-            try:
-                self._agent.reload(keep_quarantine=True)
-            except BaseException:
-                store.applied = previous
-                raise
-            store.pending = None
+        change = Change("shared", lambda inputs: replace(inputs, shared=revision), recomposes=True)
+        self._agent.reconfigurer.change(change)
+        self._store.pending = None
 
     def _announce(self, revision: int) -> None:
         self.revision = revision

@@ -14,6 +14,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import Config, state_directory
 from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.errors import BundleError, ConfigError, MalformedMessage
+from edgesdk.runtime.management.inputs import Composition
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.site.edits.entries import CameraIndex, SharedRevision, is_among
 from edgesdk.site.edits.overlay import merge_entries, with_private_cameras_pinned
@@ -55,7 +56,7 @@ class EntryStore:
         applied: The revision that the node runs.
         pending: A later one that it has not been able to apply yet.
         seen: The revisions that it has signed or taken over, as ``CameraIndex.ancestors``.
-        warnings: Those of the last :meth:`merged_into`, as are the *faults* by camera.
+        warnings: Those of the last committed :meth:`merge`, as are the *faults* by camera.
     """
 
     def __init__(self, state: Path, credentials: Credentials) -> None:
@@ -72,7 +73,7 @@ class EntryStore:
         self.faults: Mapping[str, int] = {}
         self._taken_site = ""
         self._spares: tuple[SharedRevision | None, dict[str, tuple[str, ...]]] = None, {}
-        self._read_takeover()
+        self._adopt(self.read_takeover())
 
     @property
     def latest(self) -> SharedRevision | None:
@@ -103,41 +104,56 @@ class EntryStore:
         return is_among(revision, self.seen)
 
     def note_seen(self, revisions: list[int]) -> None:
+        self.seen = self._seen_with(revisions)
+
+    def _seen_with(self, revisions: list[int]) -> list[int]:
         newer = {revision for revision in revisions if not self.has_seen(revision)}
-        self.seen = sorted({*self.seen, *newer})[-_MAX_SEEN:]
+        return sorted({*self.seen, *newer})[-_MAX_SEEN:]
 
     def follows_entries(self, config: Config) -> bool:
         """Returns whether the node with *config* runs the applied entries, and not only its file.
 
         An editor does if it has not seen them, as after a restore from a backup.
         """
-        if self.applied is None:
-            return False
-        revision = self.applied.signed.index().revision
-        return config.effective_authority is None or not self.has_seen(revision)
+        return self.applied is not None and _follows(config, self.applied, self.seen)
 
     def merged_into(self, config: Config) -> Config:
         """Returns *config* with the applied entries, if the node follows them."""
-        self._read_takeover()
+        merged, commit = self.merge(config, self.applied, self.read_takeover())
+        commit()
+        return merged
+
+    def merge(
+        self, config: Config, revision: SharedRevision | None, takeover: _Takeover | None
+    ) -> Composition:
+        """Returns *config* with *revision*, if the node follows that after *takeover*. Only the
+        commit applies the two to this store."""
         warnings: list[str] = []
         faults: dict[str, int] = {}
         editor = "" if config.effective_authority is None else self.node
-        if self.applied is not None and self.follows_entries(config):
-            editor = self.applied.signed.index().editor
-            install = partial(self._install, self.applied)
+        seen = self._seen_with([] if takeover is None else takeover.revisions)
+        is_new = revision is not self.applied
+        if revision is not None and _follows(config, revision, seen):
+            editor = revision.signed.index().editor
             config, warnings, faults = merge_entries(
                 config,
                 self.node,
-                self.applied,
-                install,
+                revision,
+                partial(self._install, revision),
                 warns_of_edits=config.effective_authority is None,
             )
-        for warning in warnings:
-            if warning not in self.warnings:
-                log.warning("%s", warning)
-        self.warnings = warnings
-        self.faults = faults
-        return with_private_cameras_pinned(config, editor)
+
+        def commit() -> None:
+            self._adopt(takeover)
+            if is_new:
+                self.applied = revision
+            for warning in warnings:
+                if warning not in self.warnings:
+                    log.warning("%s", warning)
+            self.warnings = warnings
+            self.faults = faults
+
+        return Composition(with_private_cameras_pinned(config, editor), commit)
 
     def time_zone(self, config: Config) -> str | None:
         """Returns the time zone of the node with *config*, without installing any program."""
@@ -152,9 +168,13 @@ class EntryStore:
         takeover = _Takeover(cluster=cluster, site=self.site_id, revisions=revisions)
         write_atomically(self._takeover_file, msgspec.json.encode(takeover), durable=True)
 
-    def _read_takeover(self) -> None:
+    def read_takeover(self) -> _Takeover | None:
+        """Returns the note about the node's file, which is read together with that."""
         takeover = read_dispensable_document(self._takeover_file, _Takeover, _FORMAT, ConfigError)
-        if takeover is not None and takeover.cluster == self.cluster:
+        return takeover if takeover is not None and takeover.cluster == self.cluster else None
+
+    def _adopt(self, takeover: _Takeover | None) -> None:
+        if takeover is not None:
             self._taken_site = takeover.site
             self.note_seen(takeover.revisions)
 
@@ -198,6 +218,11 @@ class EntryStore:
             if digest in address:
                 self._programs.add(digest, blob)
         return self._programs.address(address)
+
+
+def _follows(config: Config, revision: SharedRevision, seen: list[int]) -> bool:
+    is_seen = is_among(revision.signed.index().revision, seen)
+    return config.effective_authority is None or not is_seen
 
 
 def revisions_of(index: CameraIndex) -> list[int]:

@@ -40,7 +40,6 @@ STATUS_VERB = "places.status"
 _TIMEOUT_S = 5.0
 _UPDATE = NodeRequest[object, None]("places.update", None, timeout_s=20.0)
 _MAX_UPDATE_BYTES = 8 << 20  # twelve hours of a zone that changes in every frame
-_CHECK_S = 10.0  # an assignment adds a camera without a reload
 
 
 class PlaceService(NodeService):
@@ -63,17 +62,20 @@ class PlaceService(NodeService):
         self._has_started = False
         self._senders: dict[str, tuple[int, CounterSender]] = {}  # by peer, with its session
         self._loop = BackgroundLoop(
-            "peers' places", self._follow_peers, _CHECK_S, on_stop=self._close_senders
+            "peers' places", self._follow_peers, None, on_stop=self._close_senders
         )
         if presence is not None:
             presence.on_subscription = self._wake
 
     def start(self) -> None:
         self._has_started = True
+        self._wake()
         self.reload()
 
-    def reload(self) -> None:
+    def work_changed(self) -> None:
         self._wake()
+
+    def reload(self) -> None:
         try:
             if self._apply_places():
                 self._subscribe()

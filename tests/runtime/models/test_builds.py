@@ -1,7 +1,8 @@
 """A node runs without an accelerator that is still building a model, and moves to it later."""
 
+# ruff: noqa: F811 - pytest finds the imported fixtures by their names
+
 import socket
-import threading
 from pathlib import Path
 
 import msgspec
@@ -10,8 +11,8 @@ import pytest
 import edgesdk as edge
 from edgesdk.cli.agent_reloads import AgentReloads
 from edgesdk.config import CameraConfig, Config, NodeConfig
-from edgesdk.errors import BackendError, Cancelled, EdgeError
-from edgesdk.inference import Device, discovery, register_backend
+from edgesdk.errors import BackendError, EdgeError
+from edgesdk.inference import Device
 from edgesdk.models.card import load_card
 from edgesdk.node.diagnostics.idle_accelerators import IdleAccelerators
 from edgesdk.node.host import notify
@@ -19,43 +20,11 @@ from edgesdk.runtime import Node
 from edgesdk.runtime.models.builds import wait_limits
 from edgesdk.runtime.models.builds.markers import builds_in_progress
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE
-from edgesdk.testing.devices import StandInBackend
+from tests.runtime.models.mock_compiler import compiler  # noqa: F401
 from tests.waiting import PATIENCE
 
 SCENE = "synthetic:?width=128&height=96&fps=25&seed=3"
 ONNX_DOC_STRING = b"\x32\x06better"  # gives a file another digest
-
-
-class MockCompiler(StandInBackend):
-    """Builds until the test lets it finish."""
-
-    comes_later = False
-
-    def __init__(self):
-        super().__init__("compiler", 0.0)
-        self.may_finish = threading.Event()
-        self.was_cancelled = threading.Event()
-        self.failure = ""
-
-    def prepare(self, model, device, options, progress=None, cancel=None):
-        while not self.may_finish.wait(0.01):
-            if cancel.is_set():
-                self.was_cancelled.set()
-                raise Cancelled("cancelled")
-        if self.failure:
-            raise BackendError(self.failure)
-        return super().prepare(model, device, options, progress, cancel)
-
-
-@pytest.fixture
-def compiler(monkeypatch):
-    monkeypatch.setattr(discovery, "_registered", {})
-    monkeypatch.setattr(wait_limits, "START_WAIT_S", 0.0)
-    monkeypatch.setattr(wait_limits, "RELOAD_WAIT_S", 0.0)
-    backend = MockCompiler()
-    register_backend(backend)
-    yield backend
-    backend.may_finish.set()
 
 
 @pytest.fixture
@@ -379,10 +348,9 @@ def test_a_running_model_is_not_replaced_by_one_that_nothing_runs_yet():
         is_running=True,
         has_other_work=True,
         interrupts_stream=True,
-        may_postpone=False,
         max_cost_ns=1,
     )
-    assert limits.interim_s < limits.unserved_s == float("inf")
+    assert limits.must_serve
 
 
 def test_progress_extends_the_timeout_of_systemd(monkeypatch):

@@ -5,6 +5,7 @@
 import json
 import logging
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import httpx
@@ -14,7 +15,7 @@ from edgesdk import start_node
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
-from edgesdk.errors import PeerError
+from edgesdk.errors import PeerError, SinkError
 from edgesdk.integrations.home_assistant import device
 from edgesdk.runtime.management.assignment import DeployedApplication
 from edgesdk.site.sharing import service
@@ -28,6 +29,7 @@ from tests.integrations.home_assistant.mock_camera import (
     write_detector,
 )
 from tests.integrations.home_assistant.test_publisher import broker, site  # noqa: F401
+from tests.runtime.models.mock_compiler import compiler  # noqa: F401
 from tests.waiting import PATIENCE, wait_for
 
 pytestmark = pytest.mark.slow
@@ -224,14 +226,17 @@ def test_a_node_keeps_its_entry_if_it_cannot_apply_the_next(nodes):
     nodes.start("b")
     wait_for(lambda: nodes.view("b"), "the entry")
 
-    text = (nodes.folder / "b.toml").read_text()
-    (nodes.folder / "b.toml").write_text("broken")
+    def mock_prepare(*arguments):
+        raise SinkError("the disk is full")
+
+    pipelines = nodes.running["b"].node.pipeline_manager
+    pipelines.prepare = mock_prepare
     nodes.write("a", nodes.door("Gate"), is_editor=True)
     nodes.running["a"].reload()
     wait_for(lambda: "is not applied here" in nodes.warnings("b"), "the warning")
     assert nodes.view("b").title == "Door"
 
-    (nodes.folder / "b.toml").write_text(text)
+    del pipelines.prepare
     nodes.running["b"].reload()
     wait_for(lambda: nodes.view("b").title == "Gate" and not nodes.warnings("b"), "the edit")
 
@@ -344,3 +349,51 @@ def test_a_save_on_any_listed_node_reaches_all_with_the_notification_rules(nodes
 
     nodes.running["a"].close()
     assert "on node a" in nodes.get("b", "/cameras/door/watch").json()["refusal"]
+
+
+def test_a_draft_in_a_nodes_file_does_not_block_a_peers_edit(nodes):
+    nodes.write("a", nodes.door(), is_editor=True)
+    nodes.write("b")
+    for name in "ab":
+        nodes.start(name)
+    wait_for(lambda: nodes.view("b"), "the entry")
+
+    (nodes.folder / "b.toml").write_text("[cameras.shed\n")
+    nodes.write("a", nodes.door("Porch"), is_editor=True)
+    nodes.running["a"].reload()
+    wait_for(lambda: nodes.view("b").title == "Porch", "the edit")
+
+
+@pytest.mark.parametrize("failure", ["", "too little memory"])
+def test_a_camera_fails_over_while_a_change_awaits_a_build(nodes, compiler, failure):
+    slow_card = nodes.folder / "slow.toml"
+    card_text = write_detector(nodes.folder).read_text()
+    slow_card.write_text(card_text.replace("onnxruntime", "compiler").replace("person", "cat"))
+    own = 'cameras.own.uri = "synthetic:?fps=2"\napps.own.app = "edgesdk.programs:watch"\n'
+    own += 'apps.own.cameras = ["own"]\napps.own.params = {{ model = "{}", classes = ["{}"] }}\n'
+    nodes.write("a", nodes.door(), is_editor=True)
+    nodes.write("b", own.format(write_detector(nodes.folder), "person"))
+    nodes.start("a")
+    nodes.wait_for_owner("a", "a")
+    nodes.start("b")
+    nodes.wait_for_owner("a", "a", "b")
+
+    node = nodes.running["b"].node
+    nodes.write("b", own.format(slow_card, "cat"))
+    with ThreadPoolExecutor() as pool:
+        reloading = pool.submit(nodes.running["b"].reload)
+        try:
+            wait_for(lambda: node.reload_awaits_build, "the build")
+            nodes.write("a", nodes.door("Porch"), is_editor=True)
+            nodes.running["a"].reload()
+            wait_for(lambda: nodes.view("b").title == "Porch", "the edit")
+            nodes.running["a"].close()
+            wait_for(lambda: "door" in node.feeds, "the failover")
+            feed = node.feeds["door"]
+        finally:
+            compiler.failure = failure
+            compiler.may_finish.set()
+
+    assert bool(reloading.exception()) == bool(failure)
+    assert node.config.apps["own"].params["classes"] == ["person" if failure else "cat"]
+    assert (nodes.view("b").title, node.feeds["door"]) == ("Porch", feed)

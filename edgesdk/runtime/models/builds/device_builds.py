@@ -29,7 +29,11 @@ _ANNOUNCE_AFTER_S = 12.0  # loading a cached engine is not worth a message
 
 
 class StillBuilding(BackendError):
-    """No device runs the model yet, but one is building it."""
+    """No device runs the model *digest* yet, but one is building it. *models* are the digests of
+    all models of the plan that needs it."""
+
+    digest = ""
+    models: frozenset[str] = frozenset()
 
 
 @dataclass(eq=False)

@@ -35,18 +35,17 @@ def wait_limits(
     is_running: bool,
     has_other_work: bool,
     interrupts_stream: bool,
-    may_postpone: bool,
     max_cost_ns: float,
 ) -> WaitLimits:
     """Returns the limits for a node with live cameras.
 
     has_other_work: it has a use without the model, such as recording.
-    interrupts_stream: a stream that runs without the model now would need it.
-    may_postpone: the caller repeats the reload when the builds have ended.
+    interrupts_stream: a stream that runs without the model now would need it. The change then
+        waits outside, so that others can pass it.
     """
     interim_s = RELOAD_WAIT_S if is_running else START_WAIT_S
-    if interrupts_stream and may_postpone:
-        return WaitLimits(interim_s, START_WAIT_S, max_cost_ns, must_serve=True)
+    if interrupts_stream:
+        return WaitLimits(interim_s, interim_s, max_cost_ns, must_serve=True)
 
-    may_go_unserved = (is_running or has_other_work) and not interrupts_stream
+    may_go_unserved = is_running or has_other_work
     return WaitLimits(interim_s, START_WAIT_S if may_go_unserved else math.inf, max_cost_ns)
