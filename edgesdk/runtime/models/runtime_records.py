@@ -4,17 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import discover, installation_id
 from edgesdk.models.card import ModelCard
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.models.builds.attempt import RunOption
     from edgesdk.runtime.models.costs import BenchmarkCache
     from edgesdk.runtime.models.workload import InferenceWorkload
+
+# The timings of one way to run a model, as the suffixes of their keys.
+PACE = ""  # the best time per inference
+WORK = " work"  # the least CPU time on one thread
+LAST_WORK = " last work"  # the CPU time that the latest adjustable session was given
 
 
 class RuntimeRecords:
     """Keeps the outcomes of comparisons in *cache*, for sessions with *threads* threads
-    and *parallel* inferences. Only one thread at a time may change it.
+    and *parallel* inferences. Only one thread at a time may change it, except for its timings.
 
     Attributes:
         workload: That of the node; None if only its speed matters.
@@ -40,6 +47,17 @@ class RuntimeRecords:
 
     def note_work(self, card: ModelCard, work_ns: int) -> None:
         self._cache.put(f"{card.digest} work {installation_id()}", work_ns)
+
+    def timing_ns(self, card: ModelCard, option: RunOption, kind: str) -> int:
+        """Returns the timing of that *kind*, such as PACE; 0 if it is unknown."""
+        return self._cache.get(self._option_key(card, option) + kind) or 0
+
+    def note_timing(self, card: ModelCard, option: RunOption, kind: str, timing_ns: int) -> None:
+        self._cache.put(self._option_key(card, option) + kind, timing_ns)
+
+    def refresh(self) -> None:
+        """Reads what other processes have recorded."""
+        self._cache.refresh()
 
     def was_compared(self, card: ModelCard) -> bool:
         return bool(self._cache.get(self._key(card, "compared")))
@@ -67,3 +85,12 @@ class RuntimeRecords:
             "CPU time" if self.ranks_by_cpu_time(card) else f"{self._threads}/{self._parallel}"
         )
         return f"{card.digest} {fact} {measure} {installation_id()}"
+
+    def _option_key(self, card: ModelCard, option: RunOption) -> str:
+        device_suffix = "" if option.device.name == PROCESSOR else f" {option.device.name}"
+        # One file can have several input sizes, each with its own timing.
+        _, separator, size = card.name.partition("@")
+        return (
+            f"{card.sha256_of(option.variant)}{separator}{size} {option.backend.name} "
+            f"{option.probe.version} {self._threads}/{self._parallel}{device_suffix}"
+        )

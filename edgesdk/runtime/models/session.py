@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,14 +60,10 @@ from edgesdk.runtime.models.costs import (
 )
 from edgesdk.runtime.models.device_report import DeviceReport
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, LoadedModel
-from edgesdk.runtime.models.runtime_comparison import (
-    load_in_child,
-    may_have_accelerator,
-    may_spare_an_import,
-)
-from edgesdk.runtime.models.runtime_records import RuntimeRecords
+from edgesdk.runtime.models.runtime_comparison import RuntimeChooser
+from edgesdk.runtime.models.runtime_records import LAST_WORK, PACE, WORK, RuntimeRecords
 from edgesdk.runtime.models.thread_count import fewest_threads
-from edgesdk.runtime.models.workload import LARGE_RUNTIMES, InferenceWorkload, weighted_work_ns
+from edgesdk.runtime.models.workload import InferenceWorkload
 
 log = logging.getLogger(__name__)
 
@@ -83,8 +79,6 @@ _MAX_BATCHED_VALUES = 3 * 320 * 320
 _MANY_CORES = 8
 _REFUSAL_S = 1.0  # a build that is refused at once should not be announced
 _RESIZING = ("openvino", "onnxruntime")  # the backends that can change a file's input size
-# Two timings of one runtime differ by this much, so it is not worth loading another one again.
-_TIE_RATIO = 1.1
 
 
 class _LoadRequest(NamedTuple):
@@ -138,16 +132,16 @@ class ModelLoader:
         self._preferred = tuple(backends)
         self._store = store
         self._speeds_file = speeds or Path(os.devnull)
-        self._speeds = BenchmarkCache(self._speeds_file)
-        self.records = RuntimeRecords(self._speeds, self.initial_threads, parallel, workload)
+        cache = BenchmarkCache(self._speeds_file)
+        self.records = RuntimeRecords(cache, self.initial_threads, parallel, workload)
         self.builds = DeviceBuilds(None if speeds is None else speeds.parent)
         self._loaded: dict[str, LoadedModel] = {}
         self._attempts: dict[str, LoadAttempt] = {}  # those that have not ended
         self._overflows: list[tuple[ModelCard, RunOption, Sequence[int]]] = []
-        self._may_have_accelerator = cache(may_have_accelerator)
         self.comparison = CpuComparison(store)
         self._runtimes = RuntimeComparison(store, self._preferred)
-        self.devices = DeviceReport(self._preferred, self._may_have_accelerator)
+        self._chooser = RuntimeChooser(self.records, self._runtimes, self._preferred)
+        self.devices = DeviceReport(self._preferred, self._chooser.may_have_accelerator)
         self.failures: Mapping[str, Mapping[str, str]] = {}
         """Why a model did not load on a device, by model name and device, for the latest attempts.
         Replaced, never mutated."""
@@ -219,8 +213,7 @@ class ModelLoader:
         :meth:`load` or :meth:`unload`."""
         if card.digest in self._attempts or card.digest in self._loaded:
             return
-        if not self._preferred and any(map(self._may_have_accelerator, self.records.losers(card))):
-            self.records.forget_losers(card)
+        self._chooser.readmit_losers(card)
 
         refusals: Refusals = []
         by_device = self._run_options(card, refusals)
@@ -343,7 +336,9 @@ class ModelLoader:
             if defer_batches:
                 deferred = request.batches if max(request.batches) > 1 else ()
                 request = request._replace(batches=(1,), deferred=deferred, is_adjustable=True)
-            best = self._cheapest(card, run_options, request)
+            measure = partial(self._measure_work, card, request)
+            if cheapest := self._chooser.cheapest(card, run_options, measure):
+                best = self._fastest(card, [cheapest], request, [])
 
         refusals: Refusals = []
         best = best or self._fastest(card, run_options, request, refusals)
@@ -368,18 +363,13 @@ class ModelLoader:
             loaded = replace(loaded, is_interim=True, load_resized=None, smaller_inputs=[])
         else:
             self._attempts.pop(card.digest, None)
-            self._remember_losers(loaded, attempt.by_device)
+            self._chooser.remember_losers(loaded, attempt.by_device)
         self._report(card, self.comparison.fallbacks(card) | attempt.failures | pending)
         self._loaded[card.digest] = loaded
         return loaded
 
     def compare_in_child(self, card: ModelCard, cancel: threading.Event) -> None:
         """Finds the best runtime for *card* without importing any, unless that was tried."""
-        if self._preferred or self.records.was_compared(card):
-            return
-        if not may_spare_an_import(card, self._may_have_accelerator):
-            return
-
         new_loader = partial(
             ModelLoader,
             threads=self.initial_threads,
@@ -388,10 +378,7 @@ class ModelLoader:
             speeds=self._speeds_file,
             workload=self.records.workload,
         )
-        load_in_child(new_loader, card, cancel)
-        self._speeds.refresh()
-        if not cancel.is_set():
-            self.records.note_comparison(card)
+        self._chooser.compare_in_child(card, new_loader, cancel)
 
     def obstacle(self, card: ModelCard, *, assume_files: bool = False) -> str:
         """Returns why no backend can even try to load *card*; empty if one can. Thread-safe."""
@@ -440,37 +427,8 @@ class ModelLoader:
         for digest in [*self._loaded, *self._attempts]:
             self.unload(digest)
 
-    def _cheapest(
-        self, card: ModelCard, run_options: list[RunOption], request: _LoadRequest
-    ) -> LoadedModel | None:
-        """Loads that of the CPU's *run_options* with the least CPU time. Returns None if there is
-        no choice, if the workload needs the fastest one instead, or if it fails."""
-        if self._preferred or len(run_options) < 2 or not self.records.ranks_by_cpu_time(card):
-            return None
-
-        def work_ns(option: RunOption) -> int:
-            return self._speeds.get(self._work_key(card, option)) or 0
-
-        def rank(option: RunOption) -> float:
-            return weighted_work_ns(option.backend.name, work_ns(option)) or math.inf
-
-        untimed = [option for option in run_options if not work_ns(option)]
-        for option in untimed:
-            self._measure_work(card, option, request)
-        if min(run_options, key=rank).backend.name in LARGE_RUNTIMES:
-            # Other work on the same core inflates even CPU time, and the choice is kept.
-            for option in untimed:
-                if option.backend.name not in LARGE_RUNTIMES:
-                    self._measure_work(card, option, request)
-
-        cheapest = min(run_options, key=rank)
-        self.records.note_work(card, work_ns(cheapest))
-        if not work_ns(cheapest) or not self.records.ranks_by_cpu_time(card):
-            return None
-        return self._fastest(card, [cheapest], request, [])
-
-    def _measure_work(self, card: ModelCard, option: RunOption, request: _LoadRequest) -> None:
-        """Caches the least CPU time of an inference on one thread, unless *option* fails."""
+    def _measure_work(self, card: ModelCard, request: _LoadRequest, option: RunOption) -> int:
+        """Returns the least CPU time of an inference on one thread; 0 if *option* fails."""
         request.check()
         backend = option.backend
         device = option.device.name
@@ -480,12 +438,10 @@ class ModelLoader:
             artifact = backend.prepare(file, device, options, request.progress, request.cancel)
             session = backend.load(artifact, device, options)
             try:
-                work_ns = cpu_time_ns(session, _TIMING_ROUNDS)
+                return cpu_time_ns(session, _TIMING_ROUNDS)
             finally:
                 session.unload()
-
-            key = self._work_key(card, option)
-            self._speeds.put(key, min(work_ns, self._speeds.get(key) or work_ns))
+        return 0
 
     def _fastest(
         self,
@@ -494,71 +450,8 @@ class ModelLoader:
         request: _LoadRequest,
         refusals: Refusals,
     ) -> LoadedModel | None:
-        """Loads the fastest of the *run_options* for one device. Returns None if none works.
-
-        Only one is in memory at a time, so the winner is loaded again unless it was timed last. The
-        last one also wins a tie.
-        """
-        keys = {option: self._speed_key(card, option) for option in run_options}
-        paces_ns = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
-        candidates = list(run_options)
-        while candidates:
-            if not self._preferred:
-                candidates.sort(key=paces_ns.__getitem__)  # those without a timing come first
-            option = candidates[0]
-            try:
-                with device_errors(option.backend.name, option.device.name):
-                    loaded = self._open(card, option, request)
-            except (ModelError, BackendError) as error:
-                refusals.append((f"{option.backend.name}: {error}", error))
-                candidates.remove(option)
-                continue
-
-            # Keep the best time, so that a load spike cannot switch the next run to a runtime with
-            # different results.
-            paces_ns[option] = max(1, min(loaded.pace_ns, paces_ns[option] or loaded.pace_ns))
-            best_ns = min(map(paces_ns.__getitem__, candidates))
-            if best_ns < paces_ns[option] <= _TIE_RATIO * best_ns:
-                best_ns -= 1  # so that later starts choose it too
-                paces_ns[option] = best_ns
-            self._speeds.put(keys[option], paces_ns[option])
-            is_best = self._preferred or paces_ns[option] == best_ns
-            # After a fault, the next attempt refuses the option or changes its precision.
-            if is_best and not self._runtimes.finds_fault(option.candidate(card), loaded.session):
-                return loaded
-            loaded.unload()
-        return None
-
-    def _remember_losers(
-        self, model: LoadedModel, by_device: Mapping[str, Sequence[RunOption]]
-    ) -> None:
-        """Spares later starts the import of the runtimes that have only the CPU, and lost there."""
-        if self._preferred or by_device.keys() != {PROCESSOR}:
-            return
-        for option in by_device[PROCESSOR]:
-            keys = self._speed_key(model.card, option), self._work_key(model.card, option)
-            was_tried = any(map(self._speeds.get, keys)) or self._runtimes.fault(
-                option.candidate(model.card)
-            )
-            if was_tried and option.backend.name != model.spec.backend:
-                self.records.note_loser(model.card, option.backend.name)
-
-    def _work_key(self, card: ModelCard, option: RunOption) -> str:
-        return f"{self._speed_key(card, option)} work"
-
-    def _last_work_key(self, card: ModelCard, option: RunOption) -> str:
-        return f"{self._speed_key(card, option)} last work"
-
-    def _speed_key(self, card: ModelCard, option: RunOption) -> str:
-        backend = option.backend
-        device = option.device
-        device_suffix = "" if device.name == PROCESSOR else f" {device.name}"
-        # One file can have several input sizes, each with its own timing.
-        _, separator, size = card.name.partition("@")
-        return (
-            f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
-            f"{option.probe.version} {self.initial_threads}/{self._parallel}{device_suffix}"
-        )
+        load = partial(self._open, card, request=request)
+        return self._chooser.load_fastest(card, run_options, load, refusals)
 
     def _run_options(
         self,
@@ -663,7 +556,7 @@ class ModelLoader:
             session, costs = self._open_and_warm_up(option, file, options, request)
         if options.threads < self.initial_threads:  # costs are those of the whole device
             scaled_ns = costs[1] * options.threads // self.initial_threads
-            costs = {1: max(scaled_ns, self._speeds.get(self._speed_key(card, option)) or 0)}
+            costs = {1: max(scaled_ns, self.records.timing_ns(card, option, PACE))}
 
         try:
             spec = session.describe()
@@ -681,8 +574,8 @@ class ModelLoader:
 
             work_ns = 0
             if request.is_adjustable:
-                work_ns = self._speeds.get(self._work_key(card, option)) or cpu_time_ns(session, 1)
-                self._speeds.put(self._last_work_key(card, option), work_ns)
+                work_ns = self.records.timing_ns(card, option, WORK) or cpu_time_ns(session, 1)
+                self.records.note_timing(card, option, LAST_WORK, work_ns)
 
             def load_batched(cancel: threading.Event) -> LoadedModel:
                 return self._open(card, option, deferred_request._replace(cancel=cancel))
@@ -731,7 +624,7 @@ class ModelLoader:
         if workload is None or self._has_fixed_threads or not is_first_load:
             return self.initial_threads
 
-        work_ns = self._speeds.get(self._last_work_key(card, option))
+        work_ns = self.records.timing_ns(card, option, LAST_WORK)
         if not work_ns or max(request.batches) > 1:
             return self.initial_threads
         return fewest_threads(work_ns, workload.deadline_ns, self.initial_threads)
