@@ -29,6 +29,9 @@ _SHARED_LINK_NS = 10 * SECOND
 """Slow transfers to two peers within this time indicate a link that all peers share."""
 _BLOCKED_INTERVAL_NS = 200 * MILLISECOND
 """Groups that wait for the link lower the quality by one step per this time."""
+_FULL_LINK_QUEUEING_NS = 80 * MILLISECOND
+_MIN_EXTRAPOLATED_SHARE = 0.25
+"""A transfer that has come less far may only have waited for the one before it."""
 
 
 def relative_size(quality: int) -> float:
@@ -46,6 +49,11 @@ def quality_within(max_relative_size: float) -> int:
         if size <= max_relative_size:
             return quality
     return LOWEST_QUALITY
+
+
+def expected_transfer_ns(elapsed_ns: int, delivered_share: float) -> float:
+    """Returns how long a transfer will take in all, judging by the share that has arrived."""
+    return elapsed_ns / max(delivered_share, _MIN_EXTRAPOLATED_SHARE)
 
 
 class QualityLimit:
@@ -111,6 +119,15 @@ class LinkQuality:
 
         self._slow_peer_limit.lower_to(fitting_quality, now_ns)
         self._last_slow_ns = now_ns
+
+    def record_queueing(self, peer: int, quality: int, queueing_ns: int, now_ns: int) -> None:
+        """Keeps a lowered *quality* low while offers and results alike meet a queue.
+
+        On a full link, a node whose groups happen to be in time would otherwise raise its quality
+        at the cost of the other nodes' frames.
+        """
+        if quality < FULL_QUALITY and queueing_ns > _FULL_LINK_QUEUEING_NS:
+            self.record_slow_transfer(peer, quality, queueing_ns / _FULL_LINK_QUEUEING_NS, now_ns)
 
     def record_blocked(self, now_ns: int) -> None:
         """Records that a group is delayed or dropped because the links are full."""

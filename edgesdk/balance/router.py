@@ -29,7 +29,7 @@ from edgesdk.balance.overload import ClientShares, OverloadQueue
 from edgesdk.balance.probes import SpeedProbes
 from edgesdk.balance.quality import FULL_QUALITY
 from edgesdk.balance.router_candidates import LocalExecution, PeerSelector
-from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
+from edgesdk.balance.router_in_flight import InFlightGroups
 from edgesdk.balance.router_queue import GroupState, PendingGroup, SendQueue, SentOffer, rules_of
 from edgesdk.balance.standing_queue import has_spare_time
 from edgesdk.support.time_units import MILLISECOND, SECOND
@@ -556,13 +556,13 @@ class OffloadRouter:
         offers_before_stall = [
             offer
             for offer in unanswered_offers
-            if offer.stall_count not in (STALL_FORGIVEN, context.stall_count)
+            if offer.stall_count != context.stall_count and not offer.is_stall_forgiven
         ]
         if not offers_before_stall:
             return False
 
         for offer in offers_before_stall:
-            offer.stall_count = STALL_FORGIVEN
+            offer.is_stall_forgiven = True
         min_timeout_ns = context.settings.silence_ns
         timeout_ns = max(offer.peer.reply_timeout_ns(min_timeout_ns) for offer in pending.offers)
         pending.call_at(context, now_ns + timeout_ns, self._on_reply_timeout)

@@ -81,6 +81,8 @@ class SentOffer:
     """The group's JPEG quality. It may still fall until the data is sent."""
     is_answered: bool = False
     """Whether the reply has arrived, or is no longer awaited."""
+    is_stall_forgiven: bool = False
+    """Whether the wait for the reply was extended after a stall, which happens at most once."""
 
     # From the reply, if the peer accepted.
     reservation_ends_ns: int = 0
@@ -122,7 +124,6 @@ class PendingGroup:
     generation: int = 0
     """Increases with each decision about the group, which invalidates its earlier timers."""
 
-    # While it is offered to peers.
     rounds: int = 0
     """The rounds of offers since the group was last deferred or rerouted."""
     deferrals: int = 0
@@ -142,25 +143,6 @@ class PendingGroup:
     """The link class in whose window it is counted as offered."""
     is_charged: bool = False
     """Whether its bytes count against its application's share of the links."""
-
-    # While it is in flight.
-    peer: PeerRecord | None = None
-    accepted_offer: SentOffer | None = None
-    accepted_ns: int = 0
-    peer_work_ns: int = 0
-    """The estimated cost of this node's groups at the peer on acceptance, including this one."""
-    sent_ns: int | None = None
-    """When its data was handed to the transport."""
-    departure_delay_ns: int = 0
-    """The time that its data should need to pass this node's transmit queue."""
-    found_slow_ns: int | None = None
-    """When its data was first found to be in transit for too long."""
-    expected_end_ns: int = 0
-    """When the peer should finish it, given the backlog in the reply."""
-    expected_wire_ns: int = 0
-    """The expected transfer time of its data and results."""
-    stall_count: int = 0
-    """The value of ``BalancerContext.stall_count`` on acceptance."""
 
     def call_at(
         self,
