@@ -2,14 +2,13 @@
 
 A stream migrates in three steps. Its new machine gets an assignment in which the camera waits for
 operator state. The old machine pauses the stream, and its state is passed on. Finally the old
-machine gets an assignment without the stream. A stream is identified by its slot, which is its
-index in the fleet's streams.
+machine gets an assignment without the stream. A stream is identified by its index in the fleet's
+streams. Only machines have slots.
 """
 
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
@@ -20,9 +19,9 @@ import msgspec
 from edgesdk.cluster.addresses import Address
 from edgesdk.cluster.status import STATUS
 from edgesdk.errors import EdgeError
-from edgesdk.fleet.control.handovers import HandoverJournal
+from edgesdk.fleet.control.handovers import HandoverJournal, HandoverPlan
 from edgesdk.fleet.control.programs import ProgramSender
-from edgesdk.fleet.control.state import FleetState, ManagedMachine
+from edgesdk.fleet.control.state import FleetState
 from edgesdk.fleet.providers.interface import Ask, Host
 from edgesdk.runtime.pipeline.operator_state import StateBundle
 
@@ -75,42 +74,42 @@ class FleetAssigner:
         They are removed from their machine and from *running*, the streams of each of *hosts*, so
         that their handover is repeated.
         """
-        slots = {stream.name: slot for slot, stream in enumerate(self._streams)}
+        indices = {stream.name: index for index, stream in enumerate(self._streams)}
         changed_ids = set()
         for name, handover in list(self._journal.open.items()):
-            if slots.get(name) in running.get(handover.target, ()):
-                running[handover.target].remove(slots[name])
+            if indices.get(name) in running.get(handover.target, ()):
+                running[handover.target].remove(indices[name])
                 changed_ids.add(handover.target)
         for machine_id in sorted(changed_ids):
             self._send(hosts[machine_id], self.document(running[machine_id]))
 
-        staying_slots: set[int] = set()
-        for machine_id, machine_slots in running.items():
+        staying_streams: set[int] = set()
+        for machine_id, streams in running.items():
             if hosts[machine_id].state == "ready":
-                staying_slots.update(machine_slots)
+                staying_streams.update(streams)
         for name in list(self._journal.open):
-            if name not in slots or slots[name] in staying_slots:
+            if name not in indices or indices[name] in staying_streams:
                 self._journal.finish(name)
             else:
                 self._journal.record(name)
-                self._state.park(slots[name])
+                self._state.park(indices[name])
 
-    def park(self, host: Host, slots: Sequence[int]) -> None:
-        """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
-        for slot in slots:
-            self._state.park(slot)
+    def park(self, host: Host, streams: Sequence[int]) -> None:
+        """Stops *streams* on *host*, and holds their state until they are assigned."""
+        for stream in streams:
+            self._state.park(stream)
         if not host.live_address:
             return
-        for batch in _batches([self._stream_key(slot) for slot in slots]):
+        for batch in _batches([self._stream_key(stream) for stream in streams]):
             assert host.address is not None
             states = _take_states(self._ask, host.address, batch, _DRAIN_PAUSE_S, self._report)
             self._hold(batch, states)
 
     def _hold(self, batch: Sequence[StreamKey], states: StateBundle, target: str = "") -> None:
         """Records each stream's part of *states* in the journal, for the machine *target*."""
-        for stream in batch:
-            own_state = _select_states([states], [stream]) if states.states else None
-            self._journal.record("/".join(stream), target, own_state)
+        for key in batch:
+            own_state = _select_states([states], [key]) if states.states else None
+            self._journal.record("/".join(key), target, own_state)
 
     def _held_state(self, stream: int) -> StateBundle | None:
         return self._journal.state(self._streams[stream].name)
@@ -123,8 +122,8 @@ class FleetAssigner:
             or self._held_state(stream) is not None
         )
 
-    def _stream_key(self, slot: int) -> StreamKey:
-        return self._streams[slot].class_name, self._streams[slot].camera
+    def _stream_key(self, stream: int) -> StreamKey:
+        return self._streams[stream].class_name, self._streams[stream].camera
 
     def assign(self, hosts: Mapping[str, Host], now_s: float) -> None:
         """Updates the machines whose streams changed, a stream's new machine before its old one.
@@ -178,19 +177,21 @@ class FleetAssigner:
             streams = desired_streams[machine_id]
             previous_streams = set(machines[machine_id].assigned or ())
             removed_streams = previous_streams - streams
-            if not all(self._has_left(slot, machine_id, machine_ids) for slot in removed_streams):
+            have_left = (self._has_left(s, machine_id, machine_ids) for s in removed_streams)
+            if not all(have_left):
                 continue  # the new machine has not accepted it yet, so it keeps running here
             new_streams = streams - previous_streams
             if self._assign_machine(hosts[machine_id], sorted(streams), new_streams, hosts):
                 self._state.record_assignment(machine_id, streams, now_s)
 
-    def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
-        """Returns the assignment for a machine that has the streams *slots*: see
+    def document(self, streams: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
+        """Returns the assignment for a machine that has *streams*: see
         :mod:`edgesdk.runtime.management.assignment`. The cameras *awaits* wait for their state."""
-        cameras = {self._streams[slot].camera: {"uri": self._streams[slot].uri} for slot in slots}
+        cameras = {}
         apps: dict[str, Any] = {}
-        for slot in slots:
-            stream = self._streams[slot]
+        for index in streams:
+            stream = self._streams[index]
+            cameras[stream.camera] = {"uri": stream.uri}
             rate = {"fps": stream.fps} if stream.fps else {}
             if stream.fps and stream.keyframes:
                 rate["keyframes"] = True  # earlier releases ignore it
@@ -207,23 +208,23 @@ class FleetAssigner:
         return {**assignment, "awaits": list(awaits)} if awaits else assignment
 
     def _sources(
-        self, host: Host, new_slots: set[int], hosts: Mapping[str, Host]
+        self, host: Host, new_streams: set[int], hosts: Mapping[str, Host]
     ) -> dict[str, set[int]]:
-        """Groups the streams *new_slots* of *host* by the machine that has their state."""
+        """Groups the *new_streams* of *host* by the machine that has their state."""
         sources: dict[str, set[int]] = {}
-        for slot in sorted(new_slots):
-            stream = self._streams[slot]
-            source_id = self._state.sources.get(slot)
-            temporary_id = self._state.temporary.get(slot, host.id)
-            needs_handover = slot in self._state.drained or not stream.stateless
+        for index in sorted(new_streams):
+            stream = self._streams[index]
+            source_id = self._state.sources.get(index)
+            temporary_id = self._state.temporary.get(index, host.id)
+            needs_handover = index in self._state.drained or not stream.stateless
             if temporary_id != host.id and needs_handover:
                 source_id = temporary_id
             if source_id is None or source_id == host.id:
                 continue
 
             if source_id in hosts and hosts[source_id].live_address:
-                sources.setdefault(source_id, set()).add(slot)
-            elif not stream.stateless and self._held_state(slot) is None:
+                sources.setdefault(source_id, set()).add(index)
+            elif not stream.stateless and self._held_state(index) is None:
                 self._report(
                     f"{stream.name}: starting without its previous state: {source_id} is gone"
                 )
@@ -232,46 +233,36 @@ class FleetAssigner:
     def _assign_machine(
         self,
         host: Host,
-        slots: Sequence[int],
-        new_slots: set[int],
+        streams: Sequence[int],
+        new_streams: set[int],
         hosts: Mapping[str, Host],
     ) -> bool:
-        """Assigns the streams *slots* to *host*, with the state of the *new_slots* among them.
+        """Assigns *streams* to *host*, with the state of the *new_streams* among them.
 
         Returns False if the assignment must be repeated.
         """
         assert host.address is not None  # it is ready
-        sources = self._sources(host, new_slots, hosts)
-        parked_slots = (slot for slot in new_slots if self._held_state(slot))
-        handover_slots = set().union(*sources.values(), parked_slots)
-        # The state of the early streams is sent before the assignment, the rest after it.
-        machine = self._state.machines[host.id]
-        early_slots = self._slots_needing_state(host, machine, handover_slots, sources)
-        late_slots = handover_slots - early_slots
-        waiting_cameras = {self._streams[slot].camera for slot in late_slots}
-        is_retry = any(self._handover_target(slot) == host.id for slot in handover_slots)
-        has_drained_streams = not self._state.drained.isdisjoint(late_slots)
+        plan = self._plan_handover(host, new_streams, hosts)
+        for stream in plan.early | plan.late:
+            self._journal.record(self._streams[stream].name, host.id)
+        self._transfer(host, plan.early, plan.sources, hosts, in_advance=True)
 
-        for slot in handover_slots:
-            self._journal.record(self._streams[slot].name, host.id)
-        self._transfer(host, early_slots, sources, hosts, in_advance=True)
-
-        document = self.document(slots, sorted(waiting_cameras))
-        if has_drained_streams:
+        document = self.document(streams, sorted(plan.waiting_cameras))
+        if plan.awaits_drained_state:
             document["awaits_s"] = _DRAINED_STATE_WAIT_S
         if not self._send(host, document):
-            self._resume(early_slots, sources, hosts)
+            self._resume(plan.early, plan.sources, hosts)
             return False
 
         # Operator states are fetched as late as possible; the old machine goes on until then.
-        self._wait_for_cameras(host.address, waiting_cameras)
-        is_delivered = self._transfer(host, late_slots, sources, hosts)
-        if not is_delivered and has_drained_streams and not is_retry:
+        self._wait_for_cameras(host.address, plan.waiting_cameras)
+        is_delivered = self._transfer(host, plan.late, plan.sources, hosts)
+        if not is_delivered and plan.awaits_drained_state and not plan.is_retry:
             return False  # the state is held, for this machine or for its replacement
 
-        for slot in slots:
-            self._state.finish_migration(slot, host.id)
-            self._journal.finish(self._streams[slot].name)
+        for stream in streams:
+            self._state.finish_migration(stream, host.id)
+            self._journal.finish(self._streams[stream].name)
         return True
 
     def _wait_for_cameras(self, address: Address, cameras: set[str]) -> None:
@@ -282,33 +273,26 @@ class FleetAssigner:
                 return
             time.sleep(_POLL_S)
 
-    def _slots_needing_state(
-        self, host: Host, machine: ManagedMachine, slots: set[int], sources: Mapping[str, set[int]]
-    ) -> set[int]:
-        """Returns those of *slots* whose state must be sent ahead of the assignment.
-
-        A camera cannot wait for a state if *host* already analyses it. It also starts with the
-        first state that arrives, so it cannot wait for the states of several machines.
-        """
+    def _plan_handover(
+        self, host: Host, new_streams: set[int], hosts: Mapping[str, Host]
+    ) -> HandoverPlan:
+        """Gathers the facts for the plan by which *host* gets the state of *new_streams*."""
         assert host.address is not None
-        cameras = {slot: self._streams[slot].camera for slot in slots}
-        running_cameras = {self._streams[slot].camera for slot in machine.assigned or ()}
-        if slots and machine.assigned is None:  # only its agent knows what it runs
-            waiting_cameras = {
-                cameras[slot] for slot in slots if self._handover_target(slot) == host.id
-            }
-            running_cameras = _camera_states(self._ask, host.address).keys() - waiting_cameras
-
-        # Each source machine is one origin of state, and the journal is another.
-        parked_slots = slots.difference(*sources.values())
-        origin_counts: Counter[str] = Counter()
-        for origin_slots in (*sources.values(), parked_slots):
-            origin_counts.update({cameras[slot] for slot in origin_slots})
-        return {
-            slot
-            for slot, camera in cameras.items()
-            if camera in running_cameras or origin_counts[camera] > 1
+        sources = self._sources(host, new_streams, hosts)
+        held_streams = {stream for stream in new_streams if self._held_state(stream)}
+        moving_streams = held_streams.union(*sources.values())
+        cameras = {stream: self._streams[stream].camera for stream in moving_streams}
+        retried_cameras = {
+            cameras[stream] for stream in cameras if self._handover_target(stream) == host.id
         }
+
+        assigned = self._state.machines[host.id].assigned
+        running_cameras = {self._streams[stream].camera for stream in assigned or ()}
+        if moving_streams and assigned is None:  # only its agent knows what it runs
+            running_cameras = _camera_states(self._ask, host.address).keys() - retried_cameras
+        return HandoverPlan(
+            cameras, sources, running_cameras, self._state.drained, is_retry=bool(retried_cameras)
+        )
 
     def _handover_target(self, stream: int) -> str:
         """Returns the target machine of the open handover of *stream*; empty if there is none."""
@@ -336,39 +320,41 @@ class FleetAssigner:
     def _transfer(
         self,
         host: Host,
-        slots: set[int],
+        streams: set[int],
         sources: Mapping[str, set[int]],
         hosts: Mapping[str, Host],
         *,
         in_advance: bool = False,
     ) -> bool:
-        """Gives *host* the states of *slots*, from their *sources* or else from the journal;
+        """Gives *host* the states of *streams*, from their *sources* or else from the journal;
         returns whether it received them all. *in_advance* is as in :func:`hand_over`."""
         assert host.address is not None
         machines = self._state.machines
         is_delivered = True
-        for source_id, moving_slots in sources.items():
+        for source_id, moving_streams in sources.items():
             source = hosts[source_id]
             assert source.address is not None
-            staying_slots = set()
+            staying_streams = set()
             if source_id in machines:
-                staying_slots = set(machines[source_id].assigned or ()) - moving_slots
+                staying_streams = set(machines[source_id].assigned or ()) - moving_streams
             is_delivered &= hand_over(
                 self._ask,
                 source.address,
                 host.address,
-                [self._stream_key(slot) for slot in sorted(moving_slots & slots)],
+                [self._stream_key(stream) for stream in sorted(moving_streams & streams)],
                 self._report,
                 pause_s=_DRAIN_PAUSE_S if source.state == "leaving" else _MIGRATION_PAUSE_S,
-                in_use={self._streams[slot].camera for slot in staying_slots},
+                in_use={self._streams[stream].camera for stream in staying_streams},
                 in_advance=in_advance,
                 on_taken=lambda batch, states: self._hold(batch, states, host.id),
             )
 
-        parked_slots = slots.difference(*sources.values())
-        held_states = {self._stream_key(slot): self._held_state(slot) for slot in parked_slots}
+        parked_streams = streams.difference(*sources.values())
+        held_states = {
+            self._stream_key(stream): self._held_state(stream) for stream in parked_streams
+        }
         for batch in _batches(list(held_states)):
-            bundles = [bundle for stream in batch if (bundle := held_states[stream])]
+            bundles = [bundle for key in batch if (bundle := held_states[key])]
             states = _select_states(bundles, batch)
             is_delivered &= _send_states(
                 self._ask, host.address, batch, states, self._report, in_advance=in_advance
@@ -376,16 +362,17 @@ class FleetAssigner:
         return is_delivered
 
     def _resume(
-        self, slots: set[int], sources: Mapping[str, set[int]], hosts: Mapping[str, Host]
+        self, streams: set[int], sources: Mapping[str, set[int]], hosts: Mapping[str, Host]
     ) -> None:
-        """Cancels the handovers from *sources*, and resumes the paused streams *slots* there."""
-        for source_id, moving_slots in sources.items():
+        """Cancels the handovers from *sources*, and resumes the paused *streams* there."""
+        for source_id, moving_streams in sources.items():
             address = hosts[source_id].address
             assert address is not None
-            for batch in _batches([self._stream_key(slot) for slot in moving_slots & slots]):
+            keys = [self._stream_key(stream) for stream in moving_streams & streams]
+            for batch in _batches(keys):
                 with suppress(EdgeError):
                     _ask_for_states(self._ask, address, batch, _RESUME_PAUSE_S)
-            for stream in moving_slots:
+            for stream in moving_streams:
                 self._journal.finish(self._streams[stream].name)
 
 

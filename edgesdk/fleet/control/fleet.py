@@ -46,7 +46,7 @@ class FleetController:
 
     Call :meth:`step` periodically with the current time in seconds.
 
-    streams: all streams. Elsewhere a stream is identified by its index here, its "slot".
+    streams: all streams. Elsewhere a stream is identified by its index here.
     report: receives a human-readable message for each action.
     warm_s: a machine's use is ignored for this long after an assignment, because starting
         cameras and loading models costs more than running them.
@@ -103,7 +103,7 @@ class FleetController:
 
     @property
     def rates(self) -> dict[int, AnalysisRate]:
-        """Returns each stream's latest fraction of its target rate, by slot; 0 if unplaced."""
+        """Returns each stream's latest fraction of its target rate, by index; 0 if unplaced."""
         rates = dict(self.observer.rates)
         for stream in np.flatnonzero(self.fleet.machine == NOWHERE).tolist():
             if stream not in self.state.temporary:

@@ -1,9 +1,12 @@
-"""Records unfinished handovers of operator state, so that the next manager can complete them."""
+"""Plans handovers of operator state, and records unfinished ones for the next manager."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
+from collections import Counter
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from pathlib import Path
 
 import msgspec
@@ -16,6 +19,48 @@ from edgesdk.support.stores import check_folder, mark_folder
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
+
+
+class HandoverPlan:
+    """Decides which states a machine gets before its assignment (*early*) and after it (*late*).
+
+    Late is better, because the old machine goes on until then while the new camera waits. But a
+    camera cannot wait if it is already analysed. It also starts with the first state that arrives,
+    so it cannot wait for states of several origins. Pure; streams are given by index.
+
+    cameras: the camera of each stream that has a state to hand over.
+    sources: those streams by the machine that has their state. The journal has that of the others.
+    running_cameras: the cameras that the new machine already analyses.
+    drained: the streams that come from a machine that is leaving.
+    is_retry: whether a handover of one of the streams to this machine was begun before.
+    """
+
+    def __init__(
+        self,
+        cameras: Mapping[int, str],
+        sources: Mapping[str, set[int]],
+        running_cameras: AbstractSet[str],
+        drained: AbstractSet[int],
+        *,
+        is_retry: bool,
+    ) -> None:
+        parked_streams = set(cameras).difference(*sources.values())
+        origin_counts: Counter[str] = Counter()
+        for streams in (*sources.values(), parked_streams):
+            origin_counts.update({cameras[stream] for stream in streams})
+
+        self.early: set[int] = set()
+        self.late: set[int] = set()
+        for stream, camera in cameras.items():
+            if camera in running_cameras or origin_counts[camera] > 1:
+                self.early.add(stream)
+            else:
+                self.late.add(stream)
+
+        self.sources = sources
+        self.waiting_cameras = {cameras[stream] for stream in self.late}
+        self.awaits_drained_state = not drained.isdisjoint(self.late)
+        self.is_retry = is_retry
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -223,8 +223,8 @@ def final_report(
 ) -> ManageDocument:
     """Returns *document* with the final state of a fleet that ran for *seconds*."""
     rates: dict[str, list[AnalysisRate]] = {}
-    for slot, rate in controller.rates.items():
-        rates.setdefault(controller.streams[slot].class_name, []).append(rate)
+    for stream, rate in controller.rates.items():
+        rates.setdefault(controller.streams[stream].class_name, []).append(rate)
     return msgspec.structs.replace(
         document,
         where=controller.where(),

@@ -49,7 +49,7 @@ def has_restarted(before: MemberStatus, after: MemberStatus, apart_s: float) -> 
 
 
 class FleetObserver:
-    """Tracks each stream's resource use and *rates*, by slot.
+    """Tracks each stream's resource use and *rates*, by index.
 
     *measured* has shape (streams, resources) in the fleet's units; *planned* is used until there is
     a measurement.
@@ -85,9 +85,9 @@ class FleetObserver:
         self._memory_column = resource_names.index("memory") if "memory" in resource_names else None
 
     def running(self, hosts: Sequence[Host]) -> dict[str, list[int]]:
-        """Returns the slots of the streams that an earlier manager gave to each of *hosts*."""
-        slots = {
-            (stream.class_name, stream.camera): slot for slot, stream in enumerate(self._streams)
+        """Returns the indices of the streams that an earlier manager gave to each of *hosts*."""
+        indices = {
+            (stream.class_name, stream.camera): index for index, stream in enumerate(self._streams)
         }
 
         live_hosts = [host for host in hosts if host.live_address]
@@ -102,7 +102,9 @@ class FleetObserver:
                 running_here = {
                     (s.app, s.camera) for s in status.streams if s.camera_state not in ("", "ended")
                 }
-                streams_by_host[id_] = sorted(slots[key] for key in running_here if key in slots)
+                streams_by_host[id_] = sorted(
+                    indices[key] for key in running_here if key in indices
+                )
         return streams_by_host
 
     def poll(
@@ -156,8 +158,8 @@ class FleetObserver:
             if not is_same_process:
                 self._state.forget_assignment(machine_id)
             elif machine_id not in failover_ids:
-                slots = streams_by_slot.get(machine.slot, [])
-                self._measure(machine, slots, previous_status, status, interval_s)
+                indices = streams_by_slot.get(machine.slot, [])
+                self._measure(machine, indices, previous_status, status, interval_s)
         return silent_ids
 
     def _hosts_to_poll(
@@ -204,27 +206,29 @@ class FleetObserver:
     def _measure(
         self,
         machine: ManagedMachine,
-        slots: list[int],
+        indices: list[int],
         before: MemberStatus,
         after: MemberStatus,
         seconds: float,
     ) -> None:
-        """Updates the rates and resource use of the streams *slots* of *machine*, from two statuses
-        that are *seconds* apart."""
-        if before.machine is None or after.machine is None or not slots:
+        """Updates the rates and resource use of the streams *indices* of *machine*, from two
+        statuses that are *seconds* apart."""
+        if before.machine is None or after.machine is None or not indices:
             return
         faulty_apps = self._report_faulty_applications(before, after)
-        self._update_rates(slots, before, after, seconds, faulty_apps.keys())
+        self._update_rates(indices, before, after, seconds, faulty_apps.keys())
 
-        faulty_slots = [slot for slot in slots if self._streams[slot].class_name in faulty_apps]
-        if faulty_slots:
+        faulty_indices = [
+            index for index in indices if self._streams[index].class_name in faulty_apps
+        ]
+        if faulty_indices:
             # A worker that spins or leaks distorts the whole machine's figures; one that is
             # quarantined uses nothing, and its streams keep their place for a corrected version.
             are_all_quarantined = all(faulty_apps.values())
-            reset_slots = faulty_slots if are_all_quarantined else slots
-            self.measured[reset_slots] = self.planned[reset_slots]
-            slots = sorted(set(slots) - set(reset_slots))
-            if not slots:
+            reset_indices = faulty_indices if are_all_quarantined else indices
+            self.measured[reset_indices] = self.planned[reset_indices]
+            indices = sorted(set(indices) - set(reset_indices))
+            if not indices:
                 return
 
         cores = (after.machine.cpu_seconds - before.machine.cpu_seconds) / seconds
@@ -232,13 +236,13 @@ class FleetObserver:
         if machine.status_s - machine.assigned_s < self._warm_s:
             return
         if self._cpu_column is not None:
-            self._attribute_use(slots, self._cpu_column, cores)
+            self._attribute_use(indices, self._cpu_column, cores)
         if self._memory_column is not None:
-            self._attribute_use(slots, self._memory_column, memory_gb)
+            self._attribute_use(indices, self._memory_column, memory_gb)
 
     def _update_rates(
         self,
-        slots: list[int],
+        indices: list[int],
         before: MemberStatus,
         after: MemberStatus,
         seconds: float,
@@ -246,8 +250,8 @@ class FleetObserver:
     ) -> None:
         streams_before = {(stream.app, stream.camera): stream for stream in before.streams}
         streams_after = {(stream.app, stream.camera): stream for stream in after.streams}
-        for slot in slots:
-            stream = self._streams[slot]
+        for index in indices:
+            stream = self._streams[index]
             key = (stream.class_name, stream.camera)
             if key not in streams_before or key not in streams_after:
                 continue
@@ -260,21 +264,21 @@ class FleetObserver:
                 missed=(new.dropped + new.failed) - (old.dropped + old.failed),
                 streaming=new.camera_state == "streaming",
             )
-            self.rates[slot] = analysis_rate(frames, stream.fps)
+            self.rates[index] = analysis_rate(frames, stream.fps)
             if stream.class_name in faulty_apps:
-                self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
+                self.rates[index] = AnalysisRate(self.rates[index].eta, "outside")
 
-    def _attribute_use(self, slots: list[int], column: int, machine_use: float) -> None:
-        """Divides a machine's use of the resource *column* among its streams *slots*, in proportion
-        to their planned needs."""
-        planned_needs = self.planned[slots, column]
+    def _attribute_use(self, indices: list[int], column: int, machine_use: float) -> None:
+        """Divides a machine's use of the resource *column* among its streams *indices*, in
+        proportion to their planned needs."""
+        planned_needs = self.planned[indices, column]
         total_need = float(planned_needs.sum())
-        for slot, planned_need in zip(slots, planned_needs, strict=True):
-            share = float(planned_need) / total_need if total_need else 1 / len(slots)
+        for index, planned_need in zip(indices, planned_needs, strict=True):
+            share = float(planned_need) / total_need if total_need else 1 / len(indices)
             stream_use = machine_use * share
-            if column == self._cpu_column and slot in self.rates:
-                stream_use = hidden_need(stream_use, self.rates[slot])
-            self.measured[slot, column] = stream_use
+            if column == self._cpu_column and index in self.rates:
+                stream_use = hidden_need(stream_use, self.rates[index])
+            self.measured[index, column] = stream_use
 
 
 @dataclass(frozen=True, slots=True)

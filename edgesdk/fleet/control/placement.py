@@ -45,7 +45,7 @@ def planned_places(
     planned_counts: Mapping[str, Counter[str]],
     running: Mapping[str, Sequence[int]],
 ) -> dict[int, str]:
-    """Returns the machine of each stream, by slot. Streams without room are omitted.
+    """Returns the machine of each stream, by index. Streams without room are omitted.
 
     classes: the class of each stream.
     planned_counts: how many streams of each class the plan gives each machine.
