@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,7 +23,7 @@ from edgesdk.support.node_requests import fan_out
 from edgesdk.support.records import PeerShare
 
 if TYPE_CHECKING:
-    from edgesdk.graph import Application, ExecutionPlan
+    from edgesdk.graph import ExecutionPlan
     from edgesdk.node.segment_sender import SegmentSender
     from edgesdk.runtime import Node
 
@@ -155,16 +154,6 @@ class SharedRun:
                 newest = msgspec.structs.replace(model, accepted=model.accepted[-1:])
                 heads[stage.planned.card_digest] = newest
         return {"apps": apps, "heads": msgspec.json.encode(heads)}
-
-
-def enlist_peers(
-    config: Config | None, node: Node, apps: Sequence[Application[Any] | str]
-) -> list[Helpers]:
-    """Starts a :class:`SharedRun`, for callers that need no summary. *apps* is unused."""
-    shared_run = SharedRun(node)
-    if config is not None:
-        shared_run.enlist(config)
-    return shared_run.helpers
 
 
 def _ask_own_node(note: HistoryNote, verb: str, folder: Path) -> Any:

@@ -30,14 +30,6 @@ if TYPE_CHECKING:
 _log = logging.getLogger("edgesdk.node.web")
 
 
-def web_server(node: Node, listen: str) -> WebServer:
-    """Returns the server for *node* on *listen*, not started yet; creates the node's token.
-
-    Raises UsageError for an invalid address, or if the token is required and cannot be stored.
-    """
-    return WebServer(node, listen, history_view(node), access=_access(node))
-
-
 class WebParts:
     """What the servers of one node share. Methods raise EdgeError."""
 
