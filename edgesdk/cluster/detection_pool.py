@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
-from msgspec import Meta, ValidationError, convert, to_builtins
+from msgspec import Meta, to_builtins
 from msgspec.structs import replace
 
-from edgesdk.errors import EdgeError, ModelNotFound, WireError
+from edgesdk.errors import EdgeError, ModelNotFound
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.snapshot import BoxView, PoolView
 
@@ -29,7 +29,9 @@ _SERVING_NS = 30_000_000_000
 _MAX_REQUESTED = 8
 _Digest = Annotated[str, Meta(pattern="^(sha256:)?[0-9a-f]{64}$")]
 _RequestedModels = Annotated[list[_Digest], Meta(max_length=_MAX_REQUESTED)]
-_CAPACITY = NodeRequest[Sequence[str], BoxView]("box", BoxView, timeout_s=1.0)
+_CAPACITY = NodeRequest[Sequence[str], BoxView](
+    "box", BoxView, timeout_s=1.0, body_type=_RequestedModels, malformed="malformed list of models"
+)
 _POOL = NodeRequest[None, PoolView | None]("pool", PoolView | None, timeout_s=1.0)
 _PRUNE_INTERVAL_S = 60.0
 
@@ -81,10 +83,7 @@ class DetectionPool:
 
     def answer(self, caller: Caller, body: Any) -> Any:
         """Returns this node's capacity, and starts loading the models that *caller* names."""
-        try:
-            requested = convert(body, _RequestedModels)
-        except ValidationError as error:
-            raise WireError(f"malformed list of models: {error}") from None
+        requested = _CAPACITY.read_body(body)
         holder = self._peers.get(caller.number)
         if holder is not None:
             self._serving_peers[holder.number] = time.monotonic_ns()

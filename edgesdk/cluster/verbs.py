@@ -47,8 +47,8 @@ def handler_of(verb: Verb) -> Handler:
 def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dict[str, Verb]:
     """Returns the verbs that list the connected *peers*, and every node that was ever seen."""
     return {
-        CONNECTED_PEERS.verb: Verb(
-            lambda body: [(peer.node_id, *peer.address) for peer in peers()], for_nodes=True
+        **CONNECTED_PEERS.serve(
+            lambda caller, body: [(peer.node_id, *peer.address) for peer in peers()], for_nodes=True
         ),
         "roster": Verb(lambda body: roster.members()),
     }

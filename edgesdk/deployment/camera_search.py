@@ -7,18 +7,19 @@ from collections.abc import Sequence
 
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.deployment.cameras import matches
-from edgesdk.deployment.documents import CameraQuestion, CamerasReport, ClusterCamera
+from edgesdk.deployment.documents import (
+    LIST_CAMERAS,
+    SELECT_CAMERAS,
+    CameraQuestion,
+    CamerasReport,
+    ClusterCamera,
+)
 from edgesdk.deployment.survey import ask_nodes
 from edgesdk.errors import UsageError
 from edgesdk.history.sql.criteria import needs_video
 from edgesdk.history.sql.query import CameraRow, lacks_results
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 
 _ADDRESS_PREFIX = re.compile(r"^[0-9.]+:[0-9]+: ")  # of a node's error message
-_LIST = NodeRequest[CameraQuestion, list[CameraRow]](
-    "cameras.list", list[CameraRow], LONG_REQUEST_S
-)
-_SELECT = NodeRequest[CameraQuestion, list[str]]("cameras.select", list[str], LONG_REQUEST_S)
 
 
 def list_cameras(
@@ -47,7 +48,7 @@ def find_cameras(
     Unless it is for a *listing*, only nodes that accept programs count.
     """
     question = CameraQuestion(video=listing or needs_video(where), deployable=not listing)
-    lists, missing = ask_nodes(cluster, _LIST, question)
+    lists, missing = ask_nodes(cluster, LIST_CAMERAS, question)
     rows = [row._replace(node=node) for node in sorted(lists) for row in lists[node]]
     if where and rows:
         rows, query_errors = _select(cluster, rows, where)
@@ -62,7 +63,9 @@ def _select(
 
     Raises UsageError if it failed on all nodes with cameras.
     """
-    selected, reasons = ask_nodes(cluster, _SELECT, CameraQuestion(where=where, cameras=rows))
+    selected, reasons = ask_nodes(
+        cluster, SELECT_CAMERAS, CameraQuestion(where=where, cameras=rows)
+    )
     nodes_with_cameras = {row.node for row in rows}
     reasons = {node: reason for node, reason in reasons.items() if node in nodes_with_cameras}
     if len(reasons) == len(nodes_with_cameras):

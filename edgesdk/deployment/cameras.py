@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from edgesdk.deployment.documents import CameraQuestion
+from edgesdk.deployment.documents import LIST_CAMERAS, SELECT_CAMERAS, CameraQuestion
 from edgesdk.deployment.peers import PeerExchange
-from edgesdk.deployment.records import Release, converted
+from edgesdk.deployment.records import Release
 from edgesdk.errors import UsageError
 from edgesdk.history.sql.criteria import camera_rows, needs_video, select_cameras
 from edgesdk.history.sql.query import CameraRow, lacks_results
@@ -36,8 +36,8 @@ class NodeCameras:
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            "cameras.list": Verb(self._list, for_nodes=True),
-            "cameras.select": Verb(self._answer_select, max_bytes=_QUESTION_BYTES),
+            **LIST_CAMERAS.serve(self._list, for_nodes=True),
+            **SELECT_CAMERAS.serve(self._answer_select, max_bytes=_QUESTION_BYTES),
         }
 
     def selected_by(self, release: Release) -> tuple[str, ...]:
@@ -64,14 +64,12 @@ class NodeCameras:
         selected = select_cameras(self._agent.own_config, where, own_cameras, other_cameras)
         return [row.name for row in own_cameras if row.name in selected]
 
-    def _list(self, body: Any) -> list[CameraRow]:
-        question = converted(body, CameraQuestion)
+    def _list(self, caller: str, question: CameraQuestion) -> list[CameraRow]:
         if question.deployable and not self._agent.own_config.node.programs:
             return []
         return self._rows(question.video)
 
-    def _answer_select(self, body: Any) -> list[str]:
-        question = converted(body, CameraQuestion)
+    def _answer_select(self, caller: str, question: CameraQuestion) -> list[str]:
         return self._select(
             question.where, lambda: [row for row in question.cameras if row.node != self._name]
         )

@@ -1,4 +1,4 @@
-"""The reports of the deployment commands, and the messages that they are made from."""
+"""The reports of the deployment commands, and the requests that they are made from."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from edgesdk.deployment.records import SignedRecord, Where
+from edgesdk.deployment.records import MALFORMED, SignedRecord, Where
 from edgesdk.history.sql.query import CameraRow
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 
 MAX_WATCH_S = 3600.0
 
@@ -189,3 +190,19 @@ class CameraQuestion(msgspec.Struct, frozen=True, kw_only=True):
     deployable: bool = False
     where: Where = ""
     cameras: list[CameraRow] = []
+
+
+INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, LONG_REQUEST_S)
+# Its caller reads the reply, because msgspec cannot tell two untagged structs apart.
+TRIAL = NodeRequest[TrialRequest, Any](
+    "deploy.try", Any, timeout_s=20.0, body_type=TrialRequest, malformed=MALFORMED
+)
+PUBLISH = NodeRequest[SignedRecord, Any](
+    "deploy.publish", Any, LONG_REQUEST_S, body_type=SignedRecord, malformed=MALFORMED
+)
+LIST_CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]](
+    "cameras.list", list[CameraRow], LONG_REQUEST_S, body_type=CameraQuestion, malformed=MALFORMED
+)
+SELECT_CAMERAS = NodeRequest[CameraQuestion, list[str]](
+    "cameras.select", list[str], LONG_REQUEST_S, body_type=CameraQuestion, malformed=MALFORMED
+)

@@ -10,6 +10,7 @@ import hashlib
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, NamedTuple
 
@@ -21,8 +22,14 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.requests import BulkClient
 from edgesdk.cluster.verbs import CONNECTED_PEERS
-from edgesdk.deployment.documents import CameraQuestion
-from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecord, converted
+from edgesdk.deployment.documents import LIST_CAMERAS, CameraQuestion
+from edgesdk.deployment.records import (
+    MALFORMED,
+    Digest,
+    RecordOrder,
+    Release,
+    SignedRecord,
+)
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import Cancelled, EdgeError, ProgramError
 from edgesdk.history.sql.query import CameraRow
@@ -64,10 +71,13 @@ class _Member(NamedTuple):
 
 
 # Nodes of release 0.2 refuse these requests.
-_RECORDS = NodeRequest[_RecordsRequest, _RecordsReply]("deploy.records", _RecordsReply, _TIMEOUT_S)
-_PROGRAM = NodeRequest[_Chunk, bytes]("deploy.program", bytes, _TIMEOUT_S)
-# The peer may have to open its cameras.
-_CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[CameraRow], 30.0)
+_RECORDS = NodeRequest[_RecordsRequest, _RecordsReply](
+    "deploy.records", _RecordsReply, _TIMEOUT_S, body_type=_RecordsRequest, malformed=MALFORMED
+)
+_PROGRAM = NodeRequest[_Chunk, bytes](
+    "deploy.program", bytes, _TIMEOUT_S, body_type=_Chunk, malformed=MALFORMED
+)
+_CAMERAS = replace(LIST_CAMERAS, timeout_s=30.0)  # the peer may have to open its cameras
 
 
 class PeerExchange:
@@ -104,8 +114,8 @@ class PeerExchange:
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            _RECORDS.verb: Verb(self._newer_records, for_nodes=True, with_caller=True),
-            _PROGRAM.verb: Verb(self._chunk, for_nodes=True),
+            **_RECORDS.serve(self._newer_records, for_nodes=True),
+            **_PROGRAM.serve(self._chunk, for_nodes=True),
         }
 
     def pull(self, peers: Sequence[Addressee]) -> None:
@@ -189,9 +199,7 @@ class PeerExchange:
             raise ProgramError("its copy does not match the SHA-256 in the record")
         return bytes(data)
 
-    def _newer_records(self, call: tuple[str, Any]) -> _RecordsReply:
-        caller, body = call
-        request = converted(body, _RecordsRequest)
+    def _newer_records(self, caller: str, request: _RecordsRequest) -> _RecordsReply:
         for name, order in request.orders.items():
             own = self._store.entries.get(name)
             if own is None or order > own.signed.order():
@@ -207,8 +215,7 @@ class PeerExchange:
             records, revocations.der if revocations.number > request.revocations else b""
         )
 
-    def _chunk(self, body: Any) -> bytes:
-        request = converted(body, _Chunk)
+    def _chunk(self, caller: str, request: _Chunk) -> bytes:
         return self._programs.read(request.sha256, request.offset, request.length)
 
     def _ask_all(

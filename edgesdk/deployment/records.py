@@ -26,6 +26,8 @@ from edgesdk.runtime.programs import MAX_ZIP_BYTES
 from edgesdk.support.model_references import PINNED
 from edgesdk.support.verbs import read_body
 
+MALFORMED = "malformed deployment message"
+
 NEEDS_PINS = "upgrade-edgesdk-to-use-pinned-models/"
 """Precedes the address of a release with custom models. Releases up to 0.3 ignore pins and
 would use any card of the same name; at this address they find no program, but relay the record."""
@@ -247,5 +249,5 @@ def sign(record: DeploymentRecord, credentials: Credentials) -> SignedRecord:
 
 
 def converted(message: Any, kind: type[T]) -> T:
-    """Validates a request or a response. Raises MalformedMessage."""
-    return read_body(message, kind, MalformedMessage, "malformed deployment message")
+    """Validates a response. Raises MalformedMessage."""
+    return read_body(message, kind, MalformedMessage, MALFORMED)

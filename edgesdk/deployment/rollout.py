@@ -16,7 +16,9 @@ from edgesdk.config import Name
 from edgesdk.deployment.camera_search import find_cameras, patterns_of
 from edgesdk.deployment.documents import (
     MAX_WATCH_S,
+    PUBLISH,
     SUPERSEDED,
+    TRIAL,
     DeploymentReport,
     NodeOutcome,
     OutcomeState,
@@ -44,14 +46,12 @@ from edgesdk.deployment.waves import next_wave, sharing_groups, trial_rank
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.models.remote import Progress
 from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, fan_out
+from edgesdk.support.node_requests import NodeRequest, fan_out
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]
 
-_REQUEST_S = 20.0
-_PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, LONG_REQUEST_S)
-_PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
+_PUBLISH_STEP = NodeRequest[SignedRecord, Any](PUBLISH.verb, Any, timeout_s=20.0)
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_MARGIN_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
@@ -497,7 +497,7 @@ class _Rollout:
         """Repeats the request until *node* has an outcome. A build may take any time."""
         waiting_since_s = time.monotonic()
         while time.monotonic() < waiting_since_s + trial.watch_s + _TRIAL_MARGIN_S:
-            answer = self._cluster.request(node, "deploy.try", trial, _REQUEST_S)
+            answer = self._cluster.request(node, TRIAL.verb, trial, TRIAL.timeout_s)
             if isinstance(answer, dict) and "build" in answer:
                 waiting_since_s = time.monotonic()
                 build = converted(answer, TrialProgress).build
@@ -555,7 +555,7 @@ class _Rollout:
     def _publish(self, record: DeploymentRecord) -> dict[str, str]:
         """Sends the final record to every node, and returns the failures. One node is enough,
         because the others fetch it. Raises ClusterError if none took it."""
-        replies = self._cluster.ask_all(_PUBLISH, sign(record, self._cluster.credentials))
+        replies = self._cluster.ask_all(PUBLISH, sign(record, self._cluster.credentials))
         failures = replies.reasons()
         if not replies.answers:
             reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())

@@ -13,10 +13,18 @@ from edgesdk.cluster.models.pinned import MAX_UPLOAD_BYTES
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.deployment.cameras import NodeCameras
-from edgesdk.deployment.documents import NodeInventory, NodeOutcome, TrialProgress, TrialRequest
+from edgesdk.deployment.documents import (
+    INVENTORY,
+    PUBLISH,
+    TRIAL,
+    NodeInventory,
+    NodeOutcome,
+    TrialProgress,
+    TrialRequest,
+)
 from edgesdk.deployment.installer import ReleaseInstaller
 from edgesdk.deployment.peers import PeerExchange
-from edgesdk.deployment.records import SignedRecord, converted
+from edgesdk.deployment.records import SignedRecord
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError, SinkError
 from edgesdk.graph.place import DEPLOYED_FOLDER
@@ -103,11 +111,11 @@ class DeploymentService(NodeService):
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            "deploy.status": Verb(self._status),
+            **INVENTORY.serve(self._status),
             "deploy.put": Verb(self._put),
             "deploy.model": Verb(self._put_model, max_bytes=MAX_UPLOAD_BYTES),
-            "deploy.try": Verb(self._try),
-            "deploy.publish": Verb(self._publish),
+            **TRIAL.serve(self._try),
+            **PUBLISH.serve(self._publish),
             **self._exchange.verbs(),
             **self._cameras.verbs(),
         }
@@ -178,7 +186,7 @@ class DeploymentService(NodeService):
                 deployed_pins.update(model.cards)
         self._exchange.models.prune(deployed_pins | self._agent.assigned_models())
 
-    def _status(self, body: Any) -> NodeInventory:
+    def _status(self, caller: str, body: None) -> NodeInventory:
         self._wait_for_start()
         cameras = self._agent.own_config.cameras.items()
         return NodeInventory(
@@ -209,10 +217,9 @@ class DeploymentService(NodeService):
         self._agent.check_accepts_programs()
         return self._exchange.models.put(body)
 
-    def _try(self, body: Any) -> NodeOutcome | TrialProgress | None:
+    def _try(self, caller: str, request: TrialRequest) -> NodeOutcome | TrialProgress | None:
         """Starts a trial or waits for it. Returns no outcome while it runs, so that the caller
         repeats the request and notices a node that has died, however long the trial takes."""
-        request = converted(body, TrialRequest)
         self._wait_for_start()
         if self._store.problem:
             raise SinkError(self._store.problem)
@@ -233,8 +240,7 @@ class DeploymentService(NodeService):
         build = self._installer.awaited_build(request.record.record().name)
         return TrialProgress(build) if build and request.shows_builds else None
 
-    def _publish(self, body: Any) -> None:
-        signed = converted(body, SignedRecord)
+    def _publish(self, caller: str, signed: SignedRecord) -> None:
         self._wait_for_start()
         record = signed.record()
         is_news = self._store.offer(signed, direct=True)

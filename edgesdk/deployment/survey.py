@@ -8,14 +8,13 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from edgesdk.cluster.broadcast import ClusterNodes
-from edgesdk.deployment.documents import ApplicationsReport, NodeInventory
+from edgesdk.deployment.documents import INVENTORY, ApplicationsReport
 from edgesdk.deployment.records import DeploymentRecord, SignedRecord
 from edgesdk.errors import MalformedMessage
-from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Reply
+from edgesdk.support.node_requests import Body, NodeRequest, Reply
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
 _REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
-_INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, LONG_REQUEST_S)
 
 
 def connect(bundle: str | Path | None = None, peers: Sequence[str] | None = None) -> ClusterNodes:
@@ -42,7 +41,7 @@ class ClusterSurvey:
             with suppress(MalformedMessage):
                 self._credentials.revocations.offer(der)
 
-        self.inventories, self.missing = ask_nodes(cluster, _INVENTORY, None)
+        self.inventories, self.missing = ask_nodes(cluster, INVENTORY, None)
         self._trusted: dict[str, SignedRecord] = {}
         self.untrusted: dict[str, str] = {}
         """By application, why a record of it was ignored."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from edgesdk.cluster.summary import SITE_SUMMARY, SiteSummary
-from edgesdk.errors import UsageError, WireError
+from edgesdk.errors import UsageError
 from edgesdk.integrations.problems import camera_problems
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
@@ -19,7 +19,7 @@ from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.problems import Outlet
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -48,7 +48,11 @@ class _DiagnosisRequest(msgspec.Struct):
 
 _ACTIVITY = NodeRequest[None, NodeActivity]("activity", NodeActivity, timeout_s=3.0, total_s=6.0)
 _DIAGNOSIS = NodeRequest[_DiagnosisRequest, CameraDiagnosis](
-    "camera.diagnosis", CameraDiagnosis, timeout_s=3.0
+    "camera.diagnosis",
+    CameraDiagnosis,
+    timeout_s=3.0,
+    body_type=_DiagnosisRequest,
+    malformed="malformed message from a peer",
 )
 
 
@@ -92,15 +96,12 @@ class ClusterOverview(NodeService):
 
     def verbs(self) -> dict[str, Verb]:
         """Returns the requests with which the web UIs of peers see this node."""
-
-        def diagnosis(body: Any) -> CameraDiagnosis:
-            request = read_body(body, _DiagnosisRequest, WireError, "malformed message from a peer")
-            return self._own_diagnosis(request.camera, request.start)
-
         return {
-            _ACTIVITY.verb: Verb(lambda body: self._own_activity(), for_nodes=True),
-            SITE_SUMMARY.verb: Verb(lambda body: self.activity().site, for_nodes=True),
-            _DIAGNOSIS.verb: Verb(diagnosis, for_nodes=True),
+            **_ACTIVITY.serve(lambda caller, body: self._own_activity(), for_nodes=True),
+            **SITE_SUMMARY.serve(self._site_summary, for_nodes=True),
+            **_DIAGNOSIS.serve(
+                lambda caller, body: self._own_diagnosis(body.camera, body.start), for_nodes=True
+            ),
         }
 
     def activity(self) -> ClusterActivity:
@@ -122,6 +123,11 @@ class ClusterOverview(NodeService):
     def _name(self) -> str:
         """Returns the name under which peers know this node."""
         return self._node.name if self._member is None else self._member.credentials.node_id
+
+    def _site_summary(self, caller: str, body: None) -> SiteSummary:
+        site = self.activity().site
+        assert site is not None
+        return site
 
     def _record(self) -> None:
         groups_sent = {} if self._member is None else self._member.groups_sent()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
 from edgesdk.runtime.service import NodeService
@@ -139,15 +139,12 @@ class NotificationService(NodeService):
         return {} if self._notifier is None else self._notifier.unsent_rules()
 
     def verbs(self) -> Mapping[str, Verb]:
-        verb = Verb(
-            self._send_for_peer, for_nodes=True, max_bytes=_MAX_NOTIFICATION_BYTES, with_caller=True
-        )
-        return {_RELAY.verb: verb}
+        return _RELAY.serve(self._send_for_peer, for_nodes=True, max_bytes=_MAX_NOTIFICATION_BYTES)
 
-    def _send_for_peer(self, request: tuple[str, Any]) -> str:
+    def _send_for_peer(self, caller: str, notification: bytes) -> str:
         from edgesdk.integrations.notifications.relay import send_for_peer
 
-        return send_for_peer(self._agent.node, *request)
+        return send_for_peer(self._agent.node, caller, notification)
 
     def _ask_peer(self, node: str, notification: bytes) -> str:
         assert self._member is not None

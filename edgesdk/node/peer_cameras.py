@@ -8,19 +8,19 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent import futures
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
 from edgesdk.cluster.transport.endpoint import NodeClient
-from edgesdk.errors import EdgeError, WireError
+from edgesdk.errors import EdgeError
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.images.preview import PeerImage, PreviewStyle
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.records import CameraFrames
 from edgesdk.support.snapshot import AbsentNode, CameraView
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -83,7 +83,13 @@ class _Images(msgspec.Struct, frozen=True):
 
 
 _CAMERAS = NodeRequest[None, list[PeerCamera]]("cameras.live", list[PeerCamera], timeout_s=2.0)
-_IMAGES = NodeRequest[_ImagesRequest, _Images]("cameras.images", _Images, _TIMEOUT_S)
+_IMAGES = NodeRequest[_ImagesRequest, _Images](
+    "cameras.images",
+    _Images,
+    _TIMEOUT_S,
+    body_type=_ImagesRequest,
+    malformed="malformed message from a peer",
+)
 
 
 class PeerCameras(NodeService):
@@ -115,8 +121,8 @@ class PeerCameras(NodeService):
 
     def verbs(self) -> Mapping[str, Verb]:
         return {
-            _CAMERAS.verb: Verb(self._own_cameras, for_nodes=True, with_caller=True),
-            _IMAGES.verb: Verb(self._own_images, for_nodes=True, with_caller=True),
+            **_CAMERAS.serve(self._own_cameras, for_nodes=True),
+            **_IMAGES.serve(self._own_images, for_nodes=True),
         }
 
     def cameras(self) -> PeerCameraList:
@@ -177,9 +183,8 @@ class PeerCameras(NodeService):
         sites = {peer.node_id: peer.site for peer in self._member.peers()}
         return self._node.privacy.allows(camera, sites.get(caller))
 
-    def _own_cameras(self, request: tuple[str, Any]) -> list[PeerCamera]:
+    def _own_cameras(self, caller: str, body: None) -> list[PeerCamera]:
         """Returns the cameras that this node runs, or reports on while nobody does."""
-        caller, _ = request
         snapshot = self._node.snapshot()
         shared = self._node.host.shared_cameras()
         cameras = []
@@ -195,14 +200,12 @@ class PeerCameras(NodeService):
             )
         return cameras
 
-    def _own_images(self, request: tuple[str, Any]) -> _Images:
-        caller, body = request
-        images_request = read_body(body, _ImagesRequest, WireError, "malformed message from a peer")
-        cameras = [name for name in set(images_request.cameras) if self._may_see(caller, name)]
+    def _own_images(self, caller: str, request: _ImagesRequest) -> _Images:
+        cameras = [name for name in set(request.cameras) if self._may_see(caller, name)]
 
         hub, loop = self._hub_and_loop()
         drawing = asyncio.run_coroutine_threadsafe(
-            hub.update(cameras, images_request.style, images_request.cursor), loop
+            hub.update(cameras, request.style, request.cursor), loop
         )
         if not futures.wait([drawing], _TIMEOUT_S).done:
             raise EdgeError(f"{self._name} is too busy to draw its cameras")

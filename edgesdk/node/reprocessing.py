@@ -18,8 +18,9 @@ from edgesdk.history.replay.segment_offload import Helpers
 from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import HistoryNote, read_note
+from edgesdk.history.verbs import NON_RECIPIENTS, RECIPIENTS
 from edgesdk.runtime.pipeline.stages import StageGraph
-from edgesdk.support.node_requests import fan_out
+from edgesdk.support.node_requests import NodeRequest, fan_out
 from edgesdk.support.records import PeerShare
 
 if TYPE_CHECKING:
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from edgesdk.node.segment_sender import SegmentSender
     from edgesdk.runtime import Node
 
-_OWN_NODE_TIMEOUT_S = 10
 _ALL_PEERS = ""
 
 
@@ -88,11 +88,11 @@ class SharedRun:
         from edgesdk.node.segment_sender import SegmentSender
 
         folder = self._history.folder(camera)
-        for name, reason in _ask_own_node(note, "history.non_recipients", folder).items():
+        for name, reason in _ask_own_node(note, NON_RECIPIENTS, folder).items():
             self._reasons.setdefault(name, []).append(reason)
 
         names = []
-        for name, host, port in _ask_own_node(note, "history.recipients", folder):
+        for name, host, port in _ask_own_node(note, RECIPIENTS, folder):
             names.append(name)
             self._reasons.setdefault(name, [])
             if name not in self._senders:
@@ -156,12 +156,12 @@ class SharedRun:
         return {"apps": apps, "heads": msgspec.json.encode(heads)}
 
 
-def _ask_own_node(note: HistoryNote, verb: str, folder: Path) -> Any:
+def _ask_own_node(note: HistoryNote, request: NodeRequest[str, Any], folder: Path) -> Any:
     from edgesdk.cluster.administration import ask_own_node
 
     try:
         return ask_own_node(
-            note.bundle, note.listen, verb, str(folder.absolute()), _OWN_NODE_TIMEOUT_S
+            note.bundle, note.listen, request.verb, str(folder.absolute()), request.timeout_s
         )
     except EdgeError as error:
         raise UsageError(f"this machine's node must be running to permit that: {error}") from None
@@ -169,8 +169,8 @@ def _ask_own_node(note: HistoryNote, verb: str, folder: Path) -> Any:
 
 def _check_permission(note: HistoryNote, folder: Path, peer: str) -> None:
     """Raises UsageError unless *peer* may have the video in a camera's *folder* now."""
-    if all(name != peer for name, *_ in _ask_own_node(note, "history.recipients", folder)):
-        reasons = _ask_own_node(note, "history.non_recipients", folder)
+    if all(name != peer for name, *_ in _ask_own_node(note, RECIPIENTS, folder)):
+        reasons = _ask_own_node(note, NON_RECIPIENTS, folder)
         raise UsageError(reasons.get(peer, "it has left the cluster"))
 
 

@@ -1,6 +1,6 @@
-"""Typed requests to nodes, and the fan-out that sends one to many of them.
+"""Typed requests, which nodes ask and serve, and the fan-out that sends one to many of them.
 
-It knows no transport, so that any package can declare a request. ``verbs.py`` is the server's side.
+It knows no transport, so that any package can declare a request.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from edgesdk.errors import EdgeError, MalformedMessage, PeerError
+from edgesdk.support.verbs import Verb, read_body
 
 Body = TypeVar("Body")
 Reply = TypeVar("Reply")
@@ -68,12 +69,44 @@ class NodeRequest(Generic[Body, Reply]):
     timeout_s: for the first attempt.
     total_s: if this is longer, a node that missed the first attempt is asked again for the rest of
         it, because a busy node is not offline. Only for a request that is safe to repeat.
+    body_type: ``Body`` again. The default accepts anything, as a request without a body must:
+        some releases send ``{}`` in place of None.
+    malformed: begins the refusal of a body of another type.
     """
 
     verb: str
     reply_type: Any
     timeout_s: float
     total_s: float = 0.0
+    body_type: Any = Any
+    malformed: str = "malformed request"
+
+    def serve(
+        self,
+        answer: Callable[[str, Body], Reply],
+        *,
+        for_nodes: bool = False,
+        max_bytes: int | None = None,
+        check_caller: Callable[[str], None] | None = None,
+    ) -> dict[str, Verb]:
+        """Returns this request's verb by its name. *for_nodes* and *max_bytes* are as in Verb.
+
+        *answer* takes the calling node's name, which is empty for an administrator, and the
+        validated body. *check_caller* may raise EdgeError for that name before the body is read.
+        """
+
+        def answer_call(call: tuple[str, Any]) -> Reply:
+            caller, body = call
+            if check_caller is not None:
+                check_caller(caller)
+            return answer(caller, self.read_body(body))
+
+        return {self.verb: Verb(answer_call, for_nodes, max_bytes, with_caller=True)}
+
+    def read_body(self, body: Any) -> Body:
+        """Validates an untrusted *body*. Raises MalformedMessage."""
+        validated: Body = read_body(body, self.body_type, MalformedMessage, self.malformed)
+        return validated
 
     def read_reply(self, reply: Any) -> Reply:
         """Validates an untrusted *reply*. Raises MalformedMessage."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from cryptography import x509
@@ -11,7 +11,8 @@ from cryptography import x509
 from edgesdk.cluster.pki.certificates import make_bundle
 from edgesdk.cluster.pki.credentials import Credentials, write_whole
 from edgesdk.errors import MalformedMessage
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.runtime.lease import ManagerLease
@@ -45,6 +46,11 @@ class LeaseReply(msgspec.Struct, frozen=True, kw_only=True):
     undelivered: int = 0
 
 
+LEASE = NodeRequest[LeaseRequest, LeaseReply](
+    "lease", LeaseReply, timeout_s=2.0, body_type=LeaseRequest, malformed="malformed lease request"
+)
+
+
 def lease_verbs(
     lease: ManagerLease,
     credentials: Credentials,
@@ -53,8 +59,7 @@ def lease_verbs(
 ) -> dict[str, Verb]:
     """Returns the verb that answers a :class:`LeaseRequest`. *reach* dials a host and port."""
 
-    def answer(body: Any) -> LeaseReply:
-        request = read_body(body, LeaseRequest, MalformedMessage, "malformed lease request")
+    def answer(caller: str, request: LeaseRequest) -> LeaseReply:
         reply = LeaseReply(
             leaves_in_s=lease.renew(release=request.release), undelivered=undelivered()
         )
@@ -66,7 +71,7 @@ def lease_verbs(
             credentials.revocations.offer(request.revoked)
         return reply
 
-    return {"lease": Verb(answer)}
+    return LEASE.serve(answer)
 
 
 def _install(credentials: Credentials, certificates: bytes) -> None:

@@ -19,14 +19,13 @@ import msgspec
 from edgesdk.cluster.models.stream import CHUNK_BYTES, ModelStream, unpacked
 from edgesdk.cluster.models.sync import known_card
 from edgesdk.cluster.offload.codec import model_key
-from edgesdk.errors import EdgeError, WireError
+from edgesdk.errors import EdgeError
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.runtime.models.model_lists import local_card
 from edgesdk.runtime.models.optional_host import UNKNOWN_MODEL, WantedModel
 from edgesdk.support.model_references import is_path, split_size
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.redaction import redact
-from edgesdk.support.verbs import read_body
 
 if TYPE_CHECKING:
     from edgesdk.balance.interface import Reach
@@ -45,7 +44,13 @@ class HostAnswer(msgspec.Struct, frozen=True):
     card: Annotated[bytes, msgspec.Meta(max_length=CHUNK_BYTES)] = b""
 
 
-WANTED = NodeRequest[WantedModel, HostAnswer]("models.wanted", HostAnswer, timeout_s=2.0)
+WANTED = NodeRequest[WantedModel, HostAnswer](
+    "models.wanted",
+    HostAnswer,
+    timeout_s=2.0,
+    body_type=WantedModel,
+    malformed="malformed request for a model",
+)
 
 
 class OptionalModelExchange:
@@ -96,7 +101,7 @@ class OptionalModelExchange:
 
         A peer cannot make this node open a path or an address.
         """
-        request = read_body(body, WantedModel, WireError, "malformed request for a model")
+        request = WANTED.read_body(body)
         if not self._node.ready:
             return HostAnswer("")  # it may be loading this very model
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from edgesdk.capture.client.inlet import ClientFrame, FrameInlet
-from edgesdk.errors import MalformedMessage, UsageError
+from edgesdk.errors import UsageError
 from edgesdk.integrations.clients import protocol
 from edgesdk.integrations.clients.relay import (
     FRAMES,
@@ -19,7 +19,7 @@ from edgesdk.integrations.clients.relay import (
 from edgesdk.runtime.delivery.results import FrameResult
 from edgesdk.runtime.delivery.results_ring import measurements_of
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -61,8 +61,9 @@ class ClientCameras:
         self._loop.stop()
 
     def verbs(self) -> Mapping[str, Verb]:
-        verb = Verb(self._answer_poll, for_nodes=True, max_bytes=MAX_POLL_BYTES, with_caller=True)
-        return {FRAMES.verb: verb}
+        return FRAMES.serve(
+            self._answer_poll, for_nodes=True, max_bytes=MAX_POLL_BYTES, check_caller=_check_is_node
+        )
 
     def connections_changed(self) -> None:
         """Is called when a client or a peer has connected or disconnected. Never blocks."""
@@ -127,13 +128,7 @@ class ClientCameras:
         for poller in previous.values():
             poller.stop()
 
-    def _answer_poll(self, request: tuple[str, Any]) -> RelayedFrames:
-        """Raises EdgeError unless a node has sent a valid poll."""
-        caller, body = request
-        if not caller:
-            raise UsageError("only a node can ask for the frames of clients")
-        poll = read_body(body, FramePoll, MalformedMessage, "malformed request for clients' frames")
-
+    def _answer_poll(self, caller: str, poll: FramePoll) -> RelayedFrames:
         for client, record in poll.measurements:
             self._send_here(client, record)
         return self._subscriptions.answer(caller, poll)
@@ -167,3 +162,8 @@ class ClientCameras:
         for session in sessions:
             session.send_measurements(fields)
         return bool(sessions)
+
+
+def _check_is_node(caller: str) -> None:
+    if not caller:
+        raise UsageError("only a node can ask for the frames of clients")

@@ -63,7 +63,13 @@ class RelayedFrames(msgspec.Struct, frozen=True):
     frames: Annotated[list[ClientFrame], Meta(max_length=_MAX_FRAMES)]
 
 
-FRAMES = NodeRequest[FramePoll, RelayedFrames]("clients.frames", RelayedFrames, timeout_s=5.0)
+FRAMES = NodeRequest[FramePoll, RelayedFrames](
+    "clients.frames",
+    RelayedFrames,
+    timeout_s=5.0,
+    body_type=FramePoll,
+    malformed="malformed request for clients' frames",
+)
 
 
 @dataclass(slots=True)

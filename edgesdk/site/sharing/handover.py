@@ -43,7 +43,9 @@ class CameraHandover(msgspec.Struct, frozen=True):
     is_leaving: bool = False
 
 
-HANDOVER = NodeRequest[CameraHandover, None]("camera.handover", None, timeout_s=3.0)
+HANDOVER = NodeRequest[CameraHandover, None](
+    "camera.handover", None, timeout_s=3.0, body_type=CameraHandover, malformed="malformed handover"
+)
 
 
 def export_camera(node: Node, camera: str, *, is_leaving: bool) -> CameraHandover:

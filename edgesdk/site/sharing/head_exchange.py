@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,7 +18,7 @@ from edgesdk.runtime.pipeline.score_heads import MAX_HEADS_BYTES, heads_stamp, m
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -42,7 +42,13 @@ class _Request(msgspec.Struct, frozen=True):
 
 # The reply has the merged heads. It is None from a node that does not share that camera with the
 # caller; once it does, it starts an exchange itself.
-_EXCHANGE = NodeRequest[_Request, bytes | None]("camera.heads", bytes | None, timeout_s=5.0)
+_EXCHANGE = NodeRequest[_Request, bytes | None](
+    "camera.heads",
+    bytes | None,
+    timeout_s=5.0,
+    body_type=_Request,
+    malformed="malformed request for score heads",
+)
 
 
 class _PeerProgress(msgspec.Struct):
@@ -87,8 +93,7 @@ class HeadExchange(NodeService):
         self._loop.stop(_LAST_EXCHANGE_S)
 
     def verbs(self) -> Mapping[str, Verb]:
-        verb = Verb(self._answer, for_nodes=True, max_bytes=_MAX_REQUEST_BYTES, with_caller=True)
-        return {_EXCHANGE.verb: verb}
+        return _EXCHANGE.serve(self._answer, for_nodes=True, max_bytes=_MAX_REQUEST_BYTES)
 
     def peer_joined(self, peer: Peer) -> None:
         self._progress.pop(peer.node_id, None)
@@ -163,9 +168,7 @@ class HeadExchange(NodeService):
         if merged != peer_heads:
             self._member.peer_requests.ask(peer, _EXCHANGE, _Request(camera, merged))
 
-    def _answer(self, call: tuple[str, Any]) -> bytes | None:
-        caller, body = call
-        request = read_body(body, _Request, MalformedMessage, "malformed request for score heads")
+    def _answer(self, caller: str, request: _Request) -> bytes | None:
         camera = request.camera
         if camera in self._partners and caller in self._entries.spares.get(camera, ()):
             self._spares_with_heads.setdefault(camera, set()).add(caller)

@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,7 +15,7 @@ from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
 from edgesdk.cluster.verbs import CAMERA_OWNERS, PEERS_WITHOUT_SPARES
 from edgesdk.config import state_directory
-from edgesdk.errors import EdgeError, MalformedMessage, UsageError
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemEntry, ProblemLog
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
@@ -39,7 +39,7 @@ from edgesdk.site.sharing.switcher import CameraSwitcher
 from edgesdk.support.background import BackgroundLoop, loop_time_ns
 from edgesdk.support.problems import NodeProblem
 from edgesdk.support.time_units import SECOND
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -139,15 +139,15 @@ class CameraSharing(NodeService):
 
     def verbs(self) -> Mapping[str, Verb]:
         return {
-            HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True),
-            PEERS_WITHOUT_SPARES.verb: Verb(self._peers_without_spares, for_nodes=True),
-            CAMERA_OWNERS.verb: Verb(self._owners, for_nodes=True),
+            **HANDOVER.serve(self._take_over, for_nodes=True),
+            **PEERS_WITHOUT_SPARES.serve(self._peers_without_spares, for_nodes=True),
+            **CAMERA_OWNERS.serve(self._owners, for_nodes=True),
         }
 
-    def _owners(self, body: Any) -> dict[str, str]:
+    def _owners(self, caller: str, body: None) -> dict[str, str]:
         return {camera: view.owner for camera, view in self.reports.cameras.items() if view.owner}
 
-    def _peers_without_spares(self, body: Any) -> list[str]:
+    def _peers_without_spares(self, caller: str, body: None) -> list[str]:
         with self._lock:
             return self._coordinator.peers_without_spares()
 
@@ -332,10 +332,8 @@ class CameraSharing(NodeService):
                 self._in_handover.discard(camera)
             self._loop.wake()
 
-    def _take_over(self, request: tuple[str, Any]) -> None:
+    def _take_over(self, caller: str, handover: CameraHandover) -> None:
         """Answers a handover. Raises EdgeError unless it comes from the camera's owner."""
-        caller, body = request
-        handover = read_body(body, CameraHandover, MalformedMessage, "malformed handover")
         camera = handover.camera
         with self._lock:
             is_offered = self._coordinator.is_offered_by(camera, caller, loop_time_ns())

@@ -53,7 +53,7 @@ def test_the_lease_brings_a_renewal_revocations_and_peers(tmp_path, monkeypatch)
 
     def ask(host, body):
         bodies.append((host.id, body))
-        return {"leaves_in_s": verb.answer(body).leaves_in_s} if host.id == "b" else {}
+        return {"leaves_in_s": verb.answer(("", body)).leaves_in_s} if host.id == "b" else {}
 
     hosts = {name: Host(name, "box", "ready", (name, 7440)) for name in "ab"}
     leases = PodLeases(PodAuthority(tmp_path / "ca"), ask, 0, lambda: None)

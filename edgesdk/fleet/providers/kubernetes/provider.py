@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from edgesdk.cluster.enrolment.lease import LEASE
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError, ProviderError, UsageError
@@ -266,7 +267,9 @@ class KubernetesJobs:
 
     def _ask(self, host: Host, body: Any) -> Any:
         assert host.address is not None
-        return request(self.operator, host.address, "lease", body, timeout=2.0, expected=host.id)
+        return request(
+            self.operator, host.address, LEASE.verb, body, timeout=LEASE.timeout_s, expected=host.id
+        )
 
     def _service(self) -> Document | None:
         """Returns the reference by which the headless Service owns the Jobs."""
