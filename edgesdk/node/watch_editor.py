@@ -6,10 +6,10 @@ Those for ``NAME@NODE`` go to that node, which answers only the one in its ``[cl
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -31,7 +31,7 @@ from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld
-from edgesdk.support.verbs import Verb, read_body
+from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -52,10 +52,12 @@ class _PeerRequest(msgspec.Struct, frozen=True):
     account: Annotated[str, msgspec.Meta(pattern=r"^[^\x00-\x1f]{0,100}\Z")] = ""
 
 
-_READ = NodeRequest[_PeerRequest, WatchSettings]("camera.watch", WatchSettings, timeout_s=5.0)
-_SAVE = NodeRequest[_PeerRequest, WatchSettings](_READ.verb, WatchSettings, LONG_REQUEST_S)
-_READ_OWN = NodeRequest[_PeerRequest, WatchSettings]("camera.own_watch", WatchSettings, 5.0)
-_SAVE_OWN = NodeRequest[_PeerRequest, WatchSettings](_READ_OWN.verb, WatchSettings, LONG_REQUEST_S)
+_READ = NodeRequest[_PeerRequest, WatchSettings](
+    "camera.watch", WatchSettings, 5.0, body_type=_PeerRequest, malformed="invalid request"
+)
+_SAVE = dataclasses.replace(_READ, timeout_s=LONG_REQUEST_S)
+_READ_OWN = dataclasses.replace(_READ, verb="camera.own_watch")
+_SAVE_OWN = dataclasses.replace(_READ_OWN, timeout_s=LONG_REQUEST_S)
 
 
 class WatchEditor(NodeService):
@@ -83,8 +85,10 @@ class WatchEditor(NodeService):
         """Does nothing: it holds no resources."""
 
     def verbs(self) -> Mapping[str, Verb]:
-        verb = partial(Verb, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES, with_caller=True)
-        return {_READ.verb: verb(self._answer_peer), _READ_OWN.verb: verb(self._answer_inviter)}
+        return {
+            **_READ.serve(self._answer_peer, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES),
+            **_READ_OWN.serve(self._answer_inviter, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES),
+        }
 
     def settings(self, camera: str) -> WatchSettings:
         name, _, node = camera.partition("@")
@@ -158,10 +162,7 @@ class WatchEditor(NodeService):
         except EdgeError as error:
             raise EdgeError(f"the camera's settings are on node {node[:80]}: {error}") from None
 
-    def _answer_inviter(self, request: tuple[str, Any]) -> WatchSettings:
-        caller, body = request
-        peer_request = read_body(body, _PeerRequest, UsageError, "invalid request")
-
+    def _answer_inviter(self, caller: str, peer_request: _PeerRequest) -> WatchSettings:
         config = self._agent.node.config
         camera = config.cameras.get(peer_request.camera)
         if not caller:
@@ -179,10 +180,7 @@ class WatchEditor(NodeService):
             raise UsageError(f"it accepts no edits from {caller}; {remedy}")
         return self._read_or_save(peer_request, caller)
 
-    def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:
-        caller, body = request
-        peer_request = read_body(body, _PeerRequest, UsageError, "invalid request")
-
+    def _answer_peer(self, caller: str, peer_request: _PeerRequest) -> WatchSettings:
         config = self._agent.node.config
         camera = config.cameras.get(peer_request.camera)
         entries = self._source.entries

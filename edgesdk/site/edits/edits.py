@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -113,8 +113,8 @@ class SharedEdits(NodeService):
 
     def verbs(self) -> Mapping[str, Verb]:
         return {
-            _INDEX.verb: Verb(lambda body: self._latest().signed, for_nodes=True),
-            _BLOB.verb: Verb(self._answer_blob, for_nodes=True, with_caller=True),
+            **_INDEX.serve(lambda caller, body: self._latest().signed, for_nodes=True),
+            **_BLOB.serve(self._answer_blob, for_nodes=True),
         }
 
     def peer_left(self, peer: Peer) -> None:
@@ -151,8 +151,7 @@ class SharedEdits(NodeService):
             raise UsageError("this node has no shared cameras")
         return self._store.latest
 
-    def _answer_blob(self, request: tuple[str, Any]) -> bytes:
-        caller, digest = request
+    def _answer_blob(self, caller: str, digest: object) -> bytes:
         latest = self._latest()
         is_listed = isinstance(digest, str) and digest in latest.signed.index().digests_for(caller)
         if not is_listed or digest not in latest.blobs:

@@ -153,12 +153,12 @@ class PlaceService(NodeService):
             caller, sender = request
             return self._running_monitor().estimator.wanted_from(caller, str(sender))
 
-        def take(request: tuple[str, Any]) -> None:
-            self._running_monitor().take(*request)
+        def take(caller: str, update: object) -> None:
+            self._running_monitor().take(caller, update)
 
         return {
             _WANTED_VERB: Verb(list_counters, for_nodes=True, with_caller=True),
-            _UPDATE.verb: Verb(take, for_nodes=True, max_bytes=_MAX_UPDATE_BYTES, with_caller=True),
+            **_UPDATE.serve(take, for_nodes=True, max_bytes=_MAX_UPDATE_BYTES),
             STATUS_VERB: Verb(partial(self.statuses, ""), for_nodes=True),
         }
 
