@@ -60,6 +60,7 @@ class SubmittedChange:
         spec: While it is pending, what it would run, with its applications as they were loaded.
         build: While it is pending, the digest of the model that it awaits.
         models: While it is pending, the digests of all its models.
+        reason: While it is pending, why it waits.
         successor: The change that has replaced it, whose outcome it shares.
         outcome: The changes once it is committed, or the reason why it was refused.
     """
@@ -181,6 +182,7 @@ class Reconfigurer:
         """Compiles the running applications again, because the choice of models has changed."""
         with self.lock:
             self._reloader.reload(self._reloader.spec, Change(), self._stopping, self._held())
+        self._host.work_changed()
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
         with self.lock:
