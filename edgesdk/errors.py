@@ -227,10 +227,21 @@ class WorkerCrashed(BackendError):
     retryable = True
 
 
+CaptureCause = Literal["codec", "no jpeg", "not rtsp", "web page"]
+
+
 class CaptureError(EdgeError):
-    """Reports a source that cannot be opened, read or decoded. Credentials are redacted."""
+    """Reports a source that cannot be opened, read or decoded. Credentials are redacted.
+
+    *cause* is ``codec`` for an unsupported codec, ``no jpeg`` for a snapshot in another format,
+    ``not rtsp`` for a server of another protocol, ``web page`` for HTML, and otherwise None.
+    """
 
     exit_code = 5
+
+    def __init__(self, *args: object, cause: CaptureCause | None = None) -> None:
+        super().__init__(*args)
+        self.cause = cause
 
 
 class RingError(EdgeError):

@@ -159,6 +159,7 @@ def open_reader(
 
     # An HTTP source is first tried as JPEGs. FFmpeg reads other formats, and all remaining kinds.
     no_images_message = ""
+    no_images_cause = None
     if source.kind is Kind.HTTP:
         from edgesdk.capture.network.http_client import NotJpeg
         from edgesdk.capture.readers.http import HlsPlaylist, HttpReader
@@ -172,6 +173,7 @@ def open_reader(
                 source = msgspec.structs.replace(source, input_format="hls")
             else:
                 no_images_message = str(error)
+                no_images_cause = error.cause
 
     from edgesdk.capture.readers.buffered import BufferedReader
     from edgesdk.capture.readers.ffmpeg import FFmpegReader
@@ -184,7 +186,7 @@ def open_reader(
         return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
     except CaptureError:
         if no_images_message:
-            raise NotJpeg(no_images_message) from None
+            raise NotJpeg(no_images_message, cause=no_images_cause) from None
         raise
 
 

@@ -118,10 +118,10 @@ class Demuxer:
             if stream.codec_context is not None:
                 return stream
 
-        message = "the source has no video stream"
         if self.container.streams.video:
             message = "the video uses a codec that FFmpeg does not support"
-        raise CaptureError(f"{self._source.redacted}: {message}")
+            raise CaptureError(f"{self._source.redacted}: {message}", cause="codec")
+        raise CaptureError(f"{self._source.redacted}: the source has no video stream")
 
     def frame_rate(self, stream: VideoStream) -> float:
         """Returns the rate that the user has set or *stream* declares, or 0."""

@@ -419,7 +419,9 @@ def capture_error(
 
     if any(line.startswith("Failed reading RTSP data") for line in log):
         message = "the server did not answer in RTSP and ended the connection"
-    elif any(line.startswith("Failed to resolve hostname") for line in log):
+        return CaptureError(f"{source.redacted}: {message}", cause="not rtsp")
+
+    if any(line.startswith("Failed to resolve hostname") for line in log):
         message = "the host name is not known"
     elif error_number == errno.EIO and source.is_network_camera:
         message = _ERROR_MESSAGES["EOFError"]

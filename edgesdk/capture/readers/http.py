@@ -218,7 +218,8 @@ class HttpReader:
                 f"no image in the response of type {media_type!r}; expected JPEGs, a PNG, WebP or "
                 "BMP"
             )
-            raise self._error(NotJpeg(message))
+            is_page = media_type == "text/html"
+            raise self._error(NotJpeg(message, cause="web page" if is_page else None))
 
     def _split_body(
         self,
@@ -262,7 +263,9 @@ class HttpReader:
         text = f"{self._source.redacted}: {self._source.conceal(str(problem))}"
         if isinstance(problem, CameraRefusal):
             return CameraRefusal(text, problem.status)
-        return type(problem)(text) if isinstance(problem, CaptureError) else CaptureError(text)
+        if isinstance(problem, CaptureError):
+            return type(problem)(text, cause=problem.cause)
+        return CaptureError(text)
 
     def close(self) -> None:
         """Closes the connection and frees the decoder. Idempotent."""

@@ -383,11 +383,11 @@ class _Examination:
             return self._step("pictures", "broken", error_text(error), advice)
         except CaptureError as error:
             advice = "check whether another program (VLC, ffplay) can play this URL"
-            if "a codec" in str(error):
+            if error.cause == "codec":
                 advice = "choose H.264 or H.265 in the camera's settings"
-            elif "'text/html'" in str(error):
+            elif error.cause == "web page":
                 advice = "this is a web page; the stream has another path: see below"
-            elif "answer in RTSP" in str(error):
+            elif error.cause == "not rtsp":
                 self._may_be_wrong_path = False
                 advice = self._port_advice(
                     "try another port: RTSP normally uses 554, or the port in the camera's settings"

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from edgesdk.errors import EdgeError
 from edgesdk.support.redaction import redact_url, split_url
 
-__all__ = ["address_error", "public_name", "public_origin", "public_text"]
+__all__ = [
+    "AddressFault",
+    "address_error",
+    "address_fault",
+    "public_name",
+    "public_origin",
+    "public_text",
+]
 
 _ADMIN_SCHEMES = ("file", "gst", "v4l2", "ring", "synthetic")
 _NETWORK_SCHEMES = ("rtsp", "rtsps", "http", "https")
@@ -26,34 +34,50 @@ _PRIVATE_ADDRESS = re.compile(
 )
 
 
-def address_error(uri: str, *, local: bool) -> str:
-    """Returns why *uri* is not the address of a camera, without its password; empty if it is.
+class AddressFault(NamedTuple):
+    """Says why an address cannot be imported, without its password."""
+
+    message: str
+    needs_admin: bool = False
+
+
+def address_fault(uri: str, *, local: bool) -> AddressFault | None:
+    """Returns why *uri* is not the address of a camera, or None if it is.
 
     local: allow private networks, files, devices and pipelines, as for an admin.
     """
     from edgesdk.capture import parse_source
 
     if not local and _PRIVATE_ADDRESS.match(uri):
-        return "its address is in a private network: only admins may import cameras there"
+        message = "its address is in a private network: only admins may import cameras there"
+        return AddressFault(message, needs_admin=True)
     if _PLAIN_ADDRESS.fullmatch(uri):
-        return ""
+        return None
     if not uri:
-        return "it has no address: expected one such as http://host/image.jpg"
+        return AddressFault("it has no address: expected one such as http://host/image.jpg")
     if not uri.isprintable():
-        return "its address has control characters"
+        return AddressFault("its address has control characters")
 
     scheme = uri.partition(":")[0].lower()
     if scheme not in _NETWORK_SCHEMES and not (local and scheme in _ADMIN_SCHEMES):
-        hint = "; files, devices and pipelines are for admins" if scheme in _ADMIN_SCHEMES else ""
-        return (
+        needs_admin = scheme in _ADMIN_SCHEMES
+        hint = "; files, devices and pipelines are for admins" if needs_admin else ""
+        message = (
             f"its address is {public_text(uri)[:80]!r}: expected one that begins with rtsp://, "
             f"rtsps://, http:// or https://{hint}"
         )
+        return AddressFault(message, needs_admin)
     try:
         parse_source(uri)
     except EdgeError as error:
-        return str(error)
-    return ""
+        return AddressFault(str(error))
+    return None
+
+
+def address_error(uri: str, *, local: bool) -> str:
+    """Returns the message of :func:`address_fault`, or an empty one. Releases export this name."""
+    fault = address_fault(uri, local=local)
+    return fault.message if fault else ""
 
 
 def public_origin(uri: str) -> str:

@@ -50,9 +50,8 @@ def fetch_jpeg(url: str, *, trusted: bool) -> bytes:
         for jpeg in splitter.finish():
             return bytes(jpeg)
     content_type = response.headers.get("content-type", "")[:60]
-    raise CaptureError(
-        f"the server responded, but not with a JPEG ({content_type or 'no content type'})"
-    )
+    message = f"the server responded, but not with a JPEG ({content_type or 'no content type'})"
+    raise CaptureError(message, cause="no jpeg")
 
 
 def with_option(uri: str, option: str) -> str:

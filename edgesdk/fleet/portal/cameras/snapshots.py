@@ -93,7 +93,7 @@ class Snapshots:
             try:
                 return fetch_jpeg(address, trusted=trusted)
             except CaptureError as error:
-                if "not with a JPEG" not in str(error):
+                if error.cause != "no jpeg":
                     raise
         with self._decoder_slots:
             return _first_frame(address if trusted else with_option(address, "private=0"))

@@ -9,7 +9,12 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urljoin
 
-from edgesdk.fleet.portal.cameras.addresses import address_error, public_name, public_text
+from edgesdk.fleet.portal.cameras.addresses import (
+    AddressFault,
+    address_fault,
+    public_name,
+    public_text,
+)
 from edgesdk.fleet.portal.lists import values
 from edgesdk.fleet.portal.lists.columns import ColumnChoice
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
@@ -135,17 +140,16 @@ class RowConverter:
         """
         address_cells = [cells.get(name, "") for name in ("uri", "snapshot")]
         address_cells = [text for text in address_cells if not values.is_blank(text)]
-        errors = {}  # by address; empty for a valid one
+        faults = {}  # by address; None for a valid one
         for text in address_cells or [_cam2_address(row)]:
             address = self._resolve_address(values.address_of(text) or text)
-            errors[address] = self._address_error(address)
+            faults[address] = self._address_fault(address)
 
-        usable = [address for address, error in errors.items() if not error]
-        for error in filter(None, errors.values()):
-            is_forbidden = "admins" in error
-            if not usable or is_forbidden:
-                raise _Invalid(error)
-            self._warnings.append(f"{error}; its other address is used")
+        usable = [address for address, fault in faults.items() if fault is None]
+        for fault in filter(None, faults.values()):
+            if not usable or fault.needs_admin:
+                raise _Invalid(fault.message)
+            self._warnings.append(f"{fault.message}; its other address is used")
 
         if pages := [address for address in usable if values.is_page(address)]:
             remedy = "; its other address is used" if pages != usable else ""
@@ -160,12 +164,13 @@ class RowConverter:
                 return urljoin(self._base, address)
         return address
 
-    def _address_error(self, address: str) -> str:
+    def _address_fault(self, address: str) -> AddressFault | None:
         if len(address) > _MAX_ADDRESS:
-            return f"its address has {len(address)} characters: expected at most {_MAX_ADDRESS}"
+            message = f"its address has {len(address)} characters: expected at most {_MAX_ADDRESS}"
+            return AddressFault(message)
         if _is_relative(address):
-            return "its address is relative: set the base URL of the list"
-        return address_error(address, local=self._local)
+            return AddressFault("its address is relative: set the base URL of the list")
+        return address_fault(address, local=self._local)
 
     def _position(self, cells: Mapping[str, str]) -> tuple[float, float] | str:
         """Returns latitude and longitude, or why the camera has none."""
