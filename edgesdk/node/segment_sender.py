@@ -26,7 +26,7 @@ from edgesdk.history.replay.segment_messages import (
     SegmentStep,
 )
 from edgesdk.history.replay.segment_offload import SEGMENTS_PER_NODE
-from edgesdk.support.node_requests import UNKNOWN_VERB, fan_out
+from edgesdk.support.node_requests import fan_out, is_too_old
 
 _TIMEOUT_S = 150.0  # a segment may wait for a minute, and run for another
 _CANCEL_TIMEOUT_S = 1.0
@@ -58,7 +58,7 @@ class SegmentSender:
             try:
                 return self._exchange(segment, request, check_permission)
             except (EdgeError, OSError) as error:
-                if UNKNOWN_VERB in str(error) or NOT_AN_HOUR in str(error):
+                if is_too_old(error) or NOT_AN_HOUR in str(error):
                     raise UsageError("it runs an earlier release of edgesdk; upgrade it") from None
                 self._cancel(segment)
                 raise

@@ -46,6 +46,11 @@ class NodeTooOld(PeerError):
     """Reports a node whose release does not have the request."""
 
 
+def is_too_old(error: Exception) -> bool:
+    """Returns whether *error* is a node's refusal of a request that its release lacks."""
+    return UNKNOWN_VERB in str(error)
+
+
 @dataclass
 class Replies(Generic[Target, Reply]):
     """The outcome of a fan-out: each node is in *answers* or in *errors*, in the order given."""
@@ -128,7 +133,7 @@ class NodeRequest(Generic[Body, Reply]):
             try:
                 return self.read_reply(send(node, self.verb, body, timeout_s))
             except PeerError as error:  # noqa: PERF203
-                if UNKNOWN_VERB in str(error):
+                if is_too_old(error):
                     raise NodeTooOld(str(error), cause=error.cause) from None
                 timeout_s = deadline - time.monotonic()
                 attempts += 1

@@ -28,7 +28,7 @@ from edgesdk.cluster.transport.framing import (
 from edgesdk.cluster.transport.pacing import BulkPacer, queueing_delay
 from edgesdk.cluster.transport.tls import contexts_of
 from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
-from edgesdk.support.node_requests import UNKNOWN_VERB, Send
+from edgesdk.support.node_requests import Send, is_too_old
 
 MAX_ANSWER_BYTES = 16 << 20
 LIVE_TRAFFIC_VERB = "live_traffic"
@@ -169,7 +169,7 @@ class BulkClient(NodeClient):
             try:
                 self._has_live_traffic = bool(self.request(LIVE_TRAFFIC_VERB))
             except PeerError as error:
-                if UNKNOWN_VERB not in str(error):
+                if not is_too_old(error):
                     raise
             self._next_question_s = time.monotonic() + _LIVE_TRAFFIC_INTERVAL_S
         return self._has_live_traffic

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 from collections.abc import Sequence
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgesdk.capture.recording.mounts import NOT_MOUNTED, MountGuard, short_digest
+from edgesdk.capture.recording.mounts import MountGuard, short_digest
 from edgesdk.config import ApplicationConfig, Config, NodeConfig, state_directory
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
@@ -156,8 +157,7 @@ def check_mounted(config: Config, root: Path) -> None:
     try:
         guard.check()
     except OSError as error:
-        is_unmounted = str(error.strerror).endswith(NOT_MOUNTED)
-        remedy = guard.remedy if is_unmounted else "check its disk"
+        remedy = guard.remedy if error.errno == errno.ENOMEDIUM else "check its disk"
         raise UsageError(f"{root}: {error.strerror}; {remedy}") from None
 
 

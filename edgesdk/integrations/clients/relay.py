@@ -23,7 +23,7 @@ from edgesdk.cluster.transport.requests import MAX_ANSWER_BYTES
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.clients.protocol import MAX_MESSAGE_BYTES
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.node_requests import UNKNOWN_VERB, NodeRequest
+from edgesdk.support.node_requests import NodeRequest, is_too_old
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -191,7 +191,7 @@ class PeerPoller:
             self._poll()
         except EdgeError as error:
             log.debug("clients' frames cannot be fetched from %s: %s", node_id, error)
-            is_old_peer = UNKNOWN_VERB in str(error)
+            is_old_peer = is_too_old(error)
             if is_old_peer and not self._has_warned:
                 self._has_warned = True
                 log.warning("%s cannot pass on the frames of clients: upgrade it", node_id)
