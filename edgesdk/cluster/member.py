@@ -12,6 +12,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -48,11 +49,7 @@ from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate
 from edgesdk.cluster.live_traffic import LiveTraffic
 from edgesdk.cluster.member_status import link_statuses, member_status
-from edgesdk.cluster.models.loaded import LOADED, LoadedModels
-from edgesdk.cluster.models.optional import WANTED, OptionalModelExchange
-from edgesdk.cluster.models.placer import ModelPlacer
-from edgesdk.cluster.models.remote import NOT_READY, RemoteModels
-from edgesdk.cluster.models.sync import ModelSync
+from edgesdk.cluster.models.services import MemberModels
 from edgesdk.cluster.offload.client import OffloadClient
 from edgesdk.cluster.offload.codec import model_key
 from edgesdk.cluster.offload.local_route import LocalRoute
@@ -76,6 +73,8 @@ from edgesdk.support.snapshot import ClientView, MembershipView, PeerView
 if TYPE_CHECKING:
     from edgesdk.balance.interface import Reach
     from edgesdk.balance.membership_peers import PeerRecord
+    from edgesdk.cluster.models.placer import ModelPlacer
+    from edgesdk.cluster.models.sync import ModelSync
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.roster import Roster
     from edgesdk.cluster.transport.client import Addressee
@@ -95,6 +94,23 @@ _TICK_NS = 20_000_000
 # Above this utilisation, offloading is likely soon. Connections are opened in advance because a
 # handshake takes longer than a reservation waits for its data.
 _BUSY_UTILISATION = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class _JoinedParts:
+    """Holds the parts of a member that need its node, and so exist only once it has joined."""
+
+    scheduler: NodeScheduler
+    models: MemberModels
+    detection_pool: DetectionPool
+    balancer: Balancer
+    batcher: FrameBatcher[Request]
+    identity_exchange: IdentityExchange
+    offload_server: OffloadServer
+    transport: Transport
+    peer_search: PeerSearch
+    offload_client: OffloadClient
+    local_route: LocalRoute
 
 
 class Member:
@@ -172,10 +188,47 @@ class Member:
         self._refresh_ns = 0
         self._routed_ns = 0
         self._link_rate = LinkRate(self._settings.nic_bps)
-        self._has_joined = False
+        self._joined: _JoinedParts | None = None
         self._closed = False
         self.node: Node | None = None
         self.discovery: Discovery | None = None
+
+    @property
+    def _parts(self) -> _JoinedParts:
+        assert self._joined is not None, "the member has not joined"
+        return self._joined
+
+    @property
+    def transport(self) -> Transport:
+        return self._parts.transport
+
+    @property
+    def balancer(self) -> Balancer:
+        return self._parts.balancer
+
+    @property
+    def scheduler(self) -> NodeScheduler:
+        return self._parts.scheduler
+
+    @property
+    def offload_client(self) -> OffloadClient:
+        return self._parts.offload_client
+
+    @property
+    def offload_server(self) -> OffloadServer:
+        return self._parts.offload_server
+
+    @property
+    def detection_pool(self) -> DetectionPool:
+        return self._parts.detection_pool
+
+    @property
+    def model_placer(self) -> ModelPlacer:
+        return self._parts.models.placer
+
+    @property
+    def model_sync(self) -> ModelSync:
+        return self._parts.models.sync
 
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed from the cluster."""
@@ -207,16 +260,15 @@ class Member:
 
     def join(self, node: Node) -> None:
         """Joins the cluster with no models loaded, and announces those that are loading."""
-        if self._has_joined:  # to choose models, before the node had its plan
+        if self._joined is not None:  # to choose models, before the node had its plan
             self.model_placer.expect()
             return
         self.node = node
-        self._create_services(node)
         listen = parse_address(self.config.listen)
-        self._create_transport(node, listen)
-        node.model_lists.host.peers = self._optional_models
-        node.inference.has_holder = self._optional_models.has_holder
-        self._has_joined = True
+        parts = self._build_parts(node, listen)
+        self._joined = parts
+        node.model_lists.host.peers = parts.models.optional
+        node.inference.has_holder = parts.models.optional.has_holder
 
         if self.config.discovery:
             self.discovery = Discovery(
@@ -230,73 +282,54 @@ class Member:
             )
         self._start()
 
-    def _create_services(self, node: Node) -> None:
-        """Creates the balancer, and the services that the transport's callbacks use."""
-        self.scheduler = NodeScheduler(
+    def _build_parts(self, node: Node, listen: tuple[str, int]) -> _JoinedParts:
+        """Creates and connects the parts, and starts none of them."""
+        scheduler = NodeScheduler(
             lambda: node.executor_pool.executors.values(),
             lambda: node.inference.operator_registry.executors.values(),
             slots=self._slots,
         )
-
-        self.model_placer: ModelPlacer = ModelPlacer(node, self.scheduler, self._refresh_models)
-        self.model_sync = ModelSync(
-            node.registry,
+        models = MemberModels(
+            node,
+            scheduler,
             self.request,
             self._connect_for_bulk,
-            peers=self.peers,
-            # On a real accelerator, only loading the model shows whether it runs.
-            runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
-            has_runtime=node.model_manager.has_runtime,
-            own_cards=node.model_cards,
-            arrived=self.model_placer.rescan,
+            self.peers,
+            changed=self._refresh_models,
+            is_held=self._is_held,
+            seek_holder=self._seek_holder,
+            demand=self._demand,
         )
-        self._loaded_models = LoadedModels(node, self.model_sync, self.request, self.peers)
-        self._remote_models = RemoteModels(node, is_held=self._is_held, demand=self._demand)
-        self._optional_models = OptionalModelExchange(
-            node, self.model_sync, self.request, self.peers, self._seek_holder
-        )
-
-        self.detection_pool = DetectionPool(
+        detection_pool = DetectionPool(
             node,
             peers=self._peers,
             send=self.request,
-            supply=lambda models, peer: self.model_sync.supply(
-                models, peer, self.model_placer.hold
-            ),
+            supply=lambda wanted, peer: models.sync.supply(wanted, peer, models.placer.hold),
         )
 
-        self.balancer = Balancer(
+        balancer = Balancer(
             self._settings,
             node=self.credentials.number,
             site=site_number(self.config.site),
             service_class=self._service_class,
-            local=self.scheduler,
+            local=scheduler,
             rng=random.SystemRandom(),
             delivered_share=lambda group_id: self.offload_client.delivered_share(group_id),
-            spare=NodeSpareCapacity(
-                self.scheduler, node.executor_pool, node.model_manager.is_optional
-            ),
+            spare=NodeSpareCapacity(scheduler, node.executor_pool, node.model_manager.is_optional),
         )
-        self.batcher: FrameBatcher[Request] = FrameBatcher(
-            lambda request, items: self.scheduler.mean_cost_ns(
-                model_key(request.model.digest), items
-            ),
-            lambda request: self.balancer.offload_cost_ns(model_key(request.model.digest)),
+        batcher: FrameBatcher[Request] = FrameBatcher(
+            lambda request, items: scheduler.mean_cost_ns(model_key(request.model.digest), items),
+            lambda request: balancer.offload_cost_ns(model_key(request.model.digest)),
         )
 
-        self.identity_exchange = IdentityExchange(
+        identity_exchange = IdentityExchange(
             lambda: node.pipeline_manager.identities,
             lambda function, seconds: node.dispatcher.call(function, seconds),
             peers=self.peers,
             ask=self.request,
         )
-        self.offload_server = OffloadServer(
-            self.scheduler, node.name, claimed=self._claim, peer_name=self._name
-        )
-
-    def _create_transport(self, node: Node, listen: tuple[str, int]) -> None:
-        """Creates the transport, and the routes for this node's frame groups."""
-        self.transport = Transport(
+        server = OffloadServer(scheduler, node.name, claimed=self._claim, peer_name=self._name)
+        transport = Transport(
             self.credentials,
             listen,
             site=self.config.site,
@@ -305,29 +338,35 @@ class Member:
             joined=self._on_peer_joined,
             on_left=self._peer_left,
             timer=self._timer,
-            arrived=self.offload_server.arrived,
-            is_reserved=self.balancer.has_reservation,
-            handlers=self._handlers(),
+            arrived=server.arrived,
+            is_reserved=balancer.has_reservation,
+            handlers=self._handlers(models, detection_pool, identity_exchange),
         )
-        self.scheduler.received_bytes = self.transport.held_bytes
-        self._peer_search = PeerSearch(self.transport, self._roster)
+        scheduler.received_bytes = transport.held_bytes
 
-        self.offload_client = OffloadClient(
-            self.scheduler,
-            self.transport,
+        client = OffloadClient(
+            scheduler,
+            transport,
             self,
-            report=self._remote_models.report,
+            report=models.remote.report,
             peer=self._peers.get,
             submit_shortcut=node.executor_pool.submit_shortcut,
             min_quality=self.config.min_jpeg_quality,
         )
-        self._local_route = LocalRoute(
-            self.balancer,
-            self._lock,
-            self._step,
-            self.scheduler,
-            node.executor_pool,
-            self.offload_client.counts,
+        return _JoinedParts(
+            scheduler,
+            models,
+            detection_pool,
+            balancer,
+            batcher,
+            identity_exchange,
+            server,
+            transport,
+            PeerSearch(transport, self._roster),
+            client,
+            LocalRoute(
+                balancer, self._lock, self._step, scheduler, node.executor_pool, client.counts
+            ),
         )
 
     def _start(self) -> None:
@@ -342,7 +381,7 @@ class Member:
                 self.transport.reach(*parse_address(seed), forever=True)
             if self.discovery is not None:
                 self.discovery.start()
-            self._peer_search.start()
+            self._parts.peer_search.start()
         except BaseException:
             self.certificates.close()
             self.transport.close()
@@ -350,14 +389,14 @@ class Member:
 
     def attach(self) -> None:
         self.model_placer.start()
-        self.identity_exchange.start()
+        self._parts.identity_exchange.start()
         self._refresh_models()
 
     def adopt_model(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
-        return self._loaded_models.adopt(requirement, cancel, must_run_here=must_run_here)
+        return self._parts.models.loaded.adopt(requirement, cancel, must_run_here=must_run_here)
 
     def not_ready(self) -> list[str]:
-        return list(self._remote_models.unserved())
+        return list(self._parts.models.remote.unserved())
 
     def _is_held(self, key: int, reach: Reach) -> bool:
         with self._lock:
@@ -375,14 +414,15 @@ class Member:
         if self._closed:
             self._report_shutdown(request)
             return
-        if (failure := self._remote_models.failure(request)) is not None:
-            self._remote_models.report([failure])
+        parts = self._parts
+        if (failure := parts.models.remote.failure(request)) is not None:
+            parts.models.remote.report([failure])
             return
 
         terms = request.terms
         assert terms is not None
         now = time.monotonic_ns()
-        if not terms.is_optional and self._local_route.take(request, now):
+        if not terms.is_optional and parts.local_route.take(request, now):
             return
         # A client sends nothing until it is answered, and a frame must fall back without delay.
         if terms.interactive or terms.is_optional:
@@ -392,11 +432,12 @@ class Member:
         key = model_key(request.model.digest)
         stream = (terms.camera, terms.operator)
         ring_frames = RING_FRAMES - 1 + terms.queued_frames
-        self.offload_client.hold(request)
+        parts.offload_client.hold(request)
         with self._lock:
-            is_quiet = self.scheduler.idle(request.model) and not self.balancer.offload_cost_ns(key)
-            immediately = is_quiet or request.holds_frame or self.balancer.is_overloaded(key, now)
-            groups = self.batcher.add(
+            is_idle = parts.scheduler.idle(request.model)
+            is_quiet = is_idle and not parts.balancer.offload_cost_ns(key)
+            immediately = is_quiet or request.holds_frame or parts.balancer.is_overloaded(key, now)
+            groups = parts.batcher.add(
                 stream,
                 request,
                 now,
@@ -407,13 +448,13 @@ class Member:
                 options=request.options,
             )
             is_batched = not any(request in group for group in groups)
-            must_wake = is_batched and self._bring_timer_forward(self.batcher.next_ns)
+            must_wake = is_batched and self._bring_timer_forward(parts.batcher.next_ns)
 
         for requests in groups:
             self._place(requests)
-        self.offload_client.free_ring(stream, ring_frames)
+        parts.offload_client.free_ring(stream, ring_frames)
         if must_wake:
-            self.transport.wake()
+            parts.transport.wake()
 
     def exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         with self._lock:
@@ -422,18 +463,19 @@ class Member:
 
     def _place(self, requests: list[Request]) -> None:
         """Routes *requests* as one frame group."""
+        parts = self._parts
         first = requests[0]
         hold_ns = 0
         if first.holds_frame and (terms := first.terms) is not None:
-            period_ns = self.batcher.period_ns((terms.camera, terms.operator))
+            period_ns = parts.batcher.period_ns((terms.camera, terms.operator))
             hold_ns = period_ns * (RING_FRAMES - 2 + terms.queued_frames)
-        group = self.offload_client.register(requests, hold_ns)
+        group = parts.offload_client.register(requests, hold_ns)
         is_settled = self._step(
             lambda balancer, now: balancer.route(group, now), watched_group=group.id
         )
         if not is_settled:
             self._routed_ns = time.monotonic_ns()
-            self.offload_client.prepare(group)
+            parts.offload_client.prepare(group)
 
     def status(self) -> MemberStatus:
         """Returns the status of this node and its peers. Thread-safe after :meth:`join`."""
@@ -441,7 +483,7 @@ class Member:
 
     def view(self) -> MembershipView:
         """Returns the state of this node's certificate and of its offloading."""
-        links = self.links() if self._has_joined else []
+        links = [] if self._joined is None else self.links()
         peers = tuple(convert(link, PeerView, from_attributes=True) for link in links)
         return structs.replace(
             self.certificates.view(),
@@ -503,35 +545,34 @@ class Member:
         return self.transport.ask(peer, verb, body, seconds)
 
     def _close(self) -> None:
-        self._peer_search.stop()
+        parts = self._parts
+        parts.peer_search.stop()
         self.certificates.close()
-        self.identity_exchange.close()
-        self.model_placer.close()
-        self.model_sync.close()
+        parts.identity_exchange.close()
+        parts.models.close()
         with self._lock:
-            batched = self.batcher.drain()
+            batched = parts.batcher.drain()
         for request in batched:
             self._report_shutdown(request)
-        self.offload_client.close()
+        parts.offload_client.close()
         # Closing sends a goodbye, so peers immediately reroute the groups that they sent here.
-        self.transport.close()
+        parts.transport.close()
         if self.discovery is not None:
             self.discovery.close()
 
-    def _handlers(self) -> dict[str, Handler]:
+    def _handlers(
+        self, models: MemberModels, pool: DetectionPool, identities: IdentityExchange
+    ) -> dict[str, Handler]:
         calls: dict[str, Callable[[Any], Any]] = {
-            "pool": lambda body: to_builtins(self.detection_pool.own_view()),
-            LOADED.verb: self._loaded_models.answer,
-            WANTED.verb: self._optional_models.answer,
-            NOT_READY.verb: lambda body: self.not_ready(),
+            "pool": lambda body: to_builtins(pool.own_view()),
             LIVE_TRAFFIC_VERB: lambda body: self._live_traffic.needs_link(),
-            **self.model_sync.server.calls(),
+            **models.calls(),
         }
         handlers = {
             "status": Handler(lambda caller, body: to_builtins(self.status())),
             "status.own": Handler(self._answer_own_machine, frozenset({"node"})),
-            "box": Handler(self.detection_pool.answer, BOTH_ROLES),
-            "identity.left": Handler(self.identity_exchange.answer, frozenset({"node"})),
+            "box": Handler(pool.answer, BOTH_ROLES),
+            "identity.left": Handler(identities.answer, frozenset({"node"})),
             **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in calls.items()},
             **self._verbs(),
         }
@@ -553,17 +594,18 @@ class Member:
 
         Returns True if *watched_group* was run locally or dropped as a result.
         """
+        parts = self._parts
         with self._lock:
-            change(self.balancer, time.monotonic_ns())
-            actions = self.balancer.take_actions()
+            change(parts.balancer, time.monotonic_ns())
+            actions = parts.balancer.take_actions()
             follow_ups = [self._apply(action) for action in actions]
-            must_wake = self._bring_timer_forward(self.balancer.next_timer_ns)
+            must_wake = self._bring_timer_forward(parts.balancer.next_timer_ns)
 
         for follow_up in follow_ups:
             if follow_up is not None:
                 follow_up()
         if must_wake:
-            self.transport.wake()
+            parts.transport.wake()
         return any(
             isinstance(action, RunLocally | DropGroup) and action.group.id == watched_group
             for action in actions
@@ -630,7 +672,7 @@ class Member:
             self._roster.note(peer)
         if previous is None:
             log.info("%s joined", peer.node_id)
-            self._peer_search.wake()
+            self._parts.peer_search.wake()
         self._on_joined(peer)
         if previous is not None and previous.incarnation != peer.incarnation:
             self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
@@ -669,6 +711,7 @@ class Member:
 
         *late_ns* is nonzero if the transport's thread has stalled.
         """
+        parts = self._parts
         if now_ns >= self._refresh_ns:
             self._refresh_ns = now_ns + _REFRESH_NS
             self._refresh(now_ns)
@@ -684,14 +727,14 @@ class Member:
         self._step(advance)
 
         with self._lock:
-            groups = self.batcher.due(now_ns)
+            groups = parts.batcher.due(now_ns)
         for requests in groups:
             self._place(requests)
 
         with self._lock:
-            is_active = self.offload_client.open() or now_ns - self._routed_ns < _TICK_NS
+            is_active = parts.offload_client.open() or now_ns - self._routed_ns < _TICK_NS
             tick_ns = now_ns + _TICK_NS if is_active else None
-            times = (self.balancer.next_timer_ns, self.batcher.next_ns, self._refresh_ns, tick_ns)
+            times = (parts.balancer.next_timer_ns, parts.batcher.next_ns, self._refresh_ns, tick_ns)
             self._timer_due_ns = min(time_ns for time_ns in times if time_ns is not None)
             return self._timer_due_ns
 
@@ -699,11 +742,7 @@ class Member:
         """Updates the models, the call connections, the link rate and the bans."""
         self._refresh_models()
         records, watched_peers = self.peer_records()
-        local_keys = (*self.scheduler.catalogue, *self.scheduler.residents())
-        self.model_sync.poll(records, local_keys, now_ns)
-        self.model_placer.poll(now_ns)
-        self._remote_models.poll(now_ns)
-        self._fetch_awaited_models()
+        self._parts.models.poll(records, now_ns)
 
         self._prepare(watched_peers)
         sockets = [connection.sock for connection in self.transport.connections()]
@@ -714,13 +753,6 @@ class Member:
         for peer in map(self._peers.get, self.bans.lift_expired(now_ns)):
             if peer is not None:
                 self._introduce(peer)
-
-    def _fetch_awaited_models(self) -> None:
-        """A node that shares cameras must be able to run them when its peers are gone."""
-        node = self.node
-        if node is not None and node.pipeline_manager.shared and self._peers:
-            for card in node.model_manager.awaited_cards():
-                self.model_sync.fetch_soon(card.digest)
 
     def _connect_peer(self, action: ConnectPeer) -> None:
         address = unpack_address(action.address)

@@ -33,7 +33,6 @@ from edgesdk.cluster.models.stream import (
     unpacked,
 )
 from edgesdk.cluster.offload.codec import model_key
-from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.limits import TokenBucket
 from edgesdk.errors import (
     Cancelled,
@@ -49,6 +48,7 @@ from edgesdk.models.registry import ModelRegistry, pin_of
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
+    from edgesdk.cluster.transport.client import Addressee
     from edgesdk.cluster.transport.requests import BulkClient
 
 
@@ -75,7 +75,7 @@ _EARLY_RETRY_S = 5.0
 _MIN_FETCH_CHANCE = 0.4
 _FEW_PEERS = 3
 
-Ask = Callable[[Addressee, str, Any, float], Any]
+Ask = Callable[["Addressee", str, Any, float], Any]
 """Calls a peer: verb, body, seconds; returns its answer. Raises EdgeError."""
 
 

@@ -161,7 +161,7 @@ def test_a_peer_fetches_the_model_and_its_absence_does_not_fill_the_board(site, 
     board = site.start("board", ["best", "cheap"])
     site.next_result_of("best")
     wait_for(lambda: "best" not in board.node.model_lists.problems)
-    assert gpu.node.inference.member._loaded_models.answer("detect, has class bright") == []
+    assert gpu.node.inference.member._parts.models.loaded.answer("detect, has class bright") == []
 
     gpu.stop()
     site.next_result_of("cheap")
