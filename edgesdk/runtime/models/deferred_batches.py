@@ -7,10 +7,15 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 
+from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import EdgeError
+from edgesdk.inference.session import RenewableSession
 from edgesdk.runtime.execution.request import Runnable
-from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.loaded_model import ChangeIfLoaded, LoadedModel
 
 log = logging.getLogger(__name__)
 
@@ -26,17 +31,19 @@ _MAX_SLOWDOWN = 2
 class DeferredBatches:
     """Loads the batch sizes that a model's start left out, once per model. Thread-safe.
 
-    *install* receives the model and its batched instance, and returns whether it has taken that.
+    *supersede* hands a model's requests to its batched instance, or raises SchedulerFull.
     *stop* cancels the work, for which an exiting program waits up to *exit_s* seconds.
     """
 
     def __init__(
         self,
-        install: Callable[[LoadedModel, LoadedModel], bool],
+        supersede: Callable[[LoadedModel, LoadedModel], None],
+        change_if_loaded: ChangeIfLoaded,
         stop: threading.Event,
         exit_s: float,
     ) -> None:
-        self._install = install
+        self._supersede = supersede
+        self._change_if_loaded = change_if_loaded
         self._stop = stop
         self._exit_s = exit_s
         self._backlogs: dict[Runnable, tuple[int, int]] = {}  # the sum, and when it last grew
@@ -87,5 +94,17 @@ class DeferredBatches:
             if not self._stop.is_set():
                 log.warning("%s runs without batching: %s", model.name, error)
             return
-        if batched.batches == (1,) or not self._install(model, batched):
+
+        install = partial(self._install, model, batched)
+        if batched.batches == (1,) or not self._change_if_loaded(model, install):
             batched.unload()
+
+    def _install(self, model: LoadedModel, batched: LoadedModel) -> None:
+        session = model.session
+        assert isinstance(session, RenewableSession)
+        assert isinstance(batched.session, RenewableSession)
+        # They share the session, so that unloading either frees it.
+        session.adopt(batched.session)
+        with suppress(SchedulerFull):
+            self._supersede(model, replace(batched, session=session, others=model.others))
+            log.info("%s now runs in batches of up to %d", model.name, batched.batches[-1])

@@ -223,3 +223,7 @@ class LoadedModel(KnownModel):
             if error.detail == NOT_FINITE and self.on_not_finite is not None:
                 self.on_not_finite()
             raise
+
+
+ChangeIfLoaded = Callable[[LoadedModel, Callable[[], None]], bool]
+"""Makes a change to a model that cannot be unloaded meanwhile. Returns False if it is gone."""

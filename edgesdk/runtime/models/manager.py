@@ -8,40 +8,32 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from edgesdk.config import NodeConfig
-from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import (
-    BackendError,
-    Cancelled,
-    CardError,
-    EdgeError,
-    ModelError,
-    OutOfMemory,
-    UsageError,
-)
+from edgesdk.errors import BackendError, Cancelled, CardError, EdgeError, ModelError, OutOfMemory
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.backend import PROCESSOR
 from edgesdk.inference.discovery import declare_devices
-from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.comparison.site_checks import SiteCheckRounds
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.runtime.execution.request import Execution
+from edgesdk.runtime.models.background_loads import ModelLoads
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
 from edgesdk.runtime.models.builds.wait_limits import START_WAIT_S, UNLIMITED, WaitLimits
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
 from edgesdk.runtime.models.loaded_model import AWAITS_DEVICE, KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.session import BATCHES, ModelLoader
-from edgesdk.runtime.models.smaller_inputs import load_smaller_inputs
-from edgesdk.support.background import EXIT_S, BackgroundLoop, start_runtime_thread
+from edgesdk.runtime.models.smaller_inputs import SmallerInputLoads
+from edgesdk.runtime.models.thread_count import ThreadAdjuster
+from edgesdk.support.background import EXIT_S, BackgroundLoop
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from edgesdk.runtime.executor_pool import ExecutorPool
     from edgesdk.support.problems.problem import NodeProblem
     from edgesdk.support.snapshot import PoolDevice
@@ -57,13 +49,6 @@ SEEK_S = 30.0
 _REMOVAL_S = 2.0
 Loaded = Callable[["LoadedModel | EdgeError"], None]
 _Model = TypeVar("_Model")
-
-
-class _BackgroundLoad(NamedTuple):
-    """Holds the estimated end of a load, and its outcome for all callers that wait for it."""
-
-    ready_ns: int
-    outcome: Future[LoadedModel | EdgeError]
 
 
 def no_progress(step: str, part: float | None) -> None:
@@ -149,17 +134,20 @@ class ModelManager:
         self._lock = threading.Lock()  # guards the tables of models
         self._one_at_a_time = threading.Lock()  # serializes loading and unloading
         self._closing = threading.Lock()
-        self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
-        self._background_loads: dict[str, _BackgroundLoad] = {}
         self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
-        self._threads: dict[LoadedModel, int] = {}  # of the models that were adjusted
-        self._smaller_inputs: dict[LoadedModel, Future[Sequence[LoadedModel]]] = {}
-        self._adjusting: threading.Thread | None = None
         self._stop = threading.Event()
         self._seeker = BackgroundLoop("device search", self._seek, SEEK_S, delay_s=SEEK_S)
-        self._deferred = DeferredBatches(self._install_batches, self._stop, EXIT_S)
+        self._loads = ModelLoads(
+            self._load_in_background, self.expected_ns, self._limit, self._lock, self._stop
+        )
+
+        change = self._change_if_loaded
+        self._threads = ThreadAdjuster(sessions, change)
+        self._smaller_inputs = SmallerInputLoads(executor_pool, change, self._lock, self._stop)
+        self._deferred = DeferredBatches(self._supersede, change, self._stop, EXIT_S)
         executor_pool.on_backlog = self._deferred.note_backlog
+
         self._site_checks = SiteCheckRounds()
         if device is None:
             builds = self.builds
@@ -190,8 +178,7 @@ class ModelManager:
             self._device.states(card)  # raises if it has no times for the model
             batches = (1,)  # the emulator forms the batches, and results are computed one by one
             wait_s = math.inf
-        with self._lock:
-            self._loading[card.digest] = card.name, time.monotonic_ns() + self.expected_ns(card)
+        self._loads.note_start(card)
 
         try:
             self._start_builds(card, batches)
@@ -220,8 +207,7 @@ class ModelManager:
             self._abandon(card.digest)
             raise
         finally:
-            with self._lock:
-                self._loading.pop(card.digest, None)
+            self._loads.note_end(card)
 
     def _start_builds(self, card: ModelCard, batches: Sequence[int]) -> None:
         with self._one_at_a_time:
@@ -256,7 +242,7 @@ class ModelManager:
         if predecessor is not None:
             self._executor_pool.executor.unlist(predecessor)
             self._predecessors.append(predecessor)
-            self._smaller_inputs.pop(predecessor, None)
+            self._smaller_inputs.remove(predecessor)
 
         with self._lock:
             self._load_times_ns[digest] = time.monotonic_ns() - start_ns
@@ -455,60 +441,27 @@ class ModelManager:
         has_source = any(variant.source for variant in card.variants)
         return not self._may_offload or (has_source and self.has_runtime(card))
 
-    def _install_batches(self, model: LoadedModel, batched: LoadedModel) -> bool:
-        """Runs the requests of *model* on *batched*; returns False if *model* is gone."""
-        session = model.session
-        assert isinstance(session, RenewableSession)
-        assert isinstance(batched.session, RenewableSession)
+    def _change_if_loaded(self, model: LoadedModel, change: Callable[[], None]) -> bool:
+        """Calls *change* while nothing is loaded or unloaded. Returns False if *model* is gone."""
         with self._one_at_a_time, self._closing:
             if self._stop.is_set() or self.models.get(model.digest) is not model:
                 return False
-            # They share the session, so that unloading either frees it.
-            session.adopt(batched.session)
-            with suppress(SchedulerFull):
-                successor = replace(batched, session=session, others=model.others)
-                self._executor_pool.executor.supersede(model, successor)
-                self._costs_ns[model.digest] = batched.costs_ns
-                log.info("%s now runs in batches of up to %d", model.name, batched.batches[-1])
+            change()
         return True
+
+    def _supersede(self, model: LoadedModel, successor: LoadedModel) -> None:
+        self._executor_pool.executor.supersede(model, successor)
+        self._costs_ns[model.digest] = successor.costs_ns
 
     def smaller_inputs(self, digest: str, delay_s: float = 0) -> Future[Sequence[LoadedModel]]:
         """Returns the model *digest* at its smaller input sizes, the smallest first; none if it has
         none, or is not loaded. The first call loads them in the background, after *delay_s*. Never
         blocks."""
-        with self._lock:
-            model = self.models.get(digest)
-            if model in self._smaller_inputs:
-                return self._smaller_inputs[model]
-            outcome: Future[Sequence[LoadedModel]] = Future()
-            if model is None or model.load_resized is None:
-                outcome.set_result(())
-                return outcome
-            self._smaller_inputs[model] = outcome
-
-        def work() -> None:
-            try:
-                self._stop.wait(delay_s)
-                self._add_smaller_inputs(model)
-            finally:
-                outcome.set_result(model.smaller_inputs)
-
-        start_runtime_thread(f"sizes-{model.name}", work)
-        return outcome
+        return self._smaller_inputs.get(lambda: self.models.get(digest), delay_s)
 
     @property
     def is_preparing_smaller_inputs(self) -> bool:
-        with self._lock:
-            return not all(loading.done() for loading in self._smaller_inputs.values())
-
-    def _add_smaller_inputs(self, model: LoadedModel) -> None:
-        with self._one_at_a_time, self._closing:
-            if self._stop.is_set() or self.models.get(model.digest) is not model:
-                return
-            model.smaller_inputs.extend(load_smaller_inputs(model, self._stop))
-            with suppress(SchedulerFull):  # they are then not used
-                for smaller in model.smaller_inputs:
-                    self._executor_pool.executor.add_model(smaller, is_listed=False)
+        return self._smaller_inputs.is_busy
 
     @property
     def adjustable_models(self) -> list[LoadedModel]:
@@ -518,41 +471,8 @@ class ModelManager:
         return [model for model in self.models.values() if model.is_adjustable]
 
     def use_threads(self, threads: int) -> None:
-        """Reloads the adjustable models with *threads* in the background, if their count differs.
-
-        Does nothing while that is in progress. Never blocks. Only one thread may call it.
-        """
-        if self._adjusting is not None and self._adjusting.is_alive():
-            return
-        initial = self._sessions.initial_threads
-        self._threads = {
-            model: self._threads.get(model, model.threads or initial)
-            for model in self.adjustable_models
-        }
-        outdated = [model for model, count in self._threads.items() if count != threads]
-        if not outdated:
-            self._sessions.active_threads = threads  # for their smaller inputs and batches
-            return
-
-        def work() -> None:
-            for model in outdated:
-                self._adjust(model, threads)
-
-        self._threads.update(dict.fromkeys(outdated, threads))
-        self._adjusting = start_runtime_thread("threads", work)
-
-    def _adjust(self, model: LoadedModel, threads: int) -> None:
-        with self._one_at_a_time, self._closing:
-            if self._stop.is_set() or self.models.get(model.digest) is not model:
-                return
-            self._sessions.active_threads = threads
-            try:
-                for instance in (model, *model.smaller_inputs):
-                    instance.revive()
-            except EdgeError as error:
-                log.warning("%s keeps its number of threads: %s", model.name, error)
-            else:
-                log.debug("%s now runs on %d threads", model.name, threads)
+        """Calls :meth:`ThreadAdjuster.use_threads` for the adjustable models."""
+        self._threads.use_threads(self.adjustable_models, threads)
 
     @property
     def full(self) -> bool:
@@ -583,61 +503,23 @@ class ModelManager:
         device has no times for the model.
         """
         with self._lock:
-            load = self._background_loads.get(card.digest) or self._start_load(card)
+            load = self._loads.start(card, self.models)
             self._requested.add(card.digest)
         load.outcome.add_done_callback(lambda outcome: done(outcome.result()))
         return load.ready_ns
 
     def _load_own_soon(self, card: ModelCard) -> None:
         with self._lock:
-            if card.digest not in self._background_loads:
-                self._start_load(card)
+            self._loads.start(card, self.models)
 
-    def _start_load(self, card: ModelCard) -> _BackgroundLoad:
-        """Starts loading *card* on a new thread, unless it is loaded. Requires the lock."""
-        outcome: Future[LoadedModel | EdgeError] = Future()
-        if card.digest in self.models:
-            outcome.set_result(self.models[card.digest])
-            return _BackgroundLoad(time.monotonic_ns(), outcome)
-
-        resident_count = len((self.models.keys() | self._loading.keys()) - {card.digest})
-        if self._limit is not None and resident_count >= self._limit:
-            raise UsageError(
-                f"model {card.name!r}: this node has reached its limit of {resident_count} "
-                "loaded models; unload one first"
-            )
-        ready_ns = time.monotonic_ns() + self.expected_ns(card)
-
-        def work() -> None:
-            outcome.set_result(self._load_in_background(card))
-
-        start_runtime_thread(f"load-{card.name}", work)
-
-        _, ready_ns = self._loading.setdefault(card.digest, (card.name, ready_ns))
-        self._background_loads[card.digest] = _BackgroundLoad(ready_ns, outcome)
-        return self._background_loads[card.digest]
-
-    def _load_in_background(self, card: ModelCard) -> LoadedModel | EdgeError:
-        """Returns the model, or the error that has prevented loading it."""
+    def _load_in_background(self, card: ModelCard) -> LoadedModel:
+        self._require_memory(card)
         try:
-            self._require_memory(card)
-            try:
-                model = self.load(card, cancel=self._stop, wait_s=START_WAIT_S)
-            except StillBuilding:
-                model = self.load(card, cancel=self._stop)
-            self._executor_pool.add_model(model)
-            self.on_loaded()
-        except EdgeError as error:
-            if not self._stop.is_set():
-                log.warning("model %s was not loaded: %s", card.name, error)
-            return error
-        except Exception as error:  # such as a MemoryError, or a fault in a runtime
-            log.exception("model %s was not loaded", card.name)
-            return ModelError(f"model {card.name!r}: {type(error).__name__}: {error}")
-        finally:
-            with self._lock:
-                self._loading.pop(card.digest, None)
-                del self._background_loads[card.digest]
+            model = self.load(card, cancel=self._stop, wait_s=START_WAIT_S)
+        except StillBuilding:
+            model = self.load(card, cancel=self._stop)
+        self._executor_pool.add_model(model)
+        self.on_loaded()
         return model
 
     def _require_memory(self, card: ModelCard) -> None:
@@ -665,9 +547,7 @@ class ModelManager:
 
     def ready_ns(self, digest: str) -> int | None:
         """Returns when the load of *digest* in progress will end; None if none is."""
-        with self._lock:
-            _, ready_ns = self._loading.get(digest, (None, None))
-            return ready_ns
+        return self._loads.ready_ns(digest)
 
     def device_status(self) -> tuple[PoolDevice, ...]:
         """Returns each device with the models that it runs, and why it does not run the others."""
@@ -675,8 +555,7 @@ class ModelManager:
         return self._sessions.devices.status(self.models.values(), failures)
 
     def loading(self) -> list[str]:
-        with self._lock:
-            return sorted(name for name, _ in self._loading.values())
+        return self._loads.names()
 
     def keep(self, own: AbstractSet[str]) -> None:
         """Pins exactly the models *own*, which the node's applications need, against unloading."""
@@ -734,7 +613,7 @@ class ModelManager:
                 return False
             self._requested.discard(digest)
             self._optional.discard(digest)
-            self._smaller_inputs.pop(model, None)
+            self._smaller_inputs.remove(model)
             self._deferred.remove(model)
             self._sessions.unload(digest)
             return True

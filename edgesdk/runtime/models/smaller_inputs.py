@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import EdgeError
 from edgesdk.graph.regions.merging import iou
 from edgesdk.graph.regions.mosaic_images import BLANK
@@ -20,8 +24,12 @@ from edgesdk.inference.model_file import model_files
 from edgesdk.models.memory import has_spare_memory
 from edgesdk.models.validation.probe import golden_image
 from edgesdk.runtime.execution.request import ImageRegion, LocalQueue, Shortcut, SparseImage
-from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.runtime.models.loaded_model import ChangeIfLoaded, LoadedModel
+from edgesdk.support.background import start_runtime_thread
 from edgesdk.values import Detections
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.executor_pool import ExecutorPool
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +47,67 @@ _MIN_SHARE_OF_BEST = 0.5  # weaker detections are not compared
 _COMPARED = 10
 _SAME_BOX_IOU = 0.8
 _SAME_SCORE_SHARE = 0.6
+
+
+class SmallerInputLoads:
+    """Loads each model's smaller inputs once, in the background. Thread-safe.
+
+    *lock* also guards the table of loaded models. *stop* cancels the work.
+    """
+
+    def __init__(
+        self,
+        executor_pool: ExecutorPool,
+        change_if_loaded: ChangeIfLoaded,
+        lock: threading.Lock,
+        stop: threading.Event,
+    ) -> None:
+        self._executor_pool = executor_pool
+        self._change_if_loaded = change_if_loaded
+        self._lock = lock
+        self._stop = stop
+        self._outcomes: dict[LoadedModel, Future[Sequence[LoadedModel]]] = {}
+
+    def get(
+        self, find_model: Callable[[], LoadedModel | None], delay_s: float
+    ) -> Future[Sequence[LoadedModel]]:
+        """Returns the smaller inputs of a model. The first call loads them after *delay_s*.
+
+        *find_model* is called under the lock, so that an unloaded model is not remembered.
+        """
+        with self._lock:
+            model = find_model()
+            if model in self._outcomes:
+                return self._outcomes[model]
+            outcome: Future[Sequence[LoadedModel]] = Future()
+            if model is None or model.load_resized is None:
+                outcome.set_result(())
+                return outcome
+            self._outcomes[model] = outcome
+
+        def work() -> None:
+            try:
+                self._stop.wait(delay_s)
+                self._change_if_loaded(model, lambda: self._add_to(model))
+            finally:
+                outcome.set_result(model.smaller_inputs)
+
+        start_runtime_thread(f"sizes-{model.name}", work)
+        return outcome
+
+    def remove(self, model: LoadedModel) -> None:
+        self._outcomes.pop(model, None)
+
+    @property
+    def is_busy(self) -> bool:
+        with self._lock:
+            return not all(outcome.done() for outcome in self._outcomes.values())
+
+    def _add_to(self, model: LoadedModel) -> None:
+        model.smaller_inputs.extend(load_smaller_inputs(model, self._stop))
+        with suppress(SchedulerFull):  # they are then not used
+            for smaller in model.smaller_inputs:
+                self._executor_pool.executor.add_model(smaller, is_listed=False)
 
 
 def load_smaller_inputs(model: LoadedModel, cancel: threading.Event) -> list[LoadedModel]:

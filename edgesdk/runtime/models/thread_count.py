@@ -6,11 +6,23 @@ uses few while its deadlines and its load allow, and otherwise all cores.
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
 
+from edgesdk.errors import EdgeError
 from edgesdk.inference.host import IdleMeter
+from edgesdk.support.background import start_runtime_thread
 from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.models.loaded_model import ChangeIfLoaded, LoadedModel
+    from edgesdk.runtime.models.session import ModelLoader
+
+log = logging.getLogger(__name__)
 
 _PERIOD_NS = SECOND
 # A frame may have this many regions or crops, or wait for as many inferences of other frames.
@@ -96,3 +108,46 @@ class ThreadControl:
         if work_ns:
             idle_cores = self._idle_meter.measure(workers=())
             self._apply(self._policy.update(work_ns, deadline_ns, utilisation, idle_cores, now_ns))
+
+
+class ThreadAdjuster:
+    """Changes the thread count of the models that *loader* has loaded. Owned by one thread."""
+
+    def __init__(self, loader: ModelLoader, change_if_loaded: ChangeIfLoaded) -> None:
+        self._loader = loader
+        self._change_if_loaded = change_if_loaded
+        self._threads: dict[LoadedModel, int] = {}
+        self._adjusting: threading.Thread | None = None
+
+    def use_threads(self, models: Sequence[LoadedModel], threads: int) -> None:
+        """Reloads the adjustable *models* with *threads* in the background, if their count differs.
+
+        Does nothing while that is in progress. Never blocks.
+        """
+        if self._adjusting is not None and self._adjusting.is_alive():
+            return
+        initial = self._loader.initial_threads
+        self._threads = {
+            model: self._threads.get(model, model.threads or initial) for model in models
+        }
+        outdated = [model for model, count in self._threads.items() if count != threads]
+        if not outdated:
+            self._loader.active_threads = threads  # for their smaller inputs and batches
+            return
+
+        def work() -> None:
+            for model in outdated:
+                self._change_if_loaded(model, partial(self._adjust, model, threads))
+
+        self._threads.update(dict.fromkeys(outdated, threads))
+        self._adjusting = start_runtime_thread("threads", work)
+
+    def _adjust(self, model: LoadedModel, threads: int) -> None:
+        self._loader.active_threads = threads
+        try:
+            for instance in (model, *model.smaller_inputs):
+                instance.revive()
+        except EdgeError as error:
+            log.warning("%s keeps its number of threads: %s", model.name, error)
+        else:
+            log.debug("%s now runs on %d threads", model.name, threads)
