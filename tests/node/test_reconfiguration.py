@@ -5,6 +5,7 @@
 import json
 import os
 import random
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +16,7 @@ from edgesdk import start_node
 from edgesdk.config import load_config
 from edgesdk.config.time_zones import use_time_zone
 from edgesdk.errors import EdgeError
+from edgesdk.models import ModelRegistry
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.runtime.management.inputs import FILE
 from edgesdk.runtime.models.builds.device_builds import StillBuilding
@@ -48,12 +50,13 @@ class Owner:
         self.cpu_model = str(cards.cells)
         (folder / "program.py").write_text(PROGRAM)
 
-    def slow_model(self, number):
+    def slow_model(self, number, label="bright"):
         """Returns the card of a model that only the compiler runs."""
         original = Path(self.cpu_model)
         card = self.folder / f"slow{number}" / "cells.toml"
         card.parent.mkdir(exist_ok=True)
-        card.write_text(original.read_text().replace('"onnxruntime"', '"compiler"'))
+        text = original.read_text().replace('"onnxruntime"', '"compiler"')
+        card.write_text(text.replace("bright", label).replace('name = "cells"', 'name = "slow"'))
         doc_string = b"\x32\x01" + bytes([ord("a") + number])  # gives it another digest
         weights = original.with_suffix(".onnx").read_bytes() + doc_string
         card.with_suffix(".onnx").write_bytes(weights)
@@ -62,7 +65,7 @@ class Owner:
     def write(self, model, *, lines=(), zone="UTC0", more=""):
         shapes = ", ".join(f"{name} = [[0.5, 0.0], [0.5, 1.0]]" for name in lines)
         self.file.write_text(
-            f'node = {{ state = "state", time_zone = "{zone}" }}\n'
+            f'node = {{ state = "state", cache = "cache", time_zone = "{zone}" }}\n'
             f'cameras.door.uri = "{SCENE}"\ncameras.yard.uri = "{SCENE}&seed=2"\n'
             '[apps.yard]\napp = "program.py:app"\ncameras = ["yard"]\n'
             '[apps.door]\napp = "edgesdk.programs:watch"\ncameras = ["door"]\n'
@@ -77,10 +80,12 @@ class Owner:
         self.editor = WatchEditor(self.agent, self.running.config_source, None)
         return self.running
 
-    def save_lines(self, names):
-        lines = {name: [[0.5, 0.0], [0.5, 1.0]] for name in names}
-        edit = {"revision": self.editor.settings("door").revision, "params": {"lines": lines}}
+    def save(self, params):
+        edit = {"revision": self.editor.settings("door").revision, "params": params}
         return self.editor.save("door", json.dumps(edit).encode(), "owner")
+
+    def save_lines(self, names):
+        return self.save({"lines": {name: [[0.5, 0.0], [0.5, 1.0]] for name in names}})
 
     def running_state(self):
         return state_of(self.node.config)
@@ -128,6 +133,36 @@ def test_a_save_does_not_overwrite_the_lines_of_a_pending_file(owner, compiler):
         with pytest.raises(EdgeError, match="awaits an accelerator's build"):
             owner.save_lines(["drawn"])
         assert state_of(load_config(owner.file))[1] == {"typed"}
+
+
+def test_a_reload_replaces_a_save_that_awaits_a_build(owner, compiler):
+    ModelRegistry(owner.folder / "cache").add(owner.slow_model(0, label="forklift"))
+    ModelRegistry(owner.folder / "cache").add(owner.cpu_model)
+    owner.file.write_text(re.sub(r'model = "[^"]+", ', "", owner.file.read_text()))
+    original = owner.file.read_text()
+    with owner.start(buffer_results=False), ThreadPoolExecutor() as pool:
+        saving = pool.submit(owner.save, {"classes": ["forklift"]})
+        wait_for(lambda: owner.node.reload_awaits_build, "the build")
+        owner.file.write_text(original)
+        owner.running.reload()
+
+        assert saving.result(PATIENCE).params["classes"] == ["bright"]
+        assert compiler.was_cancelled.wait(PATIENCE)
+        assert owner.file.read_text() == original
+        owner.save_lines(["gate"])
+
+
+def test_an_interrupted_wait_withdraws_the_change(owner, compiler):
+    def interrupt(step, part):
+        if owner.node.reload_awaits_build:
+            raise KeyboardInterrupt
+
+    with owner.start(buffer_results=False):
+        owner.write(owner.slow_model(0))
+        with pytest.raises(KeyboardInterrupt):
+            owner.node.apply(load_config(owner.file), interrupt)
+        assert compiler.was_cancelled.wait(PATIENCE)
+        assert not owner.node.reload_awaits_build
 
 
 def test_only_a_reload_reads_an_applications_file(owner):

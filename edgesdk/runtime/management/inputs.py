@@ -76,7 +76,8 @@ class Change:
         edit: Returns the new inputs. It is called again whenever the old ones have changed.
         config: The whole configuration to run, in place of the one from the inputs.
         recomposes: The file, the shared cameras or the result of a query may be different.
-        amends_file: A waiting version of the file needs the same *edit*.
+        amends_file: It was written to the file. So a waiting version of that needs the same *edit*,
+            and a later version replaces it.
         rereads: The applications whose code is loaded again; None for all.
         states, awaiting, progress, cancel: As for ``Node.apply``.
     """

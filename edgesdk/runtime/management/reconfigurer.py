@@ -13,17 +13,21 @@ to the applied inputs, prepares the result beside the running node, and has one 
 
 So a line that is saved during a build is committed at once, as is a camera's failover. The pending
 change includes them when it is committed, and cannot undo them if it fails. A pending version of
-the file would replace the one with the line, so the save amends that version too.
+the file would replace the one with the line, so the save amends that version too. It is refused
+only if that version changes the same setting. A save that itself needs a build is pending like any
+change, until it is committed or a reload replaces it.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import math
 import threading
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -67,6 +71,7 @@ class SubmittedChange:
 
     change: Change
     edits: list[Callable[[Inputs], Inputs]]
+    submitted_ns: int = field(default_factory=time.monotonic_ns)
     spec: NodeSpec | None = None
     build: str = ""
     models: frozenset[str] = frozenset()
@@ -91,6 +96,7 @@ class Reconfigurer:
         lock: Is held during an attempt. Hold it to make a change from what is applied or on disk.
         applied: The inputs that the node runs.
         own: Their configuration, without assignments, deployments and the extra cameras.
+        reads: How many committed changes have read the applications' code again.
         supply: An agent sets it, *applied* and *own* before the start.
     """
 
@@ -110,6 +116,7 @@ class Reconfigurer:
         self.lock = threading.RLock()
         self.applied = Inputs(FileVersion(config))
         self.own = config
+        self.reads = 0
         self.supply = ConfigSupply(lambda: config)
         self._pending: Sequence[SubmittedChange] = ()  # replaced, never mutated
         self._cameras = cameras
@@ -149,7 +156,13 @@ class Reconfigurer:
                 outcome = submitted.outcome
             if outcome is not None:
                 break
-            if not self._wait_for_build(submitted, limit_s):
+
+            try:
+                has_ended = self._wait_for_build(submitted, limit_s)
+            except BaseException:  # such as Ctrl-C
+                self.withdraw(submitted)
+                raise
+            if not has_ended:
                 raise StillBuilding(submitted.reason)
 
         if isinstance(outcome, str):  # another thread has attempted it
@@ -158,6 +171,15 @@ class Reconfigurer:
         if submitted.change.recomposes:
             self._host.reloaded()
         return outcome
+
+    def withdraw(self, submitted: SubmittedChange) -> None:
+        """Refuses *submitted* if it is pending, which ends the builds that only it needs."""
+        with self.lock:
+            if submitted in self._pending:
+                held_before = self._held()
+                submitted.outcome = "the change was withdrawn"
+                self._pending = [other for other in self._pending if other is not submitted]
+                self._release(held_before, lift=False)
 
     def pending(self, subject: str) -> SubmittedChange | None:
         return next((other for other in self._pending if other.change.subject == subject), None)
@@ -217,6 +239,7 @@ class Reconfigurer:
         if cancel.is_set():
             raise Cancelled("the node was stopped")
 
+        started_ns = time.monotonic_ns()
         inputs = submitted.edited(self.applied)
         composition = Composition(self.own)
         if change.recomposes:
@@ -232,7 +255,11 @@ class Reconfigurer:
             composition.commit()
             self.applied = inputs
             self.own = composition.config
+            self.reads += change.rereads is None
 
+        waited_ns = started_ns - submitted.submitted_ns
+        awaiting = {camera: until_ns + waited_ns for camera, until_ns in change.awaiting.items()}
+        change = dataclasses.replace(change, awaiting=awaiting)
         changes = self._reloader.reload(spec, change, cancel, self._held(), commit)
         if change.recomposes:
             log.info("configuration reloaded: %s", changes)
@@ -254,12 +281,16 @@ class Reconfigurer:
         return reusable
 
     def _without_replaced(self, submitted: SubmittedChange) -> list[SubmittedChange]:
-        """Lets *submitted* replace the pending change of its subject, and returns the others."""
+        """Lets *submitted* replace the pending changes that it outdates, and returns the others."""
         subject = submitted.change.subject
-        replaced = self.pending(subject) if subject else None
-        if replaced is not None:
-            replaced.successor = submitted
-        return [other for other in self._pending if other is not replaced]
+        others = []
+        for other in self._pending:
+            other_subject = FILE if other.change.amends_file else other.change.subject
+            if subject and subject == other_subject:
+                other.successor = submitted
+            else:
+                others.append(other)
+        return others
 
     def _wait_for_build(self, submitted: SubmittedChange, limit_s: float) -> bool:
         """Returns False if its build goes on after *limit_s*."""

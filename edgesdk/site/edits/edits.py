@@ -40,9 +40,15 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _RETRY_S = 20.0
+_BUILD_POLL_S = 0.2
+_SUBJECT = "shared cameras"
 _NOT_APPLIED = "the latest edit of the shared cameras is not applied here"
 _INDEX = NodeRequest[None, SignedIndex]("cameras.index", SignedIndex, timeout_s=5.0)
 _BLOB = NodeRequest[str, bytes]("cameras.entry", bytes, timeout_s=15.0)
+
+
+class _LaterRevision(Exception):
+    """Ends the wait for a revision's build, because another revision has been fetched."""
 
 
 class SharedEdits(NodeService):
@@ -159,7 +165,15 @@ class SharedEdits(NodeService):
         return latest.blobs[digest]
 
     def _step(self) -> None:
-        problem = self._update()
+        try:
+            problem = self._update()
+        except _LaterRevision:  # it replaces the pending change, and so continues its build
+            self._loop.wake()
+            return
+
+        reconfigurer = self._agent.reconfigurer
+        if outdated_change := reconfigurer.pending(_SUBJECT):
+            reconfigurer.withdraw(outdated_change)
         if problem and problem != self._problem and not self._loop.is_stopped:
             log.warning("%s", problem)
         self._problem = problem
@@ -203,6 +217,7 @@ class SharedEdits(NodeService):
         from edgesdk.site.edits.editor import build_entries, site_settings
 
         administrator = Credentials.load(authority / "operator.bundle")
+        self._packed = {name: one for name, one in self._packed.items() if name in config.apps}
         cameras, blobs = build_entries(
             config, self._agent.node.spec.pairs, administrator, self._pack
         )
@@ -238,15 +253,14 @@ class SharedEdits(NodeService):
         return ""
 
     def _pack(self, name: str, entry: ApplicationConfig) -> tuple[ApplicationConfig, bytes]:
-        """Packs an application once after each load, since its file may hold half an edit later."""
+        """Packs an application once after each reload, since its file may hold a draft later."""
         from edgesdk.site.edits.editor import portable_application
 
-        running = self._agent.node.spec.loaded_applications
-        self._packed = {key: value for key, value in self._packed.items() if key in running}
-        loaded, packed = self._packed.get(name, (None, None))
-        if packed is None or loaded != running.get(name):
+        version = self._agent.reconfigurer.reads, msgspec.structs.replace(entry, cameras=None)
+        packed_version, packed = self._packed.get(name, (None, None))
+        if packed is None or packed_version != version:
             packed = portable_application(name, entry)
-            self._packed[name] = running.get(name), packed
+            self._packed[name] = version, packed
         return packed
 
     def _fetch(self) -> None:
@@ -334,9 +348,22 @@ class SharedEdits(NodeService):
         return problems
 
     def _reload_with(self, revision: SharedRevision) -> None:
-        change = Change("shared", lambda inputs: replace(inputs, shared=revision), recomposes=True)
-        self._agent.reconfigurer.change(change)
-        self._store.pending = None
+        """Raises EdgeError, and _LaterRevision if one arrives while this one awaits a build."""
+        store = self._store
+        reconfigurer = self._agent.reconfigurer
+        change = Change(_SUBJECT, lambda inputs: replace(inputs, shared=revision), recomposes=True)
+        submitted = reconfigurer.submit(change)
+
+        known_revision = store.pending
+        while reconfigurer.awaits_build(submitted) and not self._loop.is_stopped:
+            self._loop.sleep(_BUILD_POLL_S)
+            with suppress(EdgeError):  # the next step reports it
+                self._fetch()
+            if store.pending is not known_revision:
+                raise _LaterRevision
+
+        reconfigurer.wait(submitted)
+        store.pending = None
 
     def _announce(self, revision: int) -> None:
         self.revision = revision

@@ -397,3 +397,40 @@ def test_a_camera_fails_over_while_a_change_awaits_a_build(nodes, compiler, fail
     assert bool(reloading.exception()) == bool(failure)
     assert node.config.apps["own"].params["classes"] == ["person" if failure else "cat"]
     assert (nodes.view("b").title, node.feeds["door"]) == ("Porch", feed)
+
+
+def test_a_node_takes_later_edits_while_an_edit_awaits_its_build(nodes, compiler):
+    slow_card = nodes.folder / "slow.toml"
+    card_text = write_detector(nodes.folder).read_text()
+    backends = '["compiler", "openvino"]'
+    slow_card.write_text(
+        card_text.replace('"onnxruntime"', backends).replace("mock-p", "slow-p", 1)
+    )
+
+    def write(name, allowed, tables="", **options):
+        nodes.write(name, tables, **options)
+        file = nodes.folder / f"{name}.toml"
+        file.write_text(file.read_text().replace('"cache" }', f'"cache", backends = {allowed} }}'))
+
+    def edit(title, model=None):
+        write("a", '["onnxruntime", "openvino"]', nodes.door(title, model=model), is_editor=True)
+
+    edit("Door")
+    write("b", '["onnxruntime", "compiler"]')
+    for name in "ab":
+        nodes.start(name)
+    nodes.wait_for_owner("a", "a", "b")
+    follower = nodes.running["b"]
+
+    edit("Door", slow_card)
+    nodes.running["a"].reload()
+    wait_for(lambda: follower.node.reload_awaits_build, "the build")
+    first_revision = follower.config_source.entries.pending
+    edit("Porch", slow_card)
+    nodes.running["a"].reload()
+    wait_for(lambda: follower.config_source.entries.pending is not first_revision, "the edit")
+    nodes.running["a"].close()
+
+    compiler.may_finish.set()
+    wait_for(lambda: nodes.view("b").title == "Porch", "both edits")
+    assert not compiler.was_cancelled.is_set()
