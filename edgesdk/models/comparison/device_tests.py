@@ -38,6 +38,7 @@ class DeviceTests:
         self._frames = frames
         self._comparison = CpuComparison(store, retests=True)
         self._verdicts = self._comparison.verdicts
+        self._runtimes = RuntimeComparison(store, ())
 
     def __call__(
         self, card: ModelCard, variant: Variant, backend: Backend, device: Device
@@ -47,9 +48,8 @@ class DeviceTests:
         try:
             card.check_file(variant)
             with device_errors(backend.name, device.name):
-                if fault := self._runtime_fault(candidate):
-                    detail = f"{fault}; nodes use the format's own runtime, or else float32"
-                    return VerifyResult(variant.file, backend.name, "disagrees", detail)
+                if refusal := self._refusal_of_runtime(candidate):
+                    return refusal
                 if not candidate.is_compared and not self._frames:
                     return None
                 return self._test(candidate, self._take_refusals(candidate) if self._frames else {})
@@ -60,19 +60,24 @@ class DeviceTests:
                 )
             return VerifyResult(variant.file, backend.name, "failed", str(error))
 
-    def _runtime_fault(self, candidate: Candidate) -> str:
+    def _refusal_of_runtime(self, candidate: Candidate) -> VerifyResult | None:
+        """Returns the result of a runtime that nodes replace by the format's own, or else None."""
         if not is_foreign(candidate):
-            return ""
-        runtimes = RuntimeComparison(self._store, ())
-        runtimes.forget(candidate)
+            return None
+        self._runtimes.forget(candidate)
         file = candidate.card.model_file(candidate.variant)
         options = LoadOptions(precision="fast")
         session = open_session(candidate.backend, file, candidate.device.name, options)
         try:
-            runtimes.finds_fault(candidate, session)
+            self._runtimes.finds_fault(candidate, session)
+            self._runtimes.precision(candidate)
+        except BackendError:
+            result = verify.measure(candidate.card, candidate.variant, session, 1, verify.ROUNDS)
+            detail = f"{self._runtimes.fault(candidate)}; nodes use the format's own runtime"
+            return replace(result, outcome="disagrees", detail=detail)
         finally:
             session.unload()
-        return runtimes.fault(candidate)
+        return None
 
     def _test(self, candidate: Candidate, refusals: dict[str, ObjectTally]) -> VerifyResult:
         """*refusals* are the tallies that the frames may refute. The others are stored again."""
@@ -80,6 +85,8 @@ class DeviceTests:
         variant = candidate.variant
 
         def load(precision: Precision) -> tuple[Session, Mapping[int, int]]:
+            if self._runtimes.fault(candidate):
+                precision = "exact"
             options = LoadOptions(precision=precision, store=self._store)
             file = card.model_file(variant)
             return open_session(candidate.backend, file, candidate.device.name, options), {}
