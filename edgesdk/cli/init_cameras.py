@@ -350,6 +350,8 @@ class CameraCollector:
             )
             if uri != camera.uri:
                 _print_status(f"{camera.name} uses {uri}, which delivers more frames per second.")
+                if parse_source(uri).input_format == "mjpeg":
+                    _print_status("Recordings of MJPEG take over ten times the usual disk space.")
                 camera = camera._replace(uri=uri)
 
         if test is not None and not test.ready and test.working:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from edgesdk.capture import Source, parse_source, worker
+from edgesdk.capture import Source, worker
 from edgesdk.capture.readers import ffmpeg_open
 from edgesdk.capture.v4l2 import formats
 from edgesdk.config import CameraConfig, Config, load_config
@@ -71,6 +71,7 @@ class MockReader:
         ("", {"yuyv422": 1, "mjpeg": 30}, {}, "mjpeg", False),
         ("?width=3840&height=2160", {"yuyv422": 4, "mjpeg": 30}, {}, "mjpeg", False),
         ("?width=3840&height=2160&fps=30", {"yuyv422": 25, "mjpeg": 30}, {}, "mjpeg", False),
+        ("?fps=30", {"yuyv422": 5, "mjpeg": 30}, {}, "mjpeg", False),
         ("", {"yuyv422": 1, "mjpeg": 2, "h264": 30}, {}, "h264", False),
         ("", {"yuyv422": 5, "mjpeg": 30}, {}, "yuyv422", False),
         ("?fps=1", {"yuyv422": 1, "mjpeg": 30}, {}, "yuyv422", False),
@@ -89,8 +90,11 @@ def test_the_camera_that_init_writes_is_fast_enough_or_reported(
     code, _, errors = in_process("init", "--camera", f"door={URI}{query}")
     assert code == 0, errors
 
-    uri = load_config("node.toml").cameras["door"].uri
-    assert MockReader(parse_source(uri)).codec == expected_format
+    config = load_config("node.toml")
+    uri = config.cameras["door"].uri
+    recorded = Config(cameras={"door": config.cameras["door"]})
+    assert MockReader(resolve(recorded, standing=True).sources["door"]).codec == expected_format
+    assert ("disk space" in errors) == ("format=mjpeg" in uri)
     assert (uri == URI + query) or expected_format != "yuyv422"
     assert ("warning: door delivers only" in errors) == is_warned
 

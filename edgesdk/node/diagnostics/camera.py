@@ -90,7 +90,8 @@ def diagnose_camera(uri: str) -> CameraDoctorDocument:
         is_ready = all(step.state != "broken" for step in steps)
         return CameraDoctorDocument(camera=source.redacted, ready=is_ready, steps=steps)
     if source.kind in (Kind.V4L2, Kind.GST):
-        return _examine_device(source)
+        # As recorded, it changes its format least, so the result also holds for init's cameras.
+        return _examine_device(msgspec.structs.replace(source, is_recorded=True))
     return _Examination(source).run()
 
 
