@@ -14,7 +14,7 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -325,6 +325,13 @@ def send_reply(reply: bytes) -> None:
     """In a child: sends one of several replies. It is dropped if the parent no longer reads."""
     with suppress(ConnectionError):
         _send(_parent, reply)
+
+
+def later_requests() -> Iterator[bytes]:
+    """In a child: yields what the parent sends after the request, until it closes the channel."""
+    with suppress(EOFError, ConnectionError):
+        while True:
+            yield _receive(_parent, MAX_REPLY_BYTES)
 
 
 def wait_for_close() -> None:

@@ -1,0 +1,1 @@
+"""SigLIP 2, the model with which a search compares descriptions and crops of objects."""
