@@ -54,6 +54,8 @@ if TYPE_CHECKING:
     from edgesdk.node.loop.result import RunResult
     from edgesdk.node.loop.run import Run, run
     from edgesdk.runtime.loader import load_application
+    from edgesdk.site.search.client import search_events
+    from edgesdk.site.search.messages import SearchAnswer
     from edgesdk.values import (
         Classification,
         Detections,
@@ -92,6 +94,7 @@ __all__ = [
     "Run",
     "RunResult",
     "RunningNode",
+    "SearchAnswer",
     "Stream",
     "TrackStream",
     "__version__",
@@ -102,6 +105,7 @@ __all__ = [
     "load_application",
     "operator",
     "run",
+    "search_events",
     "start_node",
 ]
 
@@ -111,6 +115,8 @@ _HOMES = {
     "edgesdk.node.loop.result": ("RunResult",),
     "edgesdk.node.loop.run": ("Run", "run"),
     "edgesdk.runtime.loader": ("load_application",),
+    "edgesdk.site.search.client": ("search_events",),
+    "edgesdk.site.search.messages": ("SearchAnswer",),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
         *("Classification", "Detections", "Embedding", "JpegImage", "Measurement"),

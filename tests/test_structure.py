@@ -54,6 +54,7 @@ ALLOWED = {
     "site.sharing": RUNTIME | {"balance", "cluster", "history"},
     "site.presence": RUNTIME | {"balance", "cluster", "integrations", "site.sharing"},
     "site.places": RUNTIME | {"cluster", "history", "integrations"},
+    "site.search": RUNTIME | {"cluster", "history"},
     "site.edits": RUNTIME | {"cluster", "deployment", "site.sharing"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
@@ -63,7 +64,7 @@ ALLOWED = {
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
     | {"node.diagnostics", "site.places", "site.presence", "site.sharing", "site.edits"}
-    | {"node.web", "support.web"},
+    | {"node.web", "site.search", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
     "fleet": FLEET | {"fleet.profiling", "fleet.providers"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterable
 from copy import copy
@@ -52,11 +53,17 @@ class PeerRequests:
         return request.ask(self._send_by_name, node, body)
 
     def ask_all(
-        self, request: NodeRequest[Body, Reply], body: Body, *, waits: bool = False
+        self,
+        request: NodeRequest[Body, Reply],
+        body: Body,
+        *,
+        waits: bool = False,
+        too_old: str = _TOO_OLD,
     ) -> tuple[dict[str, Reply], dict[str, str]]:
         """Asks all peers concurrently. Unless it *waits*, it gives up early on a silent one.
 
-        Returns the replies, and the reason for each node that gave none, both by name.
+        Returns the replies, and the reason for each node that gave none, both by name. That is
+        *too_old* for a node whose release lacks the request.
         """
 
         def ask(node: str) -> Reply:
@@ -69,7 +76,7 @@ class PeerRequests:
         else:
             replies = self._poll.ask(ask, peers)
         absent = dict.fromkeys(set(self._members()) - set(connected), _OFFLINE)
-        absent |= replies.reasons(_TOO_OLD)
+        absent |= replies.reasons(too_old)
         return replies.answers, dict(sorted(absent.items()))
 
     def connect_for_download(self, node: str, timeout_s: float) -> BulkClient:
@@ -80,6 +87,14 @@ class PeerRequests:
         pacer = copy(last_pacer) if now_s < expires_s else BulkPacer()
         self._pacers[node] = pacer, now_s + _PACER_MEMORY_S
         return self._connect(address, timeout=timeout_s, expected=node, pacer=pacer)
+
+    def connect_for_small_files(
+        self, node: str, timeout_s: float, cancel: threading.Event
+    ) -> BulkClient:
+        """Connects to *node*, for transfers in the smallest chunks. Raises EdgeError."""
+        address = self._peer(node).address
+        pacer = BulkPacer(grows=False)
+        return self._connect(address, timeout=timeout_s, expected=node, pacer=pacer, cancel=cancel)
 
     def offline(self) -> dict[str, str]:
         """Returns the members that are not connected, each with that reason."""

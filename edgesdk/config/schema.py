@@ -231,6 +231,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
         results: Retention period of its results. Default: ``results`` under ``[history]``.
         onvif_id: Its identity in ONVIF discovery, which ``edgesdk init`` writes. The node reports
             the camera's new address if it is unreachable, or if another camera has the old one.
+        search: Index its recorded events, so that a description finds them. Default: ``search``
+            under ``[history]``.
     """
 
     uri: Annotated[
@@ -270,6 +272,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     onvif_id: Annotated[
         str, Meta(max_length=200, description="text of up to 200 characters"), OnReload.REOPENS
     ] = ""
+    search: Annotated[Flag | None, OnReload.AT_ONCE] = None
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -280,11 +283,13 @@ class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
         results: Retention period of results. Default: one year.
         free: A percentage or a size, such as ``"50GB"``. While less disk space is free, this node's
             oldest video is deleted.
+        search: Index the recorded events of all cameras, so that a description finds them.
     """
 
     path: Folder
     results: Annotated[Duration | None, OnReload.RETENTION] = None
     free: Annotated[str, _text(SPACE_FORM, 100), OnReload.RETENTION] = "5%"
+    search: Annotated[Flag, OnReload.AT_ONCE] = False
 
 
 class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -615,6 +620,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     home_assistant: Annotated[HomeAssistantConfig | None, OnReload.AT_ONCE] = None
     notifications: Annotated[dict[Name, NotificationConfig], OnReload.AT_ONCE] = {}
     places: Annotated[dict[PlaceName, PlaceConfig], OnReload.AT_ONCE] = {}
+
+    def is_searched(self, camera: CameraConfig | None) -> bool:
+        """Returns whether the events of *camera* are indexed. None is one that has been removed."""
+        if self.history is None:
+            return False
+        return self.history.search if camera is None or camera.search is None else camera.search
 
     @property
     def effective_authority(self) -> str | None:

@@ -65,6 +65,8 @@ def config_warnings(config: Config) -> Iterator[str]:
             yield f"cameras.{name}.uri sends frozen= to the camera; for edgesdk, write edge.frozen="
         if re.search(r"edge\.frozen=1(&|$)", camera.uri):
             yield f"cameras.{name}.uri: edge.frozen=1 means one second; write a time such as 5m"
+        if camera.search and not (camera.keep and config.history):
+            yield f"cameras.{name}.search needs recordings; set keep, and add a [history] table"
         if camera.frames == "node" and len(camera.nodes) > 1:
             yield (
                 f'cameras.{name} has frames = "node", so it stays on one of its nodes and has no '

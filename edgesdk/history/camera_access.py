@@ -91,6 +91,12 @@ class CameraAccess:
         camera = self._camera(folder)
         return camera.place if camera else ""
 
+    def is_searched(self, folder: str) -> bool:
+        """Returns whether the setting ``search`` covers *folder*, and the node may write there."""
+        if self._node is None:
+            return self._config is not None and self._config.is_searched(self._camera(folder))
+        return self._node.config.is_searched(self._camera(folder)) and self.owns(folder)
+
     def refusal(self, folder: str, caller: str | None) -> str:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""
         if caller is None:

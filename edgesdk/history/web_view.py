@@ -92,6 +92,7 @@ class HistoryPage:
             "counts_csv": self._counts_csv,
             "csv": self._csv,
             "learning": self._learning,
+            "search": self._search,
             "places": lambda body: self._places(node, body.get("correction")),
         }
         if operation in reports:
@@ -314,6 +315,11 @@ class HistoryPage:
 
         cameras, absent = self._ask_all(LEARNING, {})
         return {"node": self._access().node, "nodes": cameras, "absent": absent}
+
+    def _search(self, body: Mapping[str, Any]) -> object:
+        if self._node is None:
+            raise UsageError("only a running node answers a search on this route")
+        return self._node.host.search_events(body)
 
     def _owner_periods(self) -> Sequence[OwnerPeriod]:
         return () if self._node is None else self._node.host.owner_periods()

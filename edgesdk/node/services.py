@@ -28,6 +28,7 @@ from edgesdk.node.integration_services import HomeAssistantService, Notification
 from edgesdk.node.member import member_of
 from edgesdk.node.memory_releaser import MemoryReleaser
 from edgesdk.node.result_buffer import ResultBuffer
+from edgesdk.node.search_service import SearchService
 from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.accounting.problem_log import ProblemLog
@@ -116,6 +117,7 @@ class NodeServices(NodeHost):
         self._problems = ProblemLog(state_directory(node.config.node))
         self._notifications = NotificationService(agent, self._problems, member)
         self._disks = DiskMonitor(node)
+        self._search = SearchService(node, member)
         self._outcomes = OutcomeMonitor(node, member)
         overview = ClusterOverview(node, member, self._pool.latency, lambda: self._disks.free_bytes)
         editor = WatchEditor(agent, self.source, member, lambda: self._places)
@@ -146,6 +148,7 @@ class NodeServices(NodeHost):
             overview,
             editor,
             self.web,
+            self._search,
             ConfigRefresher(agent, self.source),
             MemoryReleaser(),
             IdleAccelerators(node),
@@ -267,6 +270,9 @@ class NodeServices(NodeHost):
 
     def places(self) -> PlaceService | None:
         return self._places
+
+    def search_events(self, query: Mapping[str, Any]) -> object:
+        return self._search.search(query)
 
     def problems(self) -> list[NodeProblem]:
         problems: list[NodeProblem] = []

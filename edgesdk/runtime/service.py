@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from edgesdk.errors import UsageError
+
 if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
@@ -145,6 +147,10 @@ class NodeHost:
     def places(self) -> NodePlaces | None:
         """Returns what computes the occupancy of places, unless this is a trial run."""
         return None
+
+    def search_events(self, query: Mapping[str, Any]) -> object:
+        """Answers an untrusted TextQuery for the whole site. It blocks, and raises EdgeError."""
+        raise UsageError("only edgesdk agent searches events")
 
     def problems(self) -> Sequence[NodeProblem]:
         """Returns the problems of the services, and of the node's membership."""

@@ -26,7 +26,7 @@ BOTH = """
     history.counts history.fill history.members history.non_recipients history.recipients
     history.segment history.tracks history.view live_traffic model models models.loaded
     models.wanted not_ready notifications.send places.status places.update places.wanted pool
-    site.summary
+    search.crop search.model search.rank search.site search.text search.upload site.summary
 """
 DEFAULT_BYTES = 1 << 20
 MAX_BYTES = {

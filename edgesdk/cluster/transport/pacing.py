@@ -36,9 +36,13 @@ _TCP_INFO = struct.Struct("68xI76xI")  # tcpi_rtt and tcpi_min_rtt of linux/tcp.
 
 
 class BulkPacer:
-    """Holds the size of the next chunk, and the pause before it. Pure, and not thread-safe."""
+    """Holds the size of the next chunk, and the pause before it. Pure, and not thread-safe.
 
-    def __init__(self) -> None:
+    Chunks that are larger than a whole file reveal nothing, so for many small files none *grows*.
+    """
+
+    def __init__(self, *, grows: bool = True) -> None:
+        self._max_chunk_bytes = MAX_CHUNK_BYTES if grows else _MIN_CHUNK_BYTES
         self.chunk_bytes = _MIN_CHUNK_BYTES
         self.pause_s = 0.0
         self._fastest_s = math.inf
@@ -57,7 +61,7 @@ class BulkPacer:
             self.chunk_bytes = _MIN_CHUNK_BYTES
         elif self._is_competing:
             size = int(self.chunk_bytes * min(_COMPETING_GROWTH, _COMPETING_CHUNK_S / request_s))
-            self.chunk_bytes = max(_MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, size))
+            self.chunk_bytes = max(_MIN_CHUNK_BYTES, min(self._max_chunk_bytes, size))
         else:
             self._follow_delay(request_s, queue_s, must_yield)
 
@@ -74,7 +78,7 @@ class BulkPacer:
         self.pause_s = 0.0
         if delay_s <= max_delay_s:
             self._delayed_s = 0.0
-            self.chunk_bytes = min(MAX_CHUNK_BYTES, int(self.chunk_bytes * _GROWTH))
+            self.chunk_bytes = min(self._max_chunk_bytes, int(self.chunk_bytes * _GROWTH))
             return
 
         self._delayed_s += request_s

@@ -189,6 +189,13 @@ class EventIndex:
                 return page._replace(next=hour_start)
         return page
 
+    def events_of_hour(
+        self, query: EventQuery, folder: str, hour_us: int, node: str
+    ) -> list[EventRow]:
+        """Returns all events of *query* that begin in one hour's *folder*, newest first."""
+        headers = {files: self.header(files) for files in result_files(folder)}
+        return _newest(node, self._matches_of_hour(query, hour_us, headers), query)
+
     def tracks_at(
         self, camera: str, app: str, track: int, utc_us: int
     ) -> list[tuple[str, StoredEvent]]:

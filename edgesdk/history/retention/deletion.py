@@ -25,6 +25,7 @@ from edgesdk.history.counts.copies import (
     read_copies,
 )
 from edgesdk.history.retention.deletion_log import log_deletion
+from edgesdk.history.retention.search_vectors import delete_vectors_without_video
 from edgesdk.history.sql.packing import forget_packed, packed_frames
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
@@ -151,6 +152,7 @@ class _Eraser:
                 with suppress(FileNotFoundError), locked_folder(hour.folder):  # it may expire now
                     self._erase(hour, previous_hour)
                 if not self._dry_run:
+                    delete_vectors_without_video(hour.folder)
                     clean_up_hour(hour.folder)
         return self._erasure
 

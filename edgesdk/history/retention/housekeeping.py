@@ -19,6 +19,7 @@ from edgesdk.history.counts.copies import SHARING_FILE
 from edgesdk.history.retention.clock import ClockRecord, RetentionClock
 from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.retention.policy import Expiry, RetentionPlan, plan_retention
+from edgesdk.history.retention.search_vectors import delete_vectors_without_video
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.hour_files import clean_up_hour, delete_files, hour_files
 from edgesdk.history.store.ownership import MARK_FILE, CameraFolders, FolderMark
@@ -190,6 +191,7 @@ class Housekeeper:
                 content = "video" if contents.videos else "model outputs"
             span = hour.begins_ns, hour.begins_ns + HOUR
             log_deletion(hour.camera, content, span, size, rule, level)
+        delete_vectors_without_video(hour.folder)
         clean_up_hour(hour.folder)
         return bool(files)
 
@@ -209,6 +211,7 @@ class Housekeeper:
                 if is_full(file.parent):
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
+                    delete_vectors_without_video(file.parent)
 
         is_still_full = any(is_full(self._folders.root / name) for name in self._marks)
         if is_still_full:

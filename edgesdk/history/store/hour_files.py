@@ -18,11 +18,19 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_ms, video_tag
+from edgesdk.capture.recording.files import (
+    FRAME_ROW,
+    FRAMES_FILE,
+    HOUR_MS,
+    hour_folder,
+    video_ms,
+    video_tag,
+)
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
-from edgesdk.history.store.hour_folders import is_packed_name
+from edgesdk.history.store.hour_folders import day_start_ns, is_packed_name
 from edgesdk.history.store.line_types import decode_json
 from edgesdk.history.store.values import VALUES_FILE, is_value_store
+from edgesdk.support.time_units import HOUR
 
 EVENTS_SUFFIX = ".events"
 EVENTS_TAG = b"edgesdk events "
@@ -36,6 +44,10 @@ COPIES_FILE = "copies.counts"
 COPIES_TAG = b"edgesdk copies "
 """The name and the first bytes of an hour's file of :mod:`~edgesdk.history.counts.copies`."""
 
+VECTORS_FILE = "edgesdk-search.vectors"
+"""The name of an hour's file of :mod:`~edgesdk.history.store.vectors`. The name alone identifies
+it, because a damaged one must not outlast its video either."""
+
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
 _CHECKED_ROWS = 16  # of an index
@@ -46,9 +58,9 @@ _PARQUET = b"PAR1"
 class HourFiles(NamedTuple):
     """Lists the entries of an hour's folder by kind; *videos* in the order of their names.
 
-    *frames* (the index) and *values* (with SQLite's side files) belong to the video. *results* has
-    the JSON lines, the Parquet files, their event caches, the annotations, and the copies of other
-    nodes' counts.
+    *frames* (the index), *values* (with SQLite's side files) and *vectors* belong to the video.
+    *results* has the JSON lines, the Parquet files, their event caches, the annotations, and the
+    copies of other nodes' counts.
     """
 
     videos: list[Path]
@@ -56,13 +68,14 @@ class HourFiles(NamedTuple):
     values: list[Path]
     results: list[Path]
     foreign: list[Path]
+    vectors: list[Path]
 
     @property
     def recording(self) -> list[Path]:
         """Returns the files that ``keep`` applies to. The index is last, because it identifies
         older videos as edgesdk's.
         """
-        return [*self.videos, *self.values, *self.frames]
+        return [*self.vectors, *self.videos, *self.values, *self.frames]
 
 
 class _Captured(msgspec.Struct):
@@ -89,7 +102,7 @@ def hour_files(folder: Path) -> HourFiles:
     with os.scandir(folder) as entries:
         is_file_by_name = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
 
-    files = HourFiles([], [], [], [], [])
+    files = HourFiles([], [], [], [], [], [])
     indexed_ms: set[int] = set()
     if is_file_by_name.get(FRAMES_FILE):
         rows = read_rows(folder)
@@ -109,6 +122,8 @@ def hour_files(folder: Path) -> HourFiles:
             files.videos.append(file)
         elif has_values and re.fullmatch(rf"{VALUES_FILE}(-wal|-shm|-journal)?", name):
             files.values.append(file)
+        elif name == VECTORS_FILE:
+            files.vectors.append(file)
         elif is_results_file(file):
             files.results.append(file)
         else:
@@ -167,6 +182,12 @@ def is_counts_file(file: Path) -> bool:
             with file.open("rb") as stream:
                 return stream.read(len(COUNTS_TAG)) == COUNTS_TAG
     return False
+
+
+def other_hour(hour: Path, offset_ns: int) -> Path:
+    """Returns the camera's folder for the time *offset_ns* after the beginning of *hour*."""
+    start_ns = day_start_ns(hour.parent.name) + int(hour.name) * HOUR
+    return hour_folder(hour.parent.parent, start_ns + offset_ns)
 
 
 def clean_up_hour(hour: Path) -> None:

@@ -1,4 +1,4 @@
-"""HTTP routes for the list of events: pages, thumbnails and CSV."""
+"""HTTP routes for the list of events: pages, search, thumbnails and CSV."""
 
 from __future__ import annotations
 
@@ -42,6 +42,17 @@ def event_routes(history: HistoryView) -> list[Route]:
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
     @reporting
+    async def search(request: Request) -> Response:
+        """Returns the tracks of the whole cluster that best match the description ``q=``, best
+        first, with the filters of ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``,
+        ``identity=``, ``from=`` and ``to=``. ``limit=`` is their number, 50 by default and at most
+        500. ``unindexed`` counts the events that are not indexed yet, and ``absent`` has the nodes
+        that did not answer. The status is 503 if no node that answers has the search model.
+        """
+        query = {"text": request.query_params.get("q", ""), "filters": _query(request)}
+        return json_response(await run_in_threadpool(history.call, "search", query))
+
+    @reporting
     async def events_csv(request: Request) -> Response:
         """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
         ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``, ``identity=``, ``kind=``,
@@ -71,6 +82,7 @@ def event_routes(history: HistoryView) -> list[Route]:
 
     return [
         Route("/past/events", events),
+        Route("/past/search", search),
         Route("/past/events.csv", events_csv),
         Route("/past/{camera}/thumbnails/{at:int}.jpg", thumbnail),
     ]

@@ -42,6 +42,7 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
         salt: Keeps those who see the entry's digest from guessing a password.
         stores_results: The editor has ``[history]``, with *results* as their retention period.
         general_rules: Those of its rules that cover all cameras.
+        searches_all: The editor has ``search = true`` under ``[history]``.
     """
 
     camera: CameraConfig
@@ -53,6 +54,7 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
     stores_results: bool = False
     results: Duration | None = None
     general_rules: tuple[Name, ...] = ()
+    searches_all: bool = False
 
 
 class IndexedCamera(msgspec.Struct, frozen=True):

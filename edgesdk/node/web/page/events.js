@@ -4,17 +4,20 @@ import { element, showNavigation } from "/common.js";
 import { relatedLinks } from "/event_links.js";
 import { markTools } from "/event_marks.js";
 import { EventPlayer } from "/event_player.js";
+import { MAX_MATCHES, indexingText } from "/event_search.js";
 import { refreshLearning } from "/learning.js";
 import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, missingText, nameOf } from "/recordings.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const MAX_MISSING_NOTES = 10;
 const PAGE_SIZE = 48;
+const DAY_AND_TIME = { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" };
 const IDENTITY_NOTE = "These events possibly show the same person. They are matched by appearance, which is often wrong in a crowd.";
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
   events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count(), zone_count(), dwell() or line_count()."],
   match: ["No matching events", "Change or clear the filters. A camera has events only if an application tracks or counts its objects."],
+  indexed: ["No indexed events", "No indexed event passes the filters. A camera is searched if it has keep and search = true."],
   answer: ["No events to show", "No node with stored results answered."],
 };
 
@@ -25,15 +28,16 @@ const player = new EventPlayer(byId("look"));
 
 let request = 0;
 let applied = {}; // the filters of the displayed list
-let next = null;
+let next = null; // the position of the next page, or the limit of the next search by description
 let day = null; // { name, list } of the last event
 const suggestions = { label: new Set(), zone: new Set() };
 const notes = new Set();
 
 function filters() {
   const timeOf = (input, extra) => input.value && String(Math.max(0, new Date(input.value).getTime() + extra));
+  const q = fields.q.value.trim();
   return {
-    camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: fields.kind.value,
+    q, camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: q ? "" : fields.kind.value,
     place: fields.place.value, identity: fields.identity.value,
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
@@ -43,7 +47,7 @@ function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
   if (given.get("place")) fields.place.add(new Option(given.get("place"), given.get("place")));
-  for (const name of ["camera", "place", "label", "zone", "identity", "kind"]) fields[name].value = given.get(name) ?? "";
+  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
@@ -71,6 +75,8 @@ function offerChoices(page) {
     fields[name].list.replaceChildren(...[...suggestions[name]].sort().map((value) => new Option(value, value)));
   }
 }
+
+const absentNotes = (page) => Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`);
 
 function showNotes(added) {
   for (const note of added) notes.add(note);
@@ -110,7 +116,7 @@ function thumbnail(event, source) {
 function card(event, page) {
   const source = { node: event.node === page.node ? "" : event.node, camera: event.camera, title: event.title };
   const start = event.start_us / 1000;
-  const time = element("time", "quiet", localTime(start, { timeStyle: "medium" }));
+  const time = element("time", "quiet", localTime(start, applied.q ? DAY_AND_TIME : { timeStyle: "medium" }));
   time.dateTime = new Date(start).toISOString();
   const [first, second] = [element("span", "line"), element("span", "line")];
   first.append(element("b", "", event.label || "object"), time);
@@ -161,9 +167,22 @@ function append(page) {
 
 function showEmpty(page) {
   let lacking = Object.values(applied).some(Boolean) ? "match" : "events";
+  if (applied.q) lacking = "indexed";
   if (!page.nodes.length) lacking = Object.keys(page.absent).length ? "answer" : "history";
   [byId("empty").firstChild.textContent, byId("empty").lastChild.textContent] = EMPTY[lacking];
   byId("empty").hidden = day !== null;
+}
+
+// Shows the best matches of a description. A longer answer replaces the list, whose order may change.
+function showMatches(page, limit) {
+  day = page.events.length ? { name: "Best matches", list: element("ul", "matches") } : null;
+  day?.list.append(...page.events.map((event) => card(event, page)));
+  const heading = day ? [element("h2", "", day.name)] : [];
+  byId("events").replaceChildren(...heading, element("p", "hint", indexingText(page)), day?.list ?? "");
+  offerChoices({ ...page, labels: page.events.map((event) => event.label), zones: page.events.flatMap((event) => event.zones) });
+  offerPlaces(page);
+  showNotes([...absentNotes(page), ...page.notes]);
+  next = page.has_more && limit < MAX_MATCHES ? Math.min(limit + PAGE_SIZE, MAX_MATCHES) : null;
 }
 
 // Loads a page. A slow search returns it in parts.
@@ -175,12 +194,17 @@ async function loadPage() {
     let page;
     let wanted = PAGE_SIZE;
     do {
-      page = await getJson(address("/past/events", { ...applied, before: next, limit: wanted }));
+      const limit = (applied.q && next) || wanted;
+      page = await getJson(applied.q ? address("/past/search", { ...applied, limit }) : address("/past/events", { ...applied, before: next, limit }));
       if (mine !== request) return;
+      if (applied.q) {
+        showMatches(page, limit);
+        break;
+      }
       append(page);
       offerChoices(page);
       offerPlaces(page);
-      showNotes([...Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`), ...page.notes]);
+      showNotes([...absentNotes(page), ...page.notes]);
       showNotes(page.missing.slice(-MAX_MISSING_NOTES).map((period) => missingText(period)));
       next = page.next;
       wanted -= page.events.length;
@@ -200,6 +224,7 @@ function search() {
   applied = filters();
   history.replaceState(null, "", address("/events", applied));
   byId("csv").href = address("/past/events.csv", { ...applied, tz: Intl.DateTimeFormat().resolvedOptions().timeZone });
+  byId("csv").hidden = fields.kind.disabled = Boolean(applied.q);
   form.querySelector("[type=reset]").hidden = !Object.values(applied).some(Boolean);
   byId("empty").hidden = byId("more").hidden = true;
   byId("events").replaceChildren();
@@ -215,6 +240,7 @@ function searchIfChanged() {
 }
 
 form.addEventListener("change", searchIfChanged);
+fields.q.addEventListener("input", () => fields.q.value || searchIfChanged());
 for (const [name, values] of Object.entries(suggestions)) {
   fields[name].addEventListener("input", ({ target }) => (values.has(target.value) || !target.value) && searchIfChanged());
 }

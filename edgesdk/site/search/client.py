@@ -1,0 +1,107 @@
+"""Searches from a program or a command on a node's machine."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from datetime import datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from edgesdk.config import CameraConfig, Config, HistoryConfig, load_config
+from edgesdk.errors import PeerError, UsageError
+from edgesdk.history.camera_access import CameraAccess
+from edgesdk.history.events.index import LATEST_US
+from edgesdk.history.store.hour_files import VECTORS_FILE
+from edgesdk.history.store.location import history_root, read_note
+from edgesdk.runtime.node_spec import cache_directory
+from edgesdk.site.search.answers import SiteSearch
+from edgesdk.site.search.messages import SEARCH_SITE, SearchAnswer, TextQuery, read_query
+
+
+def search_events(
+    text: str,
+    config: str | Path | Config | None = None,
+    *,
+    camera: str = "",
+    place: str = "",
+    label: str = "",
+    start: datetime | None = None,
+    end: datetime | None = None,
+    limit: int = 20,
+) -> SearchAnswer:
+    """Returns the recorded tracks that best match a description, as ``edgesdk search`` does.
+
+    In a cluster it asks this machine's node, which asks all others. Otherwise, and while that node
+    is stopped, it reads this machine's history.
+
+    Args:
+        text: A description of one object, such as ``"a white van"``.
+        config: The node's configuration file, or its content. Default: the last node that has run
+            on this machine with a history.
+        camera: Only the camera of this name.
+        place: Only the cameras with this place.
+        label: Only objects of this class.
+        start: Only tracks that begin at this time or later. Without a zone, it is local time.
+        end: Only tracks that begin before this time.
+        limit: The number of tracks, 1 to 500.
+
+    Raises:
+        UsageError: An argument is invalid, or there is no history.
+        EdgeError: No node that answers has the search model.
+    """
+    filters = {
+        "camera": camera,
+        "place": place,
+        "label": label,
+        "start_us": _time_us("start", start, 0),
+        "end_us": _time_us("end", end, LATEST_US),
+        "limit": limit,
+    }
+    query = read_query({"text": text, "filters": filters})
+    settings = load_config(config) if isinstance(config, str | Path) else config or Config()
+
+    note = read_note(settings) if settings.history is None else None
+    cluster = settings.cluster or (note if note is not None and note.bundle else None)
+    if cluster is None:
+        return _from_folder(settings, query)
+
+    from edgesdk.cluster.administration import ask_own_node
+
+    try:
+        reply = ask_own_node(
+            cluster.bundle, cluster.listen, SEARCH_SITE.verb, query, SEARCH_SITE.timeout_s
+        )
+    except PeerError as error:
+        if error.cause == "refused":
+            raise
+        answer = _from_folder(settings, query)
+        answer.notes.insert(0, f"only this machine was searched, because its node is off: {error}")
+        return answer
+    return SEARCH_SITE.read_reply(reply)
+
+
+def _time_us(name: str, moment: datetime | None, default_us: int) -> int:
+    if moment is None:
+        return default_us
+    if not isinstance(moment, datetime):
+        raise UsageError(f"search_events: {name} is {moment!r:.60}; expected a datetime")
+    return min(max(0, round(moment.timestamp() * 1e6)), LATEST_US)
+
+
+def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:
+    root = history_root(settings)
+    access = CameraAccess(root, None, _with_indexed_cameras(settings, root))
+    site = SiteSearch(root, access, cache_directory(settings.node))
+    with closing(site.holders):
+        return site.search(query)
+
+
+def _with_indexed_cameras(settings: Config, root: Path) -> Config:
+    """Adds the cameras that have vectors but are not in the file, such as shared ones."""
+    cameras = dict(settings.cameras)
+    for folder in root.iterdir():
+        if folder.name not in cameras and any(folder.glob(f"*/*/{VECTORS_FILE}")):
+            cameras[folder.name] = CameraConfig(uri="synthetic:", search=True)
+    history = settings.history or HistoryConfig(path=str(root))
+    return replace(settings, cameras=cameras, history=history)
