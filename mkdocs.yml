@@ -69,6 +69,7 @@ nav:
       - recordings/record-cameras.md
       - recordings/retention.md
       - recordings/events.md
+      - recordings/search.md
       - recordings/reprocessing.md
       - recordings/missed-objects.md
       - recordings/sql.md

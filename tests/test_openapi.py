@@ -31,6 +31,8 @@ from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.integrations.test_codeproject import jpeg
 from tests.node.shop import write_shop
 from tests.node.web.conftest import SLOW, SceneNode
+from tests.site.search.colour_model import install_in
+from tests.site.search.sites import Site, camera_table, history_table, minutes, store_object
 from tests.waiting import PATIENCE, wait_for
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -158,6 +160,7 @@ def test_node_responses(page: Any, pool_node: tuple[str, str], tmp_path: Path) -
         request_history(contract.client(page[0].base_url), page[1])
         request_from_peers(contract, tmp_path)
         request_edit(contract, tmp_path)
+        request_search(contract, tmp_path / "search")
         contract.assert_covered()
 
 
@@ -258,6 +261,15 @@ def request_marks(client: httpx.Client, state: Path) -> None:
     store_report(state, "door", suspects=[suspect])
     client.get("/past/learning")
     client.post("/past/learning", json={"camera": "door", "action": "learn"}).raise_for_status()
+
+
+def request_search(contract: Contract, folder: Path) -> None:
+    with Site(folder, install_in(folder / "model")) as site:
+        store_object(site.camera("a", "door"), minutes(1), 1, "red")
+        site.write("a", history_table("a") + camera_table("door"), holds_model=True)
+        site.start("a")
+        site.wait_for_events("a", 1)
+        contract.client(site.running["a"].url).get("/past/search?q=red").raise_for_status()
 
 
 def request_edit(contract: Contract, folder: Path) -> None:

@@ -19,6 +19,7 @@ from edgesdk.history.video.overlay import Overlay
 from edgesdk.node.cluster_view import ClusterActivity
 from edgesdk.node.diagnostics.camera_process import CameraDiagnosis
 from edgesdk.node.peer_cameras import PeerCameraList
+from edgesdk.site.search.messages import SearchAnswer
 from edgesdk.support.problems import NodeProblem
 from edgesdk.support.records import CameraFrames, SinkStats
 from edgesdk.support.snapshot import ApplicationHealth, CameraView, DeviceView, PoolDocument
@@ -242,6 +243,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /preview/{name}.{kind}": {200: ["image/jpeg", "multipart/x-mixed-replace"]},
     "GET /previews": {200: "multipart/form-data"},
     "GET /past/events": {200: EventPage},
+    "GET /past/search": {200: SearchAnswer},
     "GET /past/events.csv": {200: "text/csv"},
     "GET /past/{camera}/thumbnails/{at}.jpg": {200: "image/jpeg", 204: []},
     "POST /past/clips": {200: Clip | None},

@@ -21,6 +21,7 @@ from edgesdk.history.store.hour_files import VECTORS_FILE, other_hour
 from edgesdk.models.siglip.files import DIMENSIONS, NAME
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
+from edgesdk.support.stores import check_version
 from edgesdk.support.time_units import MILLISECOND
 
 VERSION = 1
@@ -105,23 +106,22 @@ def read_vectors(folder: Path | str) -> HourVectors:
 
 def _is_current(start: bytes, file: Path | str) -> bool:
     """Returns whether the *start* of a file names this format and model."""
+    if start.startswith(_HEADER):
+        return True
     version, _, _ = start[len(_TAG) : _HEADER_BYTES].partition(b" ")
-    if start.startswith(_TAG) and version.isdigit() and int(version) > VERSION:
-        raise HistoryError(
-            f"{file} has format {int(version)}, and this release reads {VERSION}; upgrade edgesdk, "
-            "or delete the file"
-        )
-    return start.startswith(_HEADER)
+    if start.startswith(_TAG) and version.isdigit():
+        check_version(Path(file), int(version), VERSION, HistoryError)
+    return False
 
 
-def append_row(folder: Path, row: Rows) -> None:
-    """Adds a *row* of :func:`new_row`, unless its video has been deleted meanwhile.
+def append_rows(folder: Path, rows: Rows) -> None:
+    """Adds *rows* of :func:`new_row`, unless the video of one has been deleted meanwhile.
 
     Raises HistoryError for a newer format, and OSError.
     """
     file = folder / VECTORS_FILE
     with suppress(FileNotFoundError), locked_folder(folder):
-        if row["state"] == RowState.INDEXED and not _has_video(folder, row).all():
+        if not _has_video(folder, rows[rows["state"] == RowState.INDEXED]).all():
             return
 
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666)
@@ -132,7 +132,7 @@ def append_row(folder: Path, row: Rows) -> None:
                 stream.write(_HEADER)
             torn_bytes = (stream.seek(0, os.SEEK_END) - _HEADER_BYTES) % ROW.itemsize
             stream.seek(-torn_bytes, os.SEEK_END)
-            stream.write(row.tobytes())
+            stream.write(rows.tobytes())
 
 
 def drop_unusable_rows(folder: Path) -> None:

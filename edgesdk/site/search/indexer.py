@@ -161,7 +161,7 @@ class Indexer:
             log.warning("%s is damaged, and is computed again", folder / VECTORS_FILE)
             vectors.drop_unusable_rows(folder)
         elif hour.is_over and not waiting:
-            vectors.append_row(folder, vectors.new_row(RowState.COMPLETE, key=hour.frames_bytes))
+            vectors.append_rows(folder, vectors.new_row(RowState.COMPLETE, key=hour.frames_bytes))
         return [track for track in waiting if _is_due(track, analysed_us.get(track.app, LATEST_US))]
 
     def _index_track(self, track: EventRow, hour: RecordedHour) -> None:
@@ -189,7 +189,7 @@ class Indexer:
             row = vectors.new_row(RowState.WITHOUT_VIDEO, key=key_of(track))
         else:
             return
-        vectors.append_row(Path(hour.folder), row)
+        vectors.append_rows(Path(hour.folder), row)
 
     @contextmanager
     def _at_limited_cost(self) -> Iterator[None]:

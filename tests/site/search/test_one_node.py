@@ -89,13 +89,13 @@ def test_events_wait_for_the_model_and_are_then_indexed_newest_first_and_once(
     assert stored.get("a", q="red").status_code == 503
 
     starts_us = []
-    append_row = vectors.append_row
+    append_rows = vectors.append_rows
 
     def noting(folder, row):
         starts_us.extend(row["start_us"][row["state"] == vectors.RowState.INDEXED])
-        append_row(folder, row)
+        append_rows(folder, row)
 
-    monkeypatch.setattr(vectors, "append_row", noting)
+    monkeypatch.setattr(vectors, "append_rows", noting)
     (stored.folder / "a/cache").mkdir(exist_ok=True)
     (stored.folder / "a/cache/search").symlink_to(stored.model_cache / "search")
     stored.wait_for_events("a", 4)
@@ -118,7 +118,7 @@ def test_a_full_disk_is_reported_and_the_answer_counts_what_waits(stored, monkey
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(vectors, "append_row", fail)
+        patch.setattr(vectors, "append_rows", fail)
         stored.start("a")
         wait_for(lambda: "No space" in "".join(stored.problems("a")), "the problem", skip_s=1)
         answer = stored.search("a", "red")

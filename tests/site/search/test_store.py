@@ -9,7 +9,7 @@ from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.store import vectors
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.hour_files import VECTORS_FILE
-from edgesdk.history.store.vectors import RowState, append_row, new_row, read_vectors
+from edgesdk.history.store.vectors import RowState, append_rows, new_row, read_vectors
 from tests.history.stored import DAY, HOUR, NOW, SECOND, StoringNode, store_video
 
 TOP = NOW + HOUR // 2 - 2 * HOUR
@@ -21,7 +21,7 @@ def store_vector(camera, key, start_ns, video_ns=None):
     folder = hour_folder(camera, start_ns)
     folder.mkdir(parents=True, exist_ok=True)
     video_ms = (video_ns - start_ns // HOUR * HOUR) // 10**6
-    append_row(folder, new_row(RowState.INDEXED, key=key, video_ms=video_ms, vector=key))
+    append_rows(folder, new_row(RowState.INDEXED, key=key, video_ms=video_ms, vector=key))
     return video
 
 
@@ -78,13 +78,13 @@ def test_a_full_disk_takes_them_with_single_files_of_the_current_hour(door, tmp_
 
 
 def test_a_vector_whose_video_was_deleted_meanwhile_is_not_stored(door):
-    append_row(hour_folder(door, TOP), new_row(RowState.INDEXED, key=5, video_ms=1000, vector=5))
+    append_rows(hour_folder(door, TOP), new_row(RowState.INDEXED, key=5, video_ms=1000, vector=5))
     assert keys(door) == [1, 2, 3, 4]
 
 
 def test_a_damaged_row_is_left_out_and_a_torn_one_is_overwritten(door):
     folder = hour_folder(door, TOP)
-    append_row(folder, new_row(RowState.COMPLETE, key=77))
+    append_rows(folder, new_row(RowState.COMPLETE, key=77))
     assert [read_vectors(folder).is_complete(size) for size in (77, 78)] == [True, False]
 
     data = bytearray((folder / VECTORS_FILE).read_bytes())
@@ -102,4 +102,4 @@ def test_version_1_stays_readable_and_a_newer_one_is_not_touched(tmp_path):
 
     (tmp_path / VECTORS_FILE).write_bytes(header.replace(b" 1 ", b" 2 "))
     with pytest.raises(HistoryError, match="upgrade edgesdk"):
-        append_row(tmp_path, new_row(RowState.COMPLETE))
+        append_rows(tmp_path, new_row(RowState.COMPLETE))
