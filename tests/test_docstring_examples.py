@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
+from tests.site.search.colour_model import install_in
+from tests.site.search.sites import Site, index_a_red_car
 
 ROOT = Path(__file__).parents[1]
 STREAMS = (edge.Stream, edge.Frames, edge.DetectionStream, edge.TrackStream)
@@ -43,6 +45,9 @@ def test_the_examples_run_as_printed(module, cards, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     Path("people.py").write_text(PEOPLE.format(model=cards.cells))
     Path("node.toml").write_text(NODE.format(clip=tmp_path / "clip.mp4"))
+    if module == edge.search_events.__module__:
+        with Site(tmp_path, install_in(tmp_path / "model")) as site:
+            index_a_red_car(site, "node")
     video = cv2.VideoWriter("clip.mp4", cv2.VideoWriter_fourcc(*"mp4v"), 10, (64, 48))
     for _ in range(3):
         video.write(np.full((48, 64, 3), 220, np.uint8))

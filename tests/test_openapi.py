@@ -32,7 +32,7 @@ from tests.integrations.test_codeproject import jpeg
 from tests.node.shop import write_shop
 from tests.node.web.conftest import SLOW, SceneNode
 from tests.site.search.colour_model import install_in
-from tests.site.search.sites import Site, camera_table, history_table, minutes, store_object
+from tests.site.search.sites import Site, index_a_red_car
 from tests.waiting import PATIENCE, wait_for
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -265,10 +265,7 @@ def request_marks(client: httpx.Client, state: Path) -> None:
 
 def request_search(contract: Contract, folder: Path) -> None:
     with Site(folder, install_in(folder / "model")) as site:
-        store_object(site.camera("a", "door"), minutes(1), 1, "red")
-        site.write("a", history_table("a") + camera_table("door"), holds_model=True)
-        site.start("a")
-        site.wait_for_events("a", 1)
+        index_a_red_car(site, "a")
         contract.client(site.running["a"].url).get("/past/search?q=red").raise_for_status()
 
 

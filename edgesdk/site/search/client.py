@@ -49,6 +49,12 @@ def search_events(
     Raises:
         UsageError: An argument is invalid, or there is no history.
         EdgeError: No node that answers has the search model.
+
+    Examples:
+        >>> answer = edge.search_events("a red car", "node.toml", limit=5)
+        >>> for event in answer.events:
+        ...     print(event.camera, event.label)
+        door car
     """
     filters = {
         "camera": camera,

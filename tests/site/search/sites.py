@@ -104,3 +104,10 @@ class Site(ExitStack):
 
 def minutes(count):
     return TOP + count * 60 * SECOND
+
+
+def index_a_red_car(site, name):
+    store_object(site.camera(name, "door"), minutes(1), 1, "red")
+    site.write(name, history_table(name) + camera_table("door"), holds_model=True)
+    site.start(name)
+    site.wait_for_events(name, 1)
