@@ -191,7 +191,8 @@ class Housekeeper:
                 content = "video" if contents.videos else "model outputs"
             span = hour.begins_ns, hour.begins_ns + HOUR
             log_deletion(hour.camera, content, span, size, rule, level)
-        delete_vectors_without_video(hour.folder)
+        if files and not results:
+            delete_vectors_without_video(hour.folder)
         clean_up_hour(hour.folder)
         return bool(files)
 

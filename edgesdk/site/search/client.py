@@ -82,7 +82,9 @@ def search_events(
         if error.cause == "refused":
             raise
         answer = _from_folder(settings, query)
-        answer.notes.insert(0, f"only this machine was searched, because its node is off: {error}")
+        answer.notes.insert(
+            0, f"only this machine was searched, because its node does not answer: {error}"
+        )
         return answer
     return SEARCH_SITE.read_reply(reply)
 

@@ -73,7 +73,7 @@ def _cameras_to_search(
         elif tracks.access.refusal(name, caller):  # a rank tells what an object looks like
             reason = "frames may not leave the node or its site; search in the node's own web UI"
             left_out.setdefault(reason, []).append(name)
-        elif not tracks.has_recordings(name):
+        elif name not in page.shared and not tracks.has_recordings(name):  # a standby has none
             left_out.setdefault("there is no video; set keep", []).append(name)
         else:
             cameras.append(name)
