@@ -86,14 +86,14 @@ def _install(cache: Path, as_json: bool) -> None:
     from edgesdk.models.siglip import files, installation
 
     files.require_packages()
-    if not installation.is_intact(cache):
+    folder = files.model_folder(cache)
+    if not installation.is_intact(folder):
         print(installation.NEEDS, file=sys.stderr)
         with progress_display(as_json) as show_progress:
             installation.install(
                 cache, fetching(show_progress), lambda: show_progress("converting", None)
             )
 
-    folder = files.model_folder(cache)
     document = {"schema": 1, "command": "search", "model": files.NAME, "folder": str(folder)}
     answer(document, as_json, f"The search model is in {folder}. A running node needs no restart.")
 

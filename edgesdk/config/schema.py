@@ -621,11 +621,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     notifications: Annotated[dict[Name, NotificationConfig], OnReload.AT_ONCE] = {}
     places: Annotated[dict[PlaceName, PlaceConfig], OnReload.AT_ONCE] = {}
 
-    def is_searched(self, camera: CameraConfig | None) -> bool:
-        """Returns whether the events of *camera* are indexed. None is one that has been removed."""
-        if self.history is None:
-            return False
-        return self.history.search if camera is None or camera.search is None else camera.search
+    @property
+    def searches_all(self) -> bool:
+        """Returns whether a camera without its own ``search`` is indexed."""
+        return self.history is not None and self.history.search
+
+    def is_searched(self, camera: CameraConfig) -> bool:
+        """Returns whether the events of *camera* are indexed."""
+        return self.searches_all if camera.search is None else camera.search
 
     @property
     def effective_authority(self) -> str | None:

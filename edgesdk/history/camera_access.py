@@ -92,10 +92,12 @@ class CameraAccess:
         return camera.place if camera else ""
 
     def is_searched(self, folder: str) -> bool:
-        """Returns whether the setting ``search`` covers *folder*, and the node may write there."""
-        if self._node is None:
-            return self._config is not None and self._config.is_searched(self._camera(folder))
-        return self._node.config.is_searched(self._camera(folder)) and self.owns(folder)
+        """Returns whether *folder* is of a camera with ``search``. One that has been removed is
+        not, because its owner may have excluded it."""
+        camera = self._camera(folder)
+        config = self._config if self._node is None else self._node.config
+        is_own = self._node is None or self.owns(folder)
+        return camera is not None and config is not None and config.is_searched(camera) and is_own
 
     def refusal(self, folder: str, caller: str | None) -> str:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""

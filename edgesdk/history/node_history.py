@@ -44,7 +44,7 @@ from edgesdk.history.store.ownership import (
 )
 from edgesdk.history.store.values import ValueWriter
 from edgesdk.runtime.loader import encode_entries
-from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.runtime.node_spec import cache_directory, node_name, state_directory
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space
@@ -469,6 +469,8 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
         [app.cameras for app in config.apps.values()],
         encode_entries(config.apps),
         config.node.time_zone,
+        str(cache_directory(config.node).absolute()),
+        [name for name, camera in config.cameras.items() if config.is_searched(camera)],
     )
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.errors import UsageError
 from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.problems import NodeProblem
+from edgesdk.support.problems import NodeProblem, texts_of
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class SearchService(NodeService):
 
     def reload(self) -> None:
         config = self._node.config
-        is_used = any(map(config.is_searched, [None, *self._node.spec.cameras.values()]))
+        is_used = config.searches_all or any(camera.search for camera in config.cameras.values())
         if is_used and self._indexer is None and (tracks := self._open().tracks):
             from edgesdk.site.search.indexer import Indexer
 
@@ -69,6 +69,10 @@ class SearchService(NodeService):
     def peer_joined(self, peer: Peer) -> None:
         self._wake_indexer()
 
+    def _hasten_indexer(self) -> Iterable[str]:
+        self._wake_indexer()
+        return texts_of(self.problems())
+
     def _wake_indexer(self) -> None:
         if self._indexer is not None:
             self._indexer.wake()
@@ -93,5 +97,5 @@ class SearchService(NodeService):
                 root = None if history is None else Path(history.path)
                 access = CameraAccess(root or Path(), self._node)
                 cache = cache_directory(self._first_config.node)
-                self._site = SiteSearch(root, access, cache, self._member, self._wake_indexer)
+                self._site = SiteSearch(root, access, cache, self._member, self._hasten_indexer)
             return self._site

@@ -26,8 +26,9 @@ class HistoryNote(msgspec.Struct):
     """Records the history's location and applications, for later commands on this machine.
 
     *bundle* and *listen* come from the node's [cluster]. *owner* is the id that marks the node's
-    folders. *entries* has the applications with all of their settings, as JSON. Release 0.4 has
-    only *apps*, their *params* as JSON, and their *cameras* or None for all.
+    folders. *entries* has the applications with all of their settings, as JSON. *searched* names
+    the cameras with ``search``. Release 0.4 has only *apps*, their *params* as JSON, and their
+    *cameras* or None for all.
     """
 
     path: str
@@ -39,6 +40,8 @@ class HistoryNote(msgspec.Struct):
     cameras: list[tuple[str, ...] | None] = []
     entries: str = ""
     time_zone: str | None = None
+    cache: str = ""
+    searched: list[str] = []
 
 
 def read_note(config: Config) -> HistoryNote | None:

@@ -96,7 +96,7 @@ def read_vectors(folder: Path | str) -> HourVectors:
         return HourVectors(np.zeros(0, ROW))
 
     if not _is_current(data, file):
-        return HourVectors(np.zeros(0, ROW), is_damaged=True)
+        return HourVectors(np.zeros(0, ROW), is_damaged=bool(data))  # a full disk leaves none
 
     # A row that is still being appended, or was torn by a kill, is no damage.
     rows = np.frombuffer(data, ROW, (len(data) - _HEADER_BYTES) // ROW.itemsize, _HEADER_BYTES)

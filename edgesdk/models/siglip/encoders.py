@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.errors import CaptureError
+from edgesdk.errors import CaptureError, ModelInvalid
 from edgesdk.models.siglip import files
 from edgesdk.models.siglip.files import IMAGE_SIDE, TOKENS
 from edgesdk.support.child import later_requests, send_reply
@@ -26,9 +26,14 @@ _LARGEST_VALUE = 127
 
 
 class CropEncoder:
-    """Runs the image half of the model in *folder*."""
+    """Runs the image half of the model in *folder*. Raises ModelInvalid."""
 
     def __init__(self, folder: Path) -> None:
+        from edgesdk.models.siglip.installation import is_intact
+
+        # Damaged weights still give vectors, and these would be stored.
+        if not is_intact(folder, Path(files.IMAGE_GRAPH).stem):
+            raise ModelInvalid(f"{folder} is damaged")
         self._run = _load(folder / files.IMAGE_GRAPH)
 
     def __call__(self, jpeg: bytes) -> bytes | None:

@@ -25,12 +25,12 @@ NEEDS = (
 )
 
 
-def is_intact(cache: Path) -> bool:
-    """Returns whether the converted files in *cache* are complete and unchanged."""
-    folder = files.model_folder(cache)
+def is_intact(folder: Path, prefix: str = "") -> bool:
+    """Returns whether those converted files in *folder* that have the *prefix* are unchanged."""
     with suppress(OSError, msgspec.DecodeError):
         digests = msgspec.json.decode((folder / files.MANIFEST).read_bytes(), type=dict[str, str])
-        return all(sha256_of(folder / name) == digest for name, digest in digests.items())
+        names = [name for name in digests if name.startswith(prefix)]
+        return all(sha256_of(folder / name) == digests[name] for name in names)
     return False
 
 
@@ -49,7 +49,7 @@ def install(cache: Path, progress: Progress, on_conversion: Callable[[], object]
         downloads.append(Download(source / name, sha256, f"{files.PUBLISHED_AT}/{name}"))
 
     with locked(folder.parent, "installation"):
-        if is_intact(cache):
+        if is_intact(folder):
             return
         try:
             _require_room(staging)

@@ -76,6 +76,8 @@ class _Process:
             raise ModelError("the search model gets too little CPU time on this node") from None
         except (ChildFailure, OSError) as error:
             self._end()
+            if self._expiry.is_stopped:
+                raise ModelError("the node with the search model is stopping") from None
             raise ModelError(
                 f"the search model has failed ({error}); to repair its files, run: "
                 f"{files.INSTALL_COMMAND}"

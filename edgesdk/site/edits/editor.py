@@ -62,7 +62,7 @@ def build_entries(
             general_rules=tuple(
                 n for n, rule in config.notifications.items() if rule.cameras is None
             ),
-            searches_all=config.is_searched(None),
+            searches_all=config.searches_all,
         )
         encoded = encode_entry(entry)
         zip_files = {digest_of(programs[app]): programs[app] for app in app_names if programs[app]}

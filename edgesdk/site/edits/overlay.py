@@ -123,8 +123,8 @@ class _Merger:
         if local is not None and local != entry.camera:
             self._warn_of_local_edit(f"cameras.{name}")
         self.cameras[name] = self._with_retention(entry)
-        if entry.searches_all and entry.camera.search is None:
-            self.cameras[name] = replace(self.cameras[name], search=True)
+        if entry.camera.search is None and entry.searches_all != self._own.searches_all:
+            self.cameras[name] = replace(self.cameras[name], search=entry.searches_all)
         self.faults[name] = Fault.HISTORY if entry.stores_results and not self._own.history else 0
         for app, config in apps.items():
             self._add_application(app, config, name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,7 +39,7 @@ class SiteSearch:
     """Searches the history in *root*, if there is one, and those of the peers of *member*.
 
     *cache* may have the model. *on_unindexed* is called if a search meets tracks of this node that
-    wait. Thread-safe.
+    wait, and returns what holds them up. Thread-safe.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class SiteSearch:
         access: CameraAccess,
         cache: Path,
         member: Member | None = None,
-        on_unindexed: Callable[[], object] = lambda: None,
+        on_unindexed: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         self.tracks = None if root is None else SearchedTracks(Archive(root), access)
         self.holders = ModelHolders(SearchModel(cache), access.node, member)
@@ -65,6 +65,9 @@ class SiteSearch:
         answer = _merged(query.text, matches, absent, self._own_name, query.filters.limit)
         if is_cut:
             answer.notes.insert(0, _CUT_NOTE)
+        for key, name in (("name", query.filters.camera), ("place", query.filters.place)):
+            if name and all(camera[key] != name for camera in answer.cameras):
+                answer.notes.append(f"No camera with a history has the {key} {name!r}.")
         return answer
 
     def _ask_all(self, query: VectorQuery) -> tuple[dict[str, NodeMatches], dict[str, str]]:
@@ -83,7 +86,7 @@ class SiteSearch:
     def _rank(self, caller: str | None, query: VectorQuery) -> NodeMatches:
         matches = NodeMatches() if self.tracks is None else rank(self.tracks, query, caller)
         if matches.unindexed:
-            self._on_unindexed()
+            matches.page.notes[:0] = self._on_unindexed()
         return matches
 
     def verbs(self) -> dict[str, Verb]:

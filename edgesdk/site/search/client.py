@@ -8,11 +8,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from edgesdk.config import CameraConfig, Config, HistoryConfig, load_config
+from edgesdk.config import CameraConfig, Config, load_config
 from edgesdk.errors import PeerError, UsageError
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.events.index import LATEST_US
-from edgesdk.history.store.hour_files import VECTORS_FILE
 from edgesdk.history.store.location import history_root, read_note
 from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.site.search.answers import SiteSearch
@@ -98,18 +97,20 @@ def _time_us(name: str, moment: datetime | None, default_us: int) -> int:
 
 
 def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:
+    """The node's note has what *settings* lack: the shared cameras, or without a file all of it."""
+    note = read_note(settings)
+    if settings.history is None and note is None:
+        raise UsageError("this machine has no history; name the node's file, as in --config FILE")
+
     root = history_root(settings)
-    access = CameraAccess(root, None, _with_indexed_cameras(settings, root))
-    site = SiteSearch(root, access, cache_directory(settings.node))
+    cache = cache_directory(settings.node)
+    cameras = dict(settings.cameras)
+    if note is not None and Path(note.path) == root.absolute():
+        for name in note.searched:
+            cameras.setdefault(name, CameraConfig(uri="synthetic:", search=True))
+        if settings.history is None and not settings.node.cache and note.cache:
+            cache = Path(note.cache)
+
+    site = SiteSearch(root, CameraAccess(root, None, replace(settings, cameras=cameras)), cache)
     with closing(site.holders):
         return site.search(query)
-
-
-def _with_indexed_cameras(settings: Config, root: Path) -> Config:
-    """Adds the cameras that have vectors but are not in the file, such as shared ones."""
-    cameras = dict(settings.cameras)
-    for folder in root.iterdir():
-        if folder.name not in cameras and any(folder.glob(f"*/*/{VECTORS_FILE}")):
-            cameras[folder.name] = CameraConfig(uri="synthetic:", search=True)
-    history = settings.history or HistoryConfig(path=str(root))
-    return replace(settings, cameras=cameras, history=history)

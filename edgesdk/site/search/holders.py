@@ -30,23 +30,26 @@ class ModelHolders:
         self.has_cluster = member is not None
         self._holding_peers: list[str] = []
         self._absent_peers: list[str] = []
+        self._failed: set[str] = set()
+        self._prefers_peers = False  # once this node's own model has failed
         self._connections: dict[str, BulkClient] = {}
         self._uploads: dict[str, bytes] = {}  # by caller
         self._closed = threading.Event()
 
     def known(self) -> list[str]:
-        """Returns the holders that have not failed since :meth:`ask_peers`; this node first."""
+        """Returns the holders that have not failed since :meth:`ask_peers`, in the order of use."""
         own = [self._own_name] if self._model.is_installed else []
-        return own + self._holding_peers
+        holders = self._holding_peers + own if self._prefers_peers else own + self._holding_peers
+        return [name for name in holders if name not in self._failed]
 
     def ask_peers(self) -> None:
-        if self._member is None:
-            return
-        models, absent = self._member.peer_requests.ask_all(HELD_MODEL, None)
-        names = [name for name, model in models.items() if model == files.NAME]
-        random.shuffle(names)  # spreads the nodes over several holders
-        self._holding_peers = names
-        self._absent_peers = list(absent)
+        if self._member is not None:
+            models, absent = self._member.peer_requests.ask_all(HELD_MODEL, None)
+            names = [name for name, model in models.items() if model == files.NAME]
+            random.shuffle(names)  # spreads the nodes over several holders
+            self._holding_peers = names
+            self._absent_peers = list(absent)
+        self._failed = set()
 
     def lack(self) -> str:
         """Describes the lack of any holder, with its remedy."""
@@ -81,16 +84,18 @@ class ModelHolders:
 
     def embed_crop(self, holder: str, jpeg: bytes) -> bytes | None:
         """Returns the vector from *holder*; None for a damaged image. Raises EdgeError."""
-        if holder == self._own_name:
-            return self._model.embed_image(jpeg)
         try:
+            if holder == self._own_name:
+                return self._model.embed_image(jpeg)
+
             client = self._connection(holder)
             for offset in range(0, len(jpeg), client.chunk_bytes()):
                 part = CropPart(offset, jpeg[offset : offset + client.chunk_bytes()])
                 client.transfer(SEND_CROP.verb, part)
             return EMBED_CROP.read_reply(client.request(EMBED_CROP.verb))
         except EdgeError:
-            self._holding_peers = [name for name in self._holding_peers if name != holder]
+            self._failed.add(holder)
+            self._prefers_peers |= holder == self._own_name
             self.disconnect()
             raise
 

@@ -69,12 +69,12 @@ def _cameras_to_search(
         if filters.camera not in ("", name) or filters.place not in ("", place):
             continue
         if not tracks.access.is_searched(name):
-            left_out.setdefault("the setting search is off", []).append(name)
+            left_out.setdefault("search is off or the camera was removed", []).append(name)
         elif tracks.access.refusal(name, caller):  # a rank tells what an object looks like
             reason = "frames may not leave the node or its site; search in the node's own web UI"
             left_out.setdefault(reason, []).append(name)
         elif name not in page.shared and not tracks.has_recordings(name):  # a standby has none
-            left_out.setdefault("there is no video; set keep", []).append(name)
+            left_out.setdefault("there is no recorded video", []).append(name)
         else:
             cameras.append(name)
 

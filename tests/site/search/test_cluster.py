@@ -1,14 +1,19 @@
 """One node holds the search model, and one query covers the site. The model is a mock."""
 
+import shutil
+
 import pytest
 
 import edgesdk as edge
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
+from edgesdk.config import CameraConfig, Config, HistoryConfig
 from edgesdk.errors import PeerError
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.view_requests import NodeEvents
 from edgesdk.node.search_service import SearchService
+from edgesdk.site.edits.entries import CameraEntry, CameraIndex
+from edgesdk.site.edits.overlay import _Merger
 from edgesdk.site.search.answers import _merged
 from edgesdk.site.search.messages import NodeMatches
 from tests.site.search.sites import camera_table, history_table, minutes, store_object
@@ -60,6 +65,34 @@ def test_a_node_without_the_requests_is_named_and_breaks_nothing(site, monkeypat
 
     expected = {"old": "its release cannot search; upgrade it"}
     wait_for(lambda: site.search("new", "red")["absent"] == expected, "the old node's refusal")
+
+
+@pytest.mark.slow
+def test_a_node_with_damaged_weights_stores_nothing_from_them_and_uses_a_peer(site):
+    own_copy = shutil.copytree(site.model_cache / "search", site.folder / "a/cache/search")
+    with next(own_copy.rglob("image.weights")).open("r+b") as weights:
+        weights.write(bytes(100_000))
+    store_object(site.camera("a", "door"), minutes(1), 1, "red")
+    site.write("a", history_table("a") + camera_table("door"), in_cluster=True)
+    site.write("b", "", holds_model=True, in_cluster=True)
+    site.start("a")
+    wait_for(lambda: "is damaged" in "".join(site.problems("a")), "the problem", skip_s=1)
+    assert site.search("a", "red")["unindexed"] == 1
+    site.start("b")
+    site.wait_for_events("a", 1)
+
+
+@pytest.mark.parametrize("own_setting", [False, True])
+@pytest.mark.parametrize(
+    ("for_all", "for_camera", "expected"),
+    [(True, None, True), (False, None, False), (True, False, False), (False, True, True)],
+)
+def test_a_shared_camera_has_the_setting_of_its_editor(own_setting, for_all, for_camera, expected):
+    camera = CameraConfig(uri="rtsp://127.0.0.1:9/", nodes=("a", "b"), search=for_camera)
+    own = Config(history=HistoryConfig(path="history", search=own_setting))
+    merger = _Merger(own, "b", CameraIndex(cluster="", editor="a", revision=1), str, False)
+    merger.add_camera("door", CameraEntry(camera=camera, searches_all=for_all))
+    assert own.is_searched(merger.cameras["door"]) == expected
 
 
 def matches_of(node, similarities, shared):

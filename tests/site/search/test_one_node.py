@@ -72,6 +72,8 @@ def test_the_route_the_command_and_the_function_rank_and_filter_alike(stored, in
 
     code, output, _ = in_process("search", "blue", "--config", stored.config("a"), "--json")
     assert (code, json.loads(output)["events"][0]) == (0, page["events"][0])
+    assert json.loads(in_process("search", "blue", "--json")[1])["events"][0]["track"] == 2
+    assert "'nope'" in stored.search("a", "red", camera="nope")["notes"][0]
     start = datetime.fromtimestamp(minutes(60) / SECOND)
     answer = edge.search_events("red", stored.config("a"), start=start)
     assert [event.track for event in answer.events] == [3, 4]
@@ -123,6 +125,7 @@ def test_a_full_disk_is_reported_and_the_answer_counts_what_waits(stored, monkey
         wait_for(lambda: "No space" in "".join(stored.problems("a")), "the problem", skip_s=1)
         answer = stored.search("a", "red")
         assert (answer["events"], answer["unindexed"], answer["is_estimate"]) == ([], 5, False)
+        assert "No space" in answer["notes"][0]
         assert stored.search("a", "red", label="person")["unindexed"] == 1
 
         patch.setattr(ranking, "_COUNTING_S", -1)
@@ -144,11 +147,16 @@ def test_a_reload_turns_it_on_for_one_camera_and_the_model_is_unloaded_later(sto
     stored.running["a"].reload()
     stored.wait_for_events("a", 3)
     (note,) = stored.search("a", "red")["notes"]
-    assert note == "a: yard cannot be searched, because the setting search is off"
+    assert note == "a: yard cannot be searched, because search is off or the camera was removed"
 
     assert model_processes()
     wait_for(lambda: not model_processes(), "the end of the model's processes", skip_s=20)
     assert stored.tracks("a", "blue")[0] == 2
+
+    # A camera that was excluded must not fall under the setting for all when it is removed.
+    stored.write("a", history_table("a") + camera_table("door"), holds_model=True)
+    stored.running["a"].reload()
+    assert stored.search("a", "green", camera="yard")["notes"] == [note]
 
 
 @pytest.mark.slow
