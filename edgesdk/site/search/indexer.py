@@ -96,26 +96,29 @@ class Indexer:
     def _served_cameras(self) -> list[str]:
         """Returns the searched cameras that have a holder, and reports the others."""
         cameras = list(filter(self._tracks.access.is_searched, self._tracks.archive.cameras()))
-        if not all(map(self._holder_of, cameras)) and loop_time() >= self._ask_at_s:
+        holders = self._holders.known()  # once, or a new one would serve only the later cameras
+        is_served = all(self._holder_of(camera, holders) for camera in cameras)
+        if not is_served and loop_time() >= self._ask_at_s:
             self._questions += 1
             pause_s = backoff_delay(self._questions, _INTERVAL_S, _MAX_ASKING_PAUSE_S)
             self._ask_at_s = loop_time() + pause_s
             self._holders.ask_peers()
+            holders = self._holders.known()
 
-        unserved = [camera for camera in cameras if not self._holder_of(camera)]
+        unserved = [camera for camera in cameras if not self._holder_of(camera, holders)]
         if not unserved:
             self._questions = 0
         elif loop_time() >= self._report_from_s:
             reason = self._holders.lack()
-            if self._holders.known():
+            if holders:
                 reason = "their setting frames excludes each node that has the search model"
             self._faults["model"] = f"the events of {', '.join(unserved)} wait for search: {reason}"
         return [camera for camera in cameras if camera not in unserved]
 
-    def _holder_of(self, camera: str) -> str:
-        """Returns a holder that may have the frames of *camera*; empty if there is none."""
+    def _holder_of(self, camera: str, holders: list[str]) -> str:
+        """Returns the first holder that may have the frames of *camera*; empty if there is none."""
         access = self._tracks.access
-        for holder in self._holders.known():
+        for holder in holders:
             if holder == access.node or not access.refusal(camera, holder):
                 return holder
         return ""
@@ -171,7 +174,8 @@ class Indexer:
         crop = None
         with suppress(CaptureError):
             crop = crop_of(self._tracks.archive, track, is_being_written=is_recent)
-        holder = self._holder_of(hour.camera)  # a reload may have restricted its frames
+        # A reload may have restricted its frames meanwhile.
+        holder = self._holder_of(hour.camera, self._holders.known())
         if not holder or not self._tracks.access.is_searched(hour.camera):
             return
 
