@@ -98,6 +98,14 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def own_default_state(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keeps nodes without a state folder from the user's, and from those of other workers."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("default-state")))
+        yield
+
+
 @pytest.fixture(scope="module", autouse=True)
 def without_leftovers() -> Iterator[None]:
     """Keeps what earlier files have left from slowing down garbage collections and imports."""

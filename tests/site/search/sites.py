@@ -1,5 +1,6 @@
 """Nodes on loopback whose histories have coloured objects."""
 
+import os
 import time
 from contextlib import ExitStack
 
@@ -7,6 +8,7 @@ import httpx
 import numpy as np
 
 from edgesdk import start_node
+from edgesdk.capture.recording.files import hour_folder
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.support.listen import free_port
 from tests.history.scenes import SIZE, record, seen, store_tracks
@@ -33,6 +35,8 @@ discovery = false
 def store_object(camera, start_ns, track, colour, label="car", **options):
     """Stores a track of two seconds, and a video file of its own in one colour."""
     store_tracks(camera, seen(start_ns, 2, {track: label}), **options)
+    for results in hour_folder(camera, start_ns).glob("*.jsonl"):
+        os.utime(results, ns=(start_ns, start_ns))  # in a fresh file, it might still be in view
     image = np.full((SIZE[1], SIZE[0], 3), BGR[colour], np.uint8)
     return record(camera, start_ns, 2, draw=lambda _: image)
 
