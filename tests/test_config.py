@@ -207,6 +207,43 @@ def test_an_error_never_shows_a_password():
     assert any("rtsp://***@host" in line for line in found)
 
 
+MISTAKEN_LINES = ("{key} = {value}", '{key} = "{value}', '{key}: "{value}"', '{key} = ["{value}"]')
+MISTAKEN_LINES += ('addres = "{value}"', "{value}")
+
+
+@pytest.mark.parametrize(
+    ("table", "key", "value"),
+    [
+        ("cameras.door", "uri", "admin:hunter2@192.0.2.5:554/main"),
+        ("cameras.door", "substream", 'admin:a "hunter2@camera/sub'),
+        ("cameras.door", "uri", "192.0.2.5/video?user=admin&pwd=hunter2"),
+        ("cameras.door", "uri", "rtsp://192.0.2.5/0/admin:hunter2/main"),
+        ("notifications.phone", "url", "tgram://hunter2/1"),
+        ("notifications.phone", "url", "ntfy.example.org/hunter2"),
+    ],
+)
+def test_an_error_never_shows_a_secret_of_an_address(table, key, value):
+    for line in MISTAKEN_LINES:
+        found = mistakes(f"[{table}]\n{line.format(key=key, value=value)}\n")
+        assert found
+        assert "hunter2" not in str(found)
+
+
+@pytest.mark.parametrize("address", ["192.0.2.5/video?pwd=hunter2", "cam:554/0/admin:hunter2/main"])
+def test_an_address_with_a_secret_and_no_scheme_is_not_taken_for_a_file(address):
+    with pytest.raises(UsageError, match="no scheme") as refusal:
+        parse_source(address)
+    assert "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["clips/Camera01FrontDoor/a.mp4?loop=1", "192.0.2.5/10:30:00/a.mp4", "user=a/b.mp4?fps=5"],
+)
+def test_a_file_whose_path_resembles_a_secret_stays_a_file(path):
+    assert parse_source(path).location == path.partition("?")[0]
+
+
 @pytest.mark.parametrize(
     ("line", "shown"),
     [

@@ -135,6 +135,11 @@ def redact_url(url: str) -> str:
     return _PATH_TOKEN.sub(f"/{HIDDEN}", redact(_hide_user(url)))
 
 
+def is_secret_key(key: str) -> bool:
+    """Returns whether the value of a setting named *key* is a secret."""
+    return re.search(rf"(?<!require_){_SENSITIVE_KEY}", key, re.IGNORECASE) is not None
+
+
 def _hide_user(url: str) -> str:
     scheme, mark, rest = url.partition("://")
     if "@" not in url:

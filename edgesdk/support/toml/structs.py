@@ -19,10 +19,10 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 import msgspec
 
 from edgesdk.errors import ConfigError
-from edgesdk.support.redaction import HIDDEN, redact, redact_url
+from edgesdk.support.redaction import HIDDEN, credentials, is_secret_key, redact, redact_url
 from edgesdk.support.toml import TOMLDecodeError, loads
 from edgesdk.support.toml.places import DuplicateKey, KeyPath, deep_key_at, is_deep, line_of, locate
-from edgesdk.support.toml.syntax_errors import describe_syntax_error
+from edgesdk.support.toml.syntax_errors import ADDRESS_MARK, describe_syntax_error
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -30,7 +30,9 @@ _INNER_PLACE = re.compile(r" - at `(?:key in )?\$(?P<path>[^`]*)`$")
 _INDEX = re.compile(r"\[(\d+)\]")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _LONG_NUMBER = re.compile(r"[0-9_]{4000}")
+_HAS_SCHEME = re.compile(r"[A-Za-z][\w+.-]*://")
 _SHOWN_CHARACTERS = 80
+_EXAMINED_CHARACTERS = 500
 _TOO_DEEP = "nested too deeply: expected tables of keys"
 _MAX_ERRORS = 100  # a file could produce millions
 
@@ -51,10 +53,7 @@ class ErrorList:
             self.raise_any()
 
     def add_value(self, path: KeyPath, value: object, expected: str) -> None:
-        # Any part of a notification's URL may be its secret.
-        is_secret = path[:1] == ("notifications",) and "://" in str(value)
-        shown = HIDDEN if is_secret else format_value(value)
-        self.add(path, f"{dotted(path)} = {shown}: expected {expected}")
+        self.add(path, f"{_assignment(path, value)}: expected {expected}")
 
     def raise_any(self) -> None:
         """Raises ConfigError with one line per error, if there are any."""
@@ -169,13 +168,29 @@ def dotted(path: KeyPath) -> str:
     return text
 
 
+def _assignment(path: KeyPath, value: object, *, is_known: bool = True) -> str:
+    """Formats a key with its value, unless that may be a secret.
+
+    Any part of a notification's URL may be its secret, and a misplaced key may have one.
+    """
+    key = next((part for part in reversed(path) if isinstance(part, str)), "")
+    text = "" if isinstance(value, dict) else _quote(value)[:_EXAMINED_CHARACTERS]
+    is_address = ADDRESS_MARK.search(text) is not None
+    if "notifications" in path[:1] or not (is_known or "cameras" in path[:1]):
+        is_hidden = is_address or key.lower() in ("url", "urls", "uri")
+    else:
+        is_hidden = is_address and not (isinstance(value, str) and _HAS_SCHEME.match(value))
+    is_hidden |= is_secret_key(key) and not isinstance(value, bool | dict)
+    return f"{dotted(path)} = {HIDDEN if is_hidden else format_value(value)}"
+
+
 def format_value(value: object) -> str:
     """Formats a value in TOML syntax, with credentials redacted and long values truncated."""
     if isinstance(value, dict):
         text = "a table"
     else:
-        is_url = isinstance(value, str) and "://" in value
-        text = redact(_quote(redact_url(str(value)) if is_url else value))
+        url = value if isinstance(value, str) and "://" in value else ""
+        text = redact(_quote(redact(redact_url(url), credentials(url)) if url else value))
     return text if len(text) <= _SHOWN_CHARACTERS else text[: _SHOWN_CHARACTERS - 1] + "…"
 
 
@@ -229,7 +244,7 @@ class _Builder:
         tag = kind.__struct_config__.tag_field
         for key in [key for key in value if key not in fields and key != tag]:
             unknown_path = (*path, key)
-            message = f"unknown key {dotted(unknown_path)} = {format_value(value[key])}"
+            message = f"unknown key {_assignment(unknown_path, value[key], is_known=False)}"
             if isinstance(value[key], dict):
                 message = f"unknown table [{dotted(unknown_path)}]"
             hints = filter(None, (self._key_hint(unknown_path), nearest(key, fields)))
@@ -260,7 +275,7 @@ class _Builder:
             self._errors.add(path, f"[{dotted(path)}] has no {field}: expected one of {tags}")
         else:
             inner = (*path, field)
-            message = f"{dotted(inner)} = {format_value(tag)}: {nearest(str(tag), kinds)}"
+            message = f"{_assignment(inner, tag)}: {nearest(str(tag), kinds)}"
             self._errors.add(inner, message)
         return None
 
@@ -297,7 +312,7 @@ class _Builder:
         choices = [str(literal) for literal in _literals(kind)]
         if choices and not isinstance(value, dict | list):
             near = nearest(str(value), choices)
-            self._errors.add(path, f"{dotted(path)} = {format_value(value)}: {near}")
+            self._errors.add(path, f"{_assignment(path, value)}: {near}")
             return
         inner = _INNER_PLACE.search(message)
         expected = _description(kind)

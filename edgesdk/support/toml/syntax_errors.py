@@ -10,8 +10,15 @@ from edgesdk.support.redaction import HIDDEN, redact
 _PLACE = re.compile(r"\s*\(at line (\d+), column (\d+)\)$")
 _SHOWN_CHARACTERS = 80
 _MAX_EXAMINED_CHARACTERS = 500
-# A notification's URL may have its secret in any part.
-_URL_VALUE = re.compile(r"(\burl\b.*?://).*")
+ADDRESS_MARK = re.compile(
+    r"//|:.*@"  # the end of a scheme, or a login
+    r"|\?.*=|/[^/]*:.*/|/.*(?:pass|pwd|token)\w*="  # a query, or a login in a path
+    r"|(?:\w\.[a-z]{2,}|\d(?:\.\d+){3}|:\d+)/"  # a host before a path
+)
+"""Finds an address with or without its scheme. Any part of one may be a secret."""
+
+_ADDRESS_KEY = re.compile(r"""(?:^|[{,.])\s*["']?(?:ur[il]s?|sub_?stream)\b""", re.IGNORECASE)
+_KEY_AND_SCHEME = re.compile(r"""(?:["']?[\w.-]+["']?\s*[= ]\s*[\["']*)?(?:\w+://)?""")
 _SENSITIVE_KEY = (
     r"""\s*["']?[\w.-]*"""
     r"""(?:password|passwd|secret(?:[\w-]*key)?|(?<!require_)token|api[-_ ]?key)["']?"""
@@ -89,15 +96,28 @@ def describe_syntax_error(file: str, message: str, text: str) -> str:
     if place is None:
         detail = detail.replace("(at end of document)", "at the end of the document")
         return f"{file}:{number}: not TOML: {detail}"
-    detail = "; ".join([detail, *_remedies(detail, line, column)])
+    remedies = _remedies(detail, line, column)
+    if HIDDEN in source:  # the hidden part may have the mistake
+        detail += f" at column {column + 1}"
+    detail = "; ".join([detail, *remedies])
     return f"{file}:{number}: not TOML: {detail}, in: {source}"
 
 
 def _without_secrets(line: str) -> str:
-    patterns = _URL_VALUE, _SECRET_VALUE, _SECRET_OF_KEY_WITH_SPACE, _SECRET_WITHOUT_EQUALS_SIGN
-    for pattern in patterns:
+    line = line[:_MAX_EXAMINED_CHARACTERS]
+    if _has_address(line):
+        beginning = _KEY_AND_SCHEME.match(line)
+        return (beginning[0] if beginning else "") + HIDDEN
+
+    for pattern in (_SECRET_VALUE, _SECRET_OF_KEY_WITH_SPACE, _SECRET_WITHOUT_EQUALS_SIGN):
         line = pattern.sub(rf"\1{HIDDEN}", line)
     return redact(line)
+
+
+def _has_address(line: str) -> bool:
+    return bool(
+        _ADDRESS_KEY.search(line) or ADDRESS_MARK.search(line.split("=", 1)[-1]) or "://" in line
+    )
 
 
 def _remedies(message: str, line: str, column: int) -> list[str]:
