@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _VERB = "history.counts"
 _NODE_TIMEOUT_S = 30.0
+_MAX_DETAILED_COUNTERS = 4
 
 _ALL_FRAMES_NOTE = (
     "The new counts hold if the model gets all frames. In a list of models, it gets only the "
@@ -40,7 +41,9 @@ def counts(
     ] = None,
     step: Annotated[
         str | None,
-        Option("--by", metavar="hour|day", help="Default: by hour for up to two days."),
+        Option(
+            "--by", metavar="hour|day", help="List each period. Default: hours for up to two days."
+        ),
     ] = None,
     camera: Annotated[str, Option(metavar="NAME", help="Only this camera.")] = "",
     name: Annotated[str, Option("--name", metavar="NAME", help="Only this line or zone.")] = "",
@@ -73,7 +76,9 @@ def counts(
         Option("--set", metavar="N", min=0, help="With --place, on its node: set its occupancy."),
     ] = None,
 ) -> None:
-    """Show the occupancy of each place and the counts of each line and zone, as Counts does.
+    """Show the totals of each line and zone, and the occupancy of each place, as Counts does.
+
+    Up to four lines and zones are also listed by period; more only with --by, --camera or --name.
 
     \b
     Example:
@@ -146,7 +151,7 @@ def counts(
         if report.places and not place:
             print("For the figures of a place, add --place NAME.", file=sys.stderr)
     else:
-        _print_report(report)
+        _print_report(report, with_periods=bool(step or camera or name))
 
 
 def _day(text: str | None) -> str | None:
@@ -210,22 +215,59 @@ def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
     return report
 
 
-def _print_report(report: CountReport) -> None:
-    from edgesdk.cli.display import print_table
+def _print_report(report: CountReport, *, with_periods: bool) -> None:
+    """Prints the totals and the places. A few counters get their periods even if not asked."""
     from edgesdk.cli.places import print_place
 
+    if report.counters:
+        _print_totals(report)
+    elif not report.places:
+        print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
     for place in report.places:
         print_place(place, _labels(report), report.time_zone)
-    if not report.counters and not report.places:
-        print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
+
+    if with_periods or len(report.counters) <= _MAX_DETAILED_COUNTERS:
+        for counter in report.counters:
+            _print_periods(report, counter)
+    else:
+        print("For each period's counts, add --camera NAME, --by hour or --by day.")
+
+
+def _print_totals(report: CountReport) -> None:
+    from edgesdk.cli.display import print_table
+
+    rows = []
     for counter in report.counters:
-        rows = []
-        earlier = [*counter.previous, counter.previous_total]
-        for (label, figures), previous in zip(_labelled(report, counter), earlier, strict=True):
-            rows.append(_row(label, figures, [previous.came_in], figures.status))
-        print(f"{counter.title}: {counter.kind} {counter.name}")
-        print_table([report.time_zone, "in", "out", "in a week earlier", "status"], rows)
-        print()
+        status = list(counter.total.status)
+        if _is_before_set_up(counter, report.periods[0][0]):
+            status.append(f"since {_label(str(counter.since), 'hour')}")
+        label = f"{counter.title}: {counter.name}"
+        rows.append(_row(label, counter.total, [counter.previous_total.came_in], status))
+
+    days = report.first if report.first == report.last else f"{report.first} to {report.last}"
+    print(f"Totals of {days} ({report.time_zone})")
+    print_table(["line or zone", "in", "out", "in a week earlier", "status"], rows)
+    print()
+
+
+def _print_periods(report: CountReport, counter: CounterReport) -> None:
+    from edgesdk.cli.display import print_table
+
+    rows = []
+    earlier = [*counter.previous, counter.previous_total]
+    for (label, figures), previous in zip(_labelled(report, counter), earlier, strict=True):
+        rows.append(_row(label, figures, [previous.came_in], figures.status))
+    unused_count = sum(_is_before_set_up(counter, end) for _, end in report.periods)
+
+    print(f"{counter.title}: {counter.kind} {counter.name}")
+    print_table([report.time_zone, "in", "out", "in a week earlier", "status"], rows[unused_count:])
+    print()
+
+
+def _is_before_set_up(counter: CounterReport, moment: str) -> bool:
+    if counter.since is msgspec.UNSET:
+        return False
+    return datetime.fromisoformat(moment) <= datetime.fromisoformat(counter.since)
 
 
 def _print_comparison(report: CountReport, other: CountReport, model: str) -> None:
@@ -250,8 +292,12 @@ def _labelled(report: CountReport, counter: CounterReport) -> list[tuple[str, Co
 
 
 def _labels(report: CountReport) -> list[str]:
-    length = len("2000-01-01") if report.step == "day" else len("2000-01-01 00:00")
-    return [start[:length].replace("T", " ") for start, _ in report.periods]
+    return [_label(start, report.step) for start, _ in report.periods]
+
+
+def _label(moment: str, step: str) -> str:
+    length = len("2000-01-01") if step == "day" else len("2000-01-01 00:00")
+    return moment[:length].replace("T", " ")
 
 
 def _row(

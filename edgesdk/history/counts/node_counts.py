@@ -94,6 +94,8 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
         source: The id of the node that owns the camera's folder.
         origins: What each node has counted, by its id, and None if that is all of it.
         former_names: The camera's names before its folder was renamed.
+        set_up_us: When it began to count, if that was on the camera's first day and the periods
+            include that day. Otherwise 0.
     """
 
     camera: _Text
@@ -109,6 +111,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
     source: _Text = ""
     origins: dict[_Text, PeriodFigures | None] = {}
     former_names: tuple[_Text, ...] = ()
+    set_up_us: _Number = 0
 
 
 class NodeCounts(msgspec.Struct, frozen=True):
@@ -204,10 +207,26 @@ class CountReader:
                 former_names=shared.former_names,
             )
             outputs = planned.get(shared.camera, {})
+            set_up_us = self._set_up_times(camera, days)
             for node_counter in node_counters(counter, days, outputs, source, silences, periods_us):
                 if request.name in ("", node_counter.name):
-                    counters.append(node_counter)
+                    since_us = set_up_us.get((node_counter.app, node_counter.name), 0)
+                    counters.append(msgspec.structs.replace(node_counter, set_up_us=since_us))
         return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
+
+    def _set_up_times(
+        self, camera: str, days: Mapping[int, DayCounts | None]
+    ) -> dict[CounterName, int]:
+        """Returns when each counter of a *camera*'s first day began, if that is among *days*."""
+        first_ns = min(
+            (day_ns for day_ns, _ in days_of(str(self._archive.root / camera))), default=0
+        )
+        first_us = first_ns // MICROSECOND
+        times_us = {}
+        for (app, name, _), series in _series_of({first_us: days.get(first_us)}).items():
+            if series.analysed:
+                times_us[app, name] = series.analysed[0][0]
+        return times_us
 
     def all_days(self, camera: str, seconds: float) -> dict[int, DayCounts | None]:
         """Returns the days in a *camera*'s folder by their start; None for those that could not be

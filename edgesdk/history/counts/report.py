@@ -52,7 +52,8 @@ class CounterReport(msgspec.Struct, kw_only=True):
     """Holds the figures of one line or zone. *node* is empty for a shared camera.
 
     *periods* has one item per period of the report, and *total* their sum. *previous* and
-    *previous_total* are of the same times a week earlier.
+    *previous_total* are of the same times a week earlier. *since* is when the camera was set up,
+    and is there only if some of those times are before it. They do not count as missing.
     """
 
     node: str
@@ -66,6 +67,7 @@ class CounterReport(msgspec.Struct, kw_only=True):
     previous_total: CountFigures
     periods: list[CountFigures]
     previous: list[CountFigures]
+    since: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def all_figures(self) -> list[CountFigures]:
@@ -104,7 +106,6 @@ def merge_counts(
     """Returns the report of the nodes' *answers*. *owners* says who ran the shared cameras when."""
     requested = periods.requested()
     elapsed_us = np.minimum(np.array(requested), int(now_s)) * SECOND_US
-    lengths_us = _with_totals(elapsed_us[:, 1] - elapsed_us[:, 0]).tolist()
 
     counters = []
     is_complete = all(answer.complete for answer in answers.values())
@@ -119,6 +120,13 @@ def merge_counts(
             if period.camera == camera and period.node in absent and was_shared:
                 absent_spans.append((period.start_ms * 1000, period.end_ms * 1000))
         is_elsewhere = (overlaps(absent_spans, elapsed_us) > 0).tolist()
+
+        # An absent node may have run the camera before those that answer.
+        set_up_us = 0 if any(is_elsewhere) else min(part.set_up_us for part in merged.parts)
+        starts_us, ends_us = np.maximum(elapsed_us, set_up_us).T
+        lengths_us = _with_totals(ends_us - starts_us).tolist()
+        is_new = set_up_us > elapsed_us.min() + TOLERATED_GAP_S * SECOND_US
+
         today, total, previous_total, *steps = _figures(merged, lengths_us, is_elsewhere)
         counters.append(
             CounterReport(
@@ -133,6 +141,7 @@ def merge_counts(
                 previous_total=previous_total,
                 periods=steps[: len(periods.steps)],
                 previous=steps[len(periods.steps) :],
+                since=with_offset(set_up_us // SECOND_US) if is_new else msgspec.UNSET,
             )
         )
     counters.sort(key=lambda one: (one.camera, one.node, one.app, one.name, one.kind))

@@ -284,11 +284,21 @@ class OccupancyEstimator:
         stored_period = first_us, min(last_us, recent[0].start_us) if recent else last_us
         slots = self.store.slots(status.name, stored_period) + recent
         starts_us = [slot.start_us for slot in slots]
+        set_up_us = self.store.first_us(status.name, self._listings[status.name]) or 0
 
         figures = []
         for period in periods:
             start_us, end_us = (unix_s * SECOND_US for unix_s in period)
             inside = slots[bisect_left(starts_us, start_us) : bisect_left(starts_us, end_us)]
             length_us = max(0, min(end_us, now_us) - start_us)
-            figures.append(period_figures(inside, length_us, status, is_current=now_us < end_us))
+            is_first = bool(inside) and 0 <= set_up_us - inside[0].start_us < SLOT_US
+            figures.append(
+                period_figures(
+                    inside,
+                    length_us,
+                    status,
+                    is_current=now_us < end_us,
+                    before_set_up_us=set_up_us - start_us if is_first else 0,
+                )
+            )
         return figures

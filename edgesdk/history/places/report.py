@@ -123,11 +123,17 @@ def gap_text(seconds: int) -> str:
 
 
 def period_figures(
-    slots: Sequence[PlaceSlot], length_us: int, status: PlaceStatus, *, is_current: bool
+    slots: Sequence[PlaceSlot],
+    length_us: int,
+    status: PlaceStatus,
+    *,
+    is_current: bool,
+    before_set_up_us: int = 0,
 ) -> PlaceFigures:
     """Adds up the *slots* of a period, of which *length_us* have passed."""
     without_slots_us = max(0, -(-length_us // SLOT_US) - len(slots)) * SLOT_US
     missing_us = min(length_us, without_slots_us + sum(slot.missing_us for slot in slots))
+    missing_us = max(0, missing_us - before_set_up_us)
     figures = PlaceFigures(
         missing_seconds=missing_us // SECOND_US,
         unreliable_seconds=-(-sum(slot.unreliable_us for slot in slots) // SECOND_US),

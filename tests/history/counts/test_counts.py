@@ -147,7 +147,7 @@ def hours(counter, first=3, end=10):
 
 MORNING = [
     (None, None, "not analysed"),
-    (0, 0, "partly analysed"),
+    (0, 0),  # the camera was set up in this hour
     (2, 1),
     (1, 0),
     (0, 0, "unreliable"),
@@ -230,6 +230,38 @@ def test_a_short_outage_is_marked(tmp_path):
     store(tmp_path / "door", at("06:10:40"), at("07:01"))
     figures = report_of(tmp_path).counters[0].periods[6]
     assert (figures.marks, figures.missing_seconds) == (["partly analysed"], 40)
+
+
+def test_only_the_time_before_a_cameras_first_day_is_not_missing(tmp_path):
+    store(tmp_path / "door", at("09:20"), at("00:00", "2024-06-13"))
+    store(tmp_path / "door", at("09:20", "2024-06-14"), at("10:00", "2024-06-14"))
+
+    gate = report_of(tmp_path).counters[0]
+    assert (gate.total.marks, gate.total.missing_seconds) == ([], 0)
+    assert gate.since == f"{DAY}T09:20:00+05:45"
+    assert hours(gate, 8, 10) == [(None, None, "not analysed"), (0, 0)]
+
+    later = report_of(tmp_path, **{"from": "2024-06-14", "to": "2024-06-14"}).counters[0]
+    assert later.periods[9].missing_seconds == 20 * 60
+
+
+def test_the_command_begins_with_totals_and_lists_many_counters_only_on_request(
+    tmp_path, in_process
+):
+    for number in range(3):
+        store(tmp_path / f"door{number}", at("09:20"), at("09:21"))
+    command = "counts", "--history", tmp_path, "--from", DAY, "--to", DAY
+
+    heading, _, *rows, _, hint = in_process(*command)[1].splitlines()
+    assert heading.startswith(f"Totals of {DAY}")
+    assert len(rows) == 6
+    assert f"since {DAY} 09:20" in rows[0]
+    assert "--by hour" in hint
+
+    for options in (["--by", "hour"], ["--camera", "door1"]):
+        output = in_process(*command, *options)[1]
+        assert f"{DAY} 09:00" in output
+        assert f"{DAY} 08:00" not in output
 
 
 def test_each_period_is_compared_with_the_week_before(tmp_path):

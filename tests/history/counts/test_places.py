@@ -104,6 +104,18 @@ def test_late_crossings_count_at_their_own_times(site, tmp_path):
         site.start(DOORS + 'classes = ["Person"]')
 
 
+def test_the_time_before_a_places_first_result_is_not_missing(site, tmp_path):
+    store(tmp_path / "a/front", at("09:20"), at("11:00"))
+    site.start(DOOR)
+    site.status(at("11:00"), "a")
+    day = at("00:00"), at("23:00")
+    assert site.estimator.reports(day, [day])[0].total.marks == []
+
+    store(tmp_path / "a/front", at("11:10"), at("12:00"))
+    site.status(at("12:00"), "a")
+    assert site.estimator.reports(day, [day])[0].total.missing_seconds == 600
+
+
 def test_a_failover_doubles_nobody(site, tmp_path):
     store(tmp_path / "a/front", at("09:00"), at("09:03"), crossings={at("09:02"): IN})
     crossings = {at("09:02:01"): IN, at("09:04:01"): IN}

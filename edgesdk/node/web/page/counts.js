@@ -23,6 +23,7 @@ import { whenVisible } from "/live_images.js";
  * @property {Figures} previous_total
  * @property {Figures[]} periods
  * @property {Figures[]} previous
+ * @property {string} [since] When the camera was set up, if that is after some of these periods.
  */
 
 /**
@@ -50,6 +51,7 @@ const REFRESH_PER_NODE_MS = 400;
 const PENDING_REFRESH_PER_NODE_MS = 250;
 const TIMEOUT_MS = 60000;
 const DAY_MS = 86400000;
+const WEEK_MS = 7 * DAY_MS;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
 const FIELD_NAMES = ["from", "to", "step", "camera"];
 
@@ -109,7 +111,7 @@ function figuresText(counter, figures) {
   const classes = Object.entries(figures.classes);
   const details = classes.length > 1 ? classes.map(([name, counts]) => `${name || "unknown"}: ${directions(counts)}`) : [];
   const notes = [...details, marksText(figures)].filter(Boolean).join("; ");
-  if (figures.in === null) return notes;
+  if (figures.in === null) return notes || "before the camera was set up";
   return directions([figures.in, figures.out]) + (notes && ` (${notes})`);
 }
 
@@ -121,6 +123,17 @@ function periodText(shown, index) {
   const [start, end] = shown.periods[index];
   const hours = shown.step === "hour" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
   return `${longDayFormat.format(dateOf(start))}${hours}`;
+}
+
+/**
+ * Removes the marks of the periods before a camera was set up, since they lack nothing.
+ * @param {Counter} counter
+ */
+function unmarkBeforeSetUp(counter) {
+  if (!counter.since) return;
+  for (const figures of [counter.total, counter.previous_total, ...counter.periods, ...counter.previous]) {
+    if (figures.in === null && figures.missing_seconds === 0) figures.marks = figures.marks.filter((mark) => mark !== "not analysed");
+  }
 }
 
 /**
@@ -138,6 +151,7 @@ function weeklyChange(counter, shown) {
       figures.marks.length === 0 || figures.missing_seconds <= MAX_MISSING_SHARE * elapsedSeconds;
     const current = counter.periods[index];
     const earlier = counter.previous[index];
+    if (Date.parse(start) - WEEK_MS < Date.parse(counter.since ?? "")) continue; // the earlier one is not whole
     if (current.in === null || earlier.in === null || !isAnalysed(current) || !isAnalysed(earlier)) continue;
 
     count += current.in;
@@ -179,9 +193,11 @@ function cardOf(counter, shown, labels) {
   const heading = element("h2", "", `${counter.title}: ${counter.name} `);
   heading.append(element("span", "", counter.kind));
   const doubts = marksText(counter.total);
+  const since = counter.since && Date.parse(counter.since) > Date.parse(shown.periods[0][0]) ? counter.since : "";
+  const beginning = since && ` Counted since ${longDayFormat.format(dateOf(since))}, ${clockOf(since)}.`;
   const comparison = (/** @type {Figures} */ figures, /** @type {Figures} */ earlier) =>
     `${figuresText(counter, figures)}. A week earlier: ${figuresText(counter, earlier)}.`;
-  const summary = `${shown.from === shown.today ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}`;
+  const summary = `${shown.from === shown.today ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}${beginning}`;
   const reading = element("p", "reading quiet", summary);
   const chart = svg("svg", { role: "img", tabindex: 0, "aria-label": summary });
   chart.addEventListener("pointerleave", (/** @type {PointerEvent} */ event) => {
@@ -284,6 +300,7 @@ async function refresh() {
     const response = await readJson(`/past/counts?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (ownNumber !== requestNumber) return;
 
+    response.counters.forEach(unmarkBeforeSetUp);
     report = response;
     siteToday = response.today;
     showFilters(response);
