@@ -38,6 +38,7 @@ from edgesdk.capture.worker_process import WorkerProcess
 from edgesdk.core.ring import RingReader, unlink
 from edgesdk.errors import RingError, UsageError
 from edgesdk.support.backoff import Backoff
+from edgesdk.support.durations import format_seconds
 
 if TYPE_CHECKING:
     from edgesdk.capture.recording.raw_recorder import RawRecorder
@@ -641,7 +642,7 @@ class CaptureSupervisor:
 
         reason = f"{cause}; restarting it"
         if wait_s:
-            reason += f" in {wait_s:.1f} s"
+            reason += f" in {format_seconds(wait_s)}"
         self._set_status(camera, camera.status_with(state=CameraState.RECONNECTING, reason=reason))
 
     def _run_periodic_tasks(self) -> None:

@@ -33,6 +33,7 @@ from edgesdk.capture.status import END_OF_FILE, NEXT_TRY, CameraState, WorkerCon
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError, without_traceback
 from edgesdk.support.child import signal_on_parent_exit
+from edgesdk.support.durations import format_count, format_seconds
 from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
@@ -250,8 +251,8 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
         wait_s = delays.after(error, elapsed_s, has_delivered=publisher.frames > frames_before)
         control.update_status(
             state=CameraState.RECONNECTING,
-            reason=f"{source.describe(error)}{NEXT_TRY}{wait_s:.1f} s (consecutive failures: "
-            f"{delays.failures})",
+            reason=f"{source.describe(error)}{NEXT_TRY}{format_seconds(wait_s)} (consecutive "
+            f"failures: {delays.failures})",
             fps=0.0,
         )
         control.sleep(wait_s)
@@ -338,7 +339,7 @@ def _play_rounds(
 def _describe_end(reader_note: str | None, jumps: int) -> str:
     notes = [reader_note] if reader_note else []
     if jumps:
-        notes.append(f"the timestamps jumped {jumps} times; the jumps were ignored")
+        notes.append(f"the timestamps jumped {format_count(jumps, 'time')}; the jumps were ignored")
     return "; ".join(notes) or END_OF_FILE
 
 

@@ -11,6 +11,7 @@ import typer
 
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
 from edgesdk.errors import UsageError
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def adapt(
         print(
             f"{document.camera}: average precision {document.after:.2f} "
             f"(was {document.before:.2f}) on {document.pictures} held-out frames with "
-            f"{document.things} objects"
+            f"{format_count(document.things, 'object')}"
         )
     print(_OUTCOME_MESSAGES[document.outcome])
 
@@ -154,7 +155,9 @@ def _print_report(camera: str, report: CorrectionReport) -> None:
         print(f"{text}  {suspect.thumbnail or ''}".rstrip())
         print(f"  if that was a mistake, repeat the command with --unmark {suspect.id}")
 
-    print(f"{camera}: {report.corrected_marks} of {report.marks} marks are corrected")
+    print(
+        f"{camera}: {report.corrected_marks} of {format_count(report.marks, 'mark')} are corrected"
+    )
     if report.tested_seconds:
         print(
             f"events in {report.tested_seconds:.0f} s of other video: {len(report.changes)} "

@@ -20,6 +20,7 @@ from edgesdk.cli.interrupts import interrupts
 from edgesdk.cli.options import Json, ResultsFile, Verbose, duration_option
 from edgesdk.node.host.notify import ServiceManager
 from edgesdk.node.host.status import publish_status
+from edgesdk.support.durations import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -108,7 +109,7 @@ def _check(file: Path, *, as_json: bool) -> None:
     if as_json:
         print_line(report)
         return
-    print(f"{file} is valid: node {report.node}, {len(report.cameras)} cameras")
+    print(f"{file} is valid: node {report.node}, {format_count(len(report.cameras), 'camera')}")
     for name, cameras in report.applications.items():
         print(f"  application {name}: {', '.join(cameras) or 'no camera on this node'}")
     for name in report.models:
@@ -314,4 +315,7 @@ def _status(running: RunningNode) -> str:
     node = running.node
     pipelines = node.pipeline_manager
     standby = f" ({len(pipelines.standby)} more on standby)" if pipelines.standby else ""
-    return f"{pipelines.cameras} cameras{standby}, {len(node.model_manager.models)} models"
+    return (
+        f"{format_count(pipelines.cameras, 'camera')}{standby}, "
+        f"{format_count(len(node.model_manager.models), 'model')}"
+    )

@@ -10,6 +10,7 @@ from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import BackendUnavailable, UsageError
 from edgesdk.fleet.profiling.bench import BenchDocument, benchmark
 from edgesdk.inference import LoadOptions
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 
@@ -92,8 +93,8 @@ def _show(document: BenchDocument) -> None:
     from rich.table import Table
 
     lines = [
-        f"edgesdk {document.edgesdk} on {document.processor}, {document.cores} cores, load average "
-        f"{document.load_average} at start"
+        f"edgesdk {document.edgesdk} on {document.processor}, "
+        f"{format_count(document.cores, 'core')}, load average {document.load_average} at start"
     ]
 
     table = Table(box=None, padding=(0, 2, 0, 0))

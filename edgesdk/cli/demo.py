@@ -22,6 +22,7 @@ from edgesdk.node.demo.cluster import Collector, DemoCluster
 from edgesdk.node.demo.report import draw_crowds, fresh_results, summarise_demo
 from edgesdk.node.demo.start import start_demo
 from edgesdk.node.demo.summary import DemoHalf, DemoSummary
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 _REFRESH_S = 0.25
@@ -219,5 +220,8 @@ def demo_lines(summary: DemoSummary) -> list[str]:
         )
     lines.append(f"results: {summary.results}")
     if summary.picture:
-        lines.append(f"summary image with {summary.people} people: {summary.picture}")
+        lines.append(
+            f"summary image with {format_count(summary.people, 'person', 'people')}: "
+            f"{summary.picture}"
+        )
     return lines

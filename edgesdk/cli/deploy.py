@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated, TextIO
 
 from typer import Argument, Exit, Option
 
 from edgesdk import deployment
 from edgesdk.cli.cameras import Patterns, Where, cameras
+from edgesdk.cli.cluster import administrator_bundle, own_node
 from edgesdk.cli.display import print_table, progress_display
-from edgesdk.cli.options import Bundle, Json, Params, Peers, duration_option
+from edgesdk.cli.options import Bundle, ConfigFile, Json, Params, Peers, duration_option
+from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.deployment.health import WATCH_S
 from edgesdk.errors import UsageError
 from edgesdk.node.host.settings import parse_params
@@ -51,6 +54,7 @@ def deploy(
     reset_params: Annotated[
         bool, Option("--reset-params", help="Do not keep the deployed version's parameters.")
     ] = False,
+    config: ConfigFile = None,
 ) -> None:
     """Deploy an application to the cameras that the cluster's nodes have.
 
@@ -63,7 +67,7 @@ def deploy(
     \b
     Example:
       edgesdk deploy people.py:people --cameras 'door*' --bundle operator.bundle
-      edgesdk deploy edgesdk.programs:watch --name drive --param classes=car
+      edgesdk deploy edgesdk.programs:watch --name drive --param classes=car --config node.toml
       edgesdk deploy --rollback people
     """
     if rollback and (cameras or where or name or memory or timeout or param or reset_params):
@@ -80,7 +84,7 @@ def deploy(
             show_progress(step, done / total if total else None)
 
         if rollback:
-            cluster = deployment.connect(bundle, peer)
+            cluster = _connect(bundle, peer, config)
             report = deployment.rollback(
                 cluster, app, watch=watch, on_node=_show, progress=progress
             )
@@ -97,7 +101,7 @@ def deploy(
             )
         else:
             report = deployment.deploy(
-                deployment.connect(bundle, peer),
+                _connect(bundle, peer, config),
                 app,
                 cameras=cameras or (),
                 where=where,
@@ -123,6 +127,7 @@ def undeploy(
     bundle: Bundle = None,
     peer: Peers = None,
     as_json: Json = False,
+    config: ConfigFile = None,
 ) -> None:
     """Remove a deployed application from every node.
 
@@ -130,17 +135,19 @@ def undeploy(
     Example:
       edgesdk undeploy people
     """
-    _finish(deployment.undeploy(deployment.connect(bundle, peer), app, on_node=_show), as_json)
+    _finish(deployment.undeploy(_connect(bundle, peer, config), app, on_node=_show), as_json)
 
 
-def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> None:
+def apps(
+    bundle: Bundle = None, peer: Peers = None, as_json: Json = False, config: ConfigFile = None
+) -> None:
     """Show the version, state and errors of each application on each node.
 
     \b
     Example:
-      edgesdk apps --bundle operator.bundle
+      edgesdk apps --config node.toml
     """
-    report = deployment.list_applications(deployment.connect(bundle, peer))
+    report = deployment.list_applications(_connect(bundle, peer, config))
     if as_json:
         print_line(report)
         return
@@ -153,6 +160,10 @@ def apps(bundle: Bundle = None, peer: Peers = None, as_json: Json = False) -> No
     for node, warnings in report.exposed.items():
         for warning in warnings:
             print(f"{node}: warning: {warning}")
+
+
+def _connect(bundle: Path | None, peers: list[str] | None, config: Path | None) -> ClusterNodes:
+    return ClusterNodes(administrator_bundle(bundle, config), peers, own_node(config))
 
 
 def _print_notes(notes: Mapping[str, str]) -> None:

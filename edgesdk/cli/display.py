@@ -20,6 +20,7 @@ from rich.text import Text
 from edgesdk.cli.frame_rates import FrameRates
 from edgesdk.cli.interrupts import interrupts
 from edgesdk.node.loop.progress import ProgressLines, describe_progress
+from edgesdk.support.durations import format_count, format_seconds
 from edgesdk.support.records import CameraFrames, Check, PeerShare, RunSummary, print_line
 from edgesdk.support.snapshot import CameraView, NodeSnapshot
 
@@ -353,7 +354,8 @@ def summary_lines(summary: RunSummary) -> list[str]:
         damaged += f", {view.unrecorded} not recorded" if view.unrecorded else ""
         codec = f" of {view.codec}" if view.codec else ""
         lines.append(
-            f"camera {name}: {view.state}{reason}, {view.frames} frames{codec}{damaged}{restarts}"
+            f"camera {name}: {view.state}{reason}, "
+            f"{format_count(view.frames, 'frame')}{codec}{damaged}{restarts}"
         )
 
     inferred = ", ".join(f"{card} {count}" for card, count in summary.inferences.items())
@@ -367,19 +369,19 @@ def summary_lines(summary: RunSummary) -> list[str]:
                 f"sink {sink.name}: {sink.delivered} delivered, {sink.pending} pending, "
                 f"{sink.discarded} discarded ({sink.last_error})"
             )
-    lines.append(f"{summary.seconds:.1f} s")
+    lines.append(format_seconds(summary.seconds))
     return lines
 
 
 def peer_lines(peers: Sequence[PeerShare]) -> list[str]:
     """Formats each peer's share of a run over recordings, or why it had none."""
     total_frames = sum(peer.frames for peer in peers)
-    lines = [f"other nodes processed {total_frames} frames"] if total_frames else []
+    lines = [f"other nodes processed {format_count(total_frames, 'frame')}"] if total_frames else []
     for peer in peers:
         name = f"node {peer.node}" if peer.node else "other nodes"
         if peer.frames:
             reason = f"; {peer.reason}" if peer.reason else ""
-            lines.append(f"{name}: {peer.frames} frames ({peer.share:.0%}){reason}")
+            lines.append(f"{name}: {format_count(peer.frames, 'frame')} ({peer.share:.0%}){reason}")
         else:
             lines.append(f"{name} did not help: {peer.reason}")
     return lines
@@ -415,8 +417,9 @@ def _overload_advice(summary: RunSummary) -> list[str]:
     }
     if 2 * sum(backlogs.values()) > missed:
         return [
-            f"the custom operators of {name} could not keep up: {count} frames were dropped. Make "
-            "them faster, or lower the frame rate (sample(fps=...))"
+            f"the custom operators of {name} could not keep up: "
+            f"{format_count(count, 'frame was', 'frames were')} dropped. Make them faster, or "
+            "lower the frame rate (sample(fps=...))"
             for name, count in backlogs.items()
             if count
         ]
@@ -433,7 +436,7 @@ def _stream_summary(app: str, camera: str, camera_frames: CameraFrames) -> list[
         return [f"{app} on {camera}: no frames"]
     reasons = ", ".join(f"{n} {reason}" for reason, n in camera_frames.dropped_by_reason.items())
     lines = [
-        f"{app} on {camera}: {counts.captured} frames captured, "
+        f"{app} on {camera}: {format_count(counts.captured, 'frame')} captured, "
         f"{counts.skipped_sample} skipped by sampling, "
         f"{counts.held} held by the gate, {counts.passed} passed",
         f"  ended as: ok {counts.ok}, late {counts.late}, dropped {counts.dropped}"

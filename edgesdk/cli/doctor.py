@@ -11,6 +11,7 @@ import typer
 from edgesdk.errors import BackendUnavailable, CaptureError, ClusterError
 from edgesdk.node.diagnostics.camera import RATE_STEP, CameraDoctorDocument, diagnose_camera
 from edgesdk.node.diagnostics.machine import backend_checks, conformance_checks, examine
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import Check, encode, print_line
 
 REPORT = "edgesdk-report.json"
@@ -119,7 +120,7 @@ def _show(document: dict[str, Any]) -> None:
     console = Console(highlight=False)
     console.print(
         f"edgesdk {document['edgesdk']}, {document['python']}; {document['processor']}, "
-        f"{document['cores']} cores"
+        f"{format_count(document['cores'], 'core')}"
     )
 
     findings = [_with_levels(finding) for finding in document["findings"]]

@@ -13,7 +13,7 @@ from edgesdk.cli.cluster import administrator_bundle, own_node
 from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.errors import HistoryError
-from edgesdk.support.durations import format_size, format_time
+from edgesdk.support.durations import format_count, format_seconds, format_size, format_time
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -165,17 +165,19 @@ def _show(where: str, erasure: Erasure, span: tuple[int, int], *, done: bool) ->
 
 def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
     yield (
-        f"{verb} {erasure.frames} frames ({format_size(erasure.video_bytes)} of video), "
-        f"{erasure.values} model outputs, {erasure.results} results and "
-        f"{erasure.annotations} marks"
+        f"{verb} {format_count(erasure.frames, 'frame')} ({format_size(erasure.video_bytes)} of "
+        f"video), {format_count(erasure.values, 'model output')}, "
+        f"{format_count(erasure.results, 'result')} and "
+        f"{format_count(erasure.annotations, 'mark')}"
     )
     if erasure.copied_counts:
         yield f"{verb} {erasure.copied_counts} counts that were copied from other nodes"
     if erasure.video_bytes and (erasure.first_ns, erasure.last_ns) != span:
         yield (
-            f"video is deleted by whole files, so this includes {erasure.frames_beyond} frames "
-            f"beyond the span: {(span[0] - erasure.first_ns) / 1e9:.1f} s before it and "
-            f"{(erasure.last_ns - span[1]) / 1e9:.1f} s after it"
+            "video is deleted by whole files, so this includes "
+            f"{format_count(erasure.frames_beyond, 'frame')} beyond the span: "
+            f"{format_seconds((span[0] - erasure.first_ns) / 1e9)} before it and "
+            f"{format_seconds((erasure.last_ns - span[1]) / 1e9)} after it"
         )
     if erasure.kept:
         unlisted_count = len(erasure.kept) - _MAX_LISTED_FILES

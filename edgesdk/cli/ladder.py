@@ -11,6 +11,7 @@ import typer
 from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Params, Until
 from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder
+from edgesdk.support.durations import format_count
 
 
 class LadderDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,6 +122,7 @@ def _show(camera: str, camera_ladder: Ladder) -> None:
         else ""
     )
     console.print(
-        f"{camera}: {camera_ladder.things} objects in {camera_ladder.pictures} frames{learnt}"
+        f"{camera}: {format_count(camera_ladder.things, 'object')} in "
+        f"{format_count(camera_ladder.pictures, 'frame')}{learnt}"
     )
     console.print(table)

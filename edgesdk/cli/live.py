@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.cli.display import progress_display, show_node
 from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.node.host.status import prints_to_log, publish_status
+from edgesdk.support.durations import format_count
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -79,5 +80,5 @@ def run_live(
 
     if videos is not None and not quiet:
         for annotated in videos.videos.values():
-            print(f"video {annotated.path}: {annotated.frames} frames")
+            print(f"video {annotated.path}: {format_count(annotated.frames, 'frame')}")
     return started_nodes[0].node if started_nodes else None

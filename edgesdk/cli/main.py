@@ -31,9 +31,9 @@ COMMANDS = {
     "demo": ("demo:demo", "Show load balancing on four nodes with emulated devices."),
     "doctor": ("doctor:app", "Check this machine, a camera or a cluster."),
     "serve": ("serve:serve", "Run a detector pool for Frigate and other NVRs."),
-    "join": ("serve:join", "Add this machine to a detector pool, or to a site."),
+    "join": ("serve:join", "Add this machine to a site, or to a detector pool."),
     "invite": ("serve:invite", "Print a token that lets another machine join this one."),
-    "top": ("top:app", "Show the live status of a pool or cluster."),
+    "top": ("top:app", "Show the live status of a cluster or a pool."),
     "run": ("run:run", "Run applications on cameras, video files or recordings."),
     "tour": ("tour:tour", "Count people on two nodes, with the web UI and a failover."),
     "sample": ("sample:sample", "Download a sample video, and print its path."),
@@ -66,12 +66,12 @@ COMMANDS = {
 """Each command's ``module:attribute`` in this package, and its one-line summary."""
 
 GROUPS = {
-    "Getting started": ("tour", "init", "doctor", "sample", "demo"),
-    "Detector pool": ("serve", "join", "invite", "top"),
-    "Applications": ("run", "agent", "account", "totals", "notify", "graph"),
-    "Deployment": ("deploy", "undeploy", "apps", "cameras"),
-    "Recordings": ("counts", "search", "query", "why", "export", "forget"),
+    "Set up a site": ("init", "agent", "invite", "join", "account", "doctor", "top"),
+    "Counts and recordings": ("counts", "totals", "search", "export", "forget", "query", "why"),
+    "Try it": ("tour", "demo", "sample"),
+    "Applications": ("run", "graph", "notify", "deploy", "undeploy", "apps", "cameras"),
     "Models": ("models", "bench", "ladder"),
+    "Detector pool": ("serve",),
     "Cluster": ("cluster", "sim"),
     "Fleets": ("profile", "plan", "manage", "portal"),
 }

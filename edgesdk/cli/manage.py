@@ -47,6 +47,7 @@ from edgesdk.fleet.providers.sources import (
 )
 from edgesdk.models import ModelRegistry
 from edgesdk.planner import Plan, solve
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 __all__ = ["managed_streams"]
@@ -223,12 +224,12 @@ def _account(folder: Path, usd: float) -> Account:
 def _summary(document: ManageDocument) -> str:
     machines = len(set(document.where.values()))
     lines = [
-        f"{len(document.where)} of {document.streams} streams on {machines} machines after "
-        f"{document.seconds:g} s",
+        f"{len(document.where)} of {format_count(document.streams, 'stream')} on "
+        f"{format_count(machines, 'machine')} after {document.seconds:g} s",
         f"{document.migrations} migrations",
     ]
     if document.losses:
-        lines.append(f"{len(document.losses)} machines lost")
+        lines.append(f"{format_count(len(document.losses), 'machine')} lost")
     for name, rate in document.programs.items():
         causes = ((rate.short_of_machine, "capacity"), (rate.short_outside, "external causes"))
         limits = "".join(f" ({count} limited by {cause})" for count, cause in causes if count)

@@ -13,6 +13,7 @@ from edgesdk.cli.display import fetching, progress_display
 from edgesdk.cli.options import Json
 from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError, UsageError
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
@@ -99,7 +100,10 @@ def evaluate(
     if as_json:
         print_line(_json_document(card, data, threshold, results, failures))
     else:
-        contents = f"{len(data.images)} images, {_object_count(results)} objects"
+        contents = (
+            f"{format_count(len(data.images), 'image')}, "
+            f"{format_count(_object_count(results), 'object')}"
+        )
         print(f"{card.name} on {data.source}: {contents}\n")
         print(*_report(results, threshold), sep="\n")
         for target, failure in failures:

@@ -24,6 +24,7 @@ from edgesdk.history.store.location import history_root, read_note
 from edgesdk.history.store.ownership import read_owner_id
 from edgesdk.node.host.settings import run_settings
 from edgesdk.runtime.node_spec import node_name
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import print_line
 
 _NODE_TIMEOUT_S = 2 * TRACKS.timeout_s  # the node may itself wait for a peer
@@ -130,7 +131,7 @@ def _print_pairs(report: OverlapReport) -> None:
         ]
         print_table(["camera", "overlaps", "common tracks", "agreement", "time offset"], rows)
     elif len(report.cameras) > 1:
-        print(f"No overlap was found among {len(report.cameras)} cameras.")
+        print(f"No overlap was found among {format_count(len(report.cameras), 'camera')}.")
     else:
         print("There are fewer than two cameras to compare.")
 

@@ -53,7 +53,7 @@ from edgesdk.node.recount.peer_recordings import own_names, recorded_elsewhere
 from edgesdk.node.recount.report import CameraRecount, report_of
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import cache_directory, node_name
-from edgesdk.support.durations import format_time
+from edgesdk.support.durations import format_count, format_time
 from edgesdk.support.redaction import redact
 from edgesdk.support.time_units import HOUR, MICROSECOND, MINUTE, SECOND
 
@@ -215,8 +215,9 @@ class _Recounter:
         text = f"No frame of this period is left for {card.name} to analyse."
         if estimate.frames:
             text = (
-                f"Analysing {estimate.frames} frames with {card.name} will take about "
-                f"{_rough_duration(duration_ns)} on this machine, and less with peers. After "
+                f"Analysing {format_count(estimate.frames, 'frame')} with {card.name} will take "
+                f"about {_rough_duration(duration_ns)} on this machine, and less with peers. "
+                "After "
                 "Ctrl-C, the same command resumes."
             )
         console.print(text, markup=False)

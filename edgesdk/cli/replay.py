@@ -15,6 +15,7 @@ from edgesdk.cli.display import console, peer_lines, progress_display, summary_l
 from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.errors import UsageError
 from edgesdk.history.store.spans import Span, parse_span
+from edgesdk.support.durations import format_count
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -131,7 +132,9 @@ def run_over(
             node_context.__exit__(None, None, None)
 
     if history.left_out and not quiet:
-        dropped_text = f"{history.left_out} frames were dropped in the live run"
+        dropped_text = (
+            f"{format_count(history.left_out, 'frame was', 'frames were')} dropped in the live run"
+        )
         console.print(f"{dropped_text} and are skipped: use --complete to process them too")
 
     if not has_ended:
@@ -234,7 +237,10 @@ def compare_over(
     for line in peer_lines(peer_shares(node)):
         print(line)
     for camera, comparison in comparisons.items():
-        print(f"{camera}: {comparison.frames} frames; they differ in {comparison.differing}")
+        print(
+            f"{camera}: {format_count(comparison.frames, 'frame')}; they differ in "
+            f"{comparison.differing}"
+        )
         width = max(map(len, comparison.outputs), default=0)
         print(f"  {'':{width}}  {names[0]:>12}  {names[1]:>12}")
         for output, values in comparison.outputs.items():

@@ -25,6 +25,7 @@ from edgesdk.cli.options import (
 )
 from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
 from edgesdk.node.host.settings import at_rate, named_cameras, parse_params
+from edgesdk.support.durations import format_count
 
 if TYPE_CHECKING:
     from edgesdk.node.demo.summary import DemoSummary
@@ -203,7 +204,8 @@ def check_written(summary: RunSummary | DemoSummary) -> None:
         if sink.writes_file and lost_count:
             reason = sink.last_error or "the run ended first"
             print(
-                f"error: {lost_count} results were not delivered to {sink.target}: {reason}",
+                f"error: {format_count(lost_count, 'result was', 'results were')} not delivered "
+                f"to {sink.target}: {reason}",
                 file=sys.stderr,
             )
             raise typer.Exit(SinkError.exit_code)

@@ -18,6 +18,7 @@ from edgesdk.sim.report import SimDocument, chosen_policies, report
 from edgesdk.sim.trace import write_trace
 from edgesdk.sim.workload import SimulationParameters, draw
 from edgesdk.sim.workload import case as parameters_of_case
+from edgesdk.support.durations import format_count, format_seconds
 from edgesdk.support.records import print_line
 
 OptionalInt = int | None
@@ -219,7 +220,10 @@ def sim(
     if record is not None:
         write_trace(record, workload)
         if not as_json:
-            print(f"{record}: {len(workload.arrivals)} groups of {len(workload.nodes)} nodes")
+            print(
+                f"{record}: {format_count(len(workload.arrivals), 'group')} of "
+                f"{format_count(len(workload.nodes), 'node')}"
+            )
             return
 
     with progress_display(quiet=as_json) as show_progress:
@@ -251,9 +255,9 @@ def _show(document: SimDocument) -> None:
     console = Console()
     parameters = document.parameters
     console.print(
-        f"{document.case}: {parameters.nodes} nodes, load {parameters.load:g}, "
+        f"{document.case}: {format_count(parameters.nodes, 'node')}, load {parameters.load:g}, "
         f"seed {parameters.seed}, {parameters.duration_s:g} s of virtual time in "
-        f"{document.seconds:.1f} s; service times x {document.scale:.3f}",
+        f"{format_seconds(document.seconds)}; service times x {document.scale:.3f}",
         highlight=False,
     )
 

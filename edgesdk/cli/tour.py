@@ -23,6 +23,7 @@ from edgesdk.node.host.settings import run_settings
 from edgesdk.node.tour.site import FIRST, SECOND, TourSite
 from edgesdk.node.tour.video_camera import video_camera
 from edgesdk.runtime.models.manager import download_progress
+from edgesdk.support.durations import format_count
 from edgesdk.support.model_references import DEFAULT_REQUIREMENT
 
 _POLL_S = 0.2
@@ -171,7 +172,7 @@ def _report_counts(site: TourSite, duration_s: float) -> None:
         owner = SECOND if site.camera_state(SECOND) == "streaming" else FIRST
         text = f"  on the {owner} node: {_counts_text(site)}"
         if frame_count := site.offloaded_frames():
-            text += f"; {frame_count} frames analysed for the first"
+            text += f"; {format_count(frame_count, 'frame')} analysed for the first"
         _print_now(text)
 
 

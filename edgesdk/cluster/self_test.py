@@ -14,6 +14,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import Reply, Transport
 from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedImage, GroupHeader
 from edgesdk.errors import ClusterError
+from edgesdk.support.durations import format_seconds
 
 _MESSAGE_BYTES = 40  # as an offer has
 _IMAGE_BYTES = 60_000
@@ -79,4 +80,7 @@ def check_two_nodes(seconds: float = 10.0) -> str:
                 "two nodes connected, but the received data differs from the data sent"
             )
     elapsed_s = time.monotonic() - start_s
-    return f"two nodes connected and exchanged a message and a frame group in {elapsed_s:.1f} s"
+    return (
+        "two nodes connected and exchanged a message and a frame group in "
+        f"{format_seconds(elapsed_s)}"
+    )

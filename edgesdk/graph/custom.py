@@ -33,6 +33,7 @@ from edgesdk.graph.place import Place, deployed_version, format_user_error, grap
 from edgesdk.graph.source_digest import NotHashable as NotHashable
 from edgesdk.graph.source_digest import SourceIdentity, identify_source
 from edgesdk.graph.source_digest import source_digest as source_digest
+from edgesdk.support.durations import format_count
 from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
 
 log = logging.getLogger(__name__)
@@ -206,7 +207,8 @@ class Operator(Generic[V, W]):
         if count < len(stream_kinds) and not is_variadic:
             raise graph_error(
                 self.name,
-                f"was given {len(stream_kinds)} streams, but takes {count} ({self.place})",
+                f"was given {format_count(len(stream_kinds), 'stream')}, but takes {count} "
+                f"({self.place})",
             )
 
         for parameter, stream_kind in zip(stream_parameters, stream_kinds, strict=False):

@@ -7,7 +7,7 @@ from typing import Any
 
 from edgesdk.graph.arguments import EXACT_CONTENT
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedSink
-from edgesdk.support.durations import format_duration
+from edgesdk.support.durations import format_count, format_duration
 from edgesdk.support.redaction import redact, redact_url
 
 # The brackets around the label of a Mermaid node, by the operator's role.
@@ -155,8 +155,8 @@ def as_text(plan: ExecutionPlan) -> str:
     counts = _count_operators(plan)
     lines += [
         "",
-        f"{counts['operators']} operators, {counts['without_sharing']} without sharing; "
-        f"inferences {counts['inferences']}, "
+        f"{format_count(counts['operators'], 'operator')}, {counts['without_sharing']} without "
+        f"sharing; inferences {counts['inferences']}, "
         f"{counts['inferences_without_sharing']} without sharing",
     ]
     return "\n".join(lines)

@@ -45,6 +45,7 @@ from edgesdk.models.postprocess.outputs import Binding, bind_outputs, not_finite
 from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
 from edgesdk.models.signature import input_quantisation
 from edgesdk.support import deprecated
+from edgesdk.support.durations import format_count
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
 Value = Detections | Classification | Embedding | RawOutputs
@@ -347,8 +348,8 @@ class Codec:
             label_text = f"{len(labels)} names" if is_plain_list else f"the id {max(labels)}"
             raise CardError(
                 f"{self.card.path}: {self.card.document.labels_file or key} has {label_text}, but "
-                f"the model has {likely_count or min(counts)} classes: do the labels belong to "
-                "another model?"
+                f"the model has {format_count(likely_count or min(counts), 'class', 'classes')}: "
+                "do the labels belong to another model?"
             )
 
     def _name_of(self, label_id: int) -> str:

@@ -25,6 +25,7 @@ from edgesdk.sim.hardware import (
     PooledCapacity,
     ServiceTimes,
 )
+from edgesdk.support.durations import format_count
 from edgesdk.support.time_units import SECOND
 
 
@@ -132,7 +133,9 @@ class SimulationParameters(msgspec.Struct, frozen=True, kw_only=True):
                 f"{self.warm_up_s:g} s"
             )
         if self.device_ms and self.senders > self.nodes:
-            raise UsageError(f"senders is {self.senders}; there are only {self.nodes} nodes")
+            raise UsageError(
+                f"senders is {self.senders}; there are only {format_count(self.nodes, 'node')}"
+            )
         if self.device_ms and self.site_fps * self.duration_s > 2_000_000:
             raise UsageError(
                 f"{self.site_fps:.0f} frames per second for {self.duration_s:g} s would need too "

@@ -1,4 +1,4 @@
-"""Parses times, durations and sizes as users type them, and rejects ambiguous input.
+"""Parses and formats times, durations and sizes as users write them, and rejects ambiguous input.
 
 Every flag and configuration key that takes one of them is read here. Each parser raises ValueError
 with a message that begins with "expected"; the caller adds the name and the value.
@@ -130,6 +130,16 @@ def format_size(size: int) -> str:
         if size >= _BYTES[unit.lower()]:
             return f"{size / _BYTES[unit.lower()]:.1f} {unit}"
     return f"{size} B"
+
+
+def format_seconds(seconds: float) -> str:
+    """Formats a short time for display, to a tenth of a second: ``"2.5 s"``, ``"10 s"``."""
+    return f"{seconds:.1f}".removesuffix(".0") + " s"
+
+
+def format_count(count: int, noun: str, plural: str = "") -> str:
+    """Formats a number of things for display: ``"1 camera"``, ``"2 cameras"``."""
+    return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
 class DiskSpace(NamedTuple):

@@ -10,6 +10,7 @@ import sys
 import threading
 from dataclasses import dataclass
 
+from edgesdk.support.durations import format_count
 from edgesdk.support.redaction import redact
 
 
@@ -84,5 +85,9 @@ class ThrottledLogger:
             suppressed = entry.suppressed
             entry.suppressed = 0
             entry.logged_ns = now_ns
-        suffix = f" (repeated {suppressed} times since the last report)" if suppressed else ""
+        suffix = (
+            f" (repeated {format_count(suppressed, 'time')} since the last report)"
+            if suppressed
+            else ""
+        )
         self._log.warning("%s%s", message, suffix, exc_info=error)

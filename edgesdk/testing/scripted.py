@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application, Camera, FrameInfo, FrameView, Stream, operator
 from edgesdk.graph import parameters as check
+from edgesdk.support.durations import format_count
 from edgesdk.values import Detections
 
 Returned = TypeVar("Returned")
@@ -87,7 +88,9 @@ def scripted_detections(
     frame: FrameView, info: FrameInfo, script: Sequence[Sequence[_Object]], labels: Sequence[str]
 ) -> Detections:
     if info.sequence > len(script):
-        raise ValueError(f"the script ends after {len(script)} frames; add [] for an empty frame")
+        raise ValueError(
+            f"the script ends after {format_count(len(script), 'frame')}; add [] for an empty frame"
+        )
     objects = script[info.sequence - 1]
     return Detections(
         boxes=np.array([box for _, box, _ in objects], np.float32).reshape(-1, 4),

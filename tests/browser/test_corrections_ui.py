@@ -74,7 +74,7 @@ def test_marks_are_learnt_confirmed_undone_and_corrected(tabs, url):
     expect(event).to_contain_text("Marked as cat")
     event.get_by_role("button", name="Unmark").click()
     for marked in (event, other_alarm, visitor):
-        marked.get_by_role("button", name="Wrong").click()
+        marked.get_by_role("button", name="Mark as wrong").click()
         expect(marked).to_contain_text("Marked as wrong")
 
     panel = page.locator("#learning")
@@ -104,7 +104,7 @@ def test_marks_are_learnt_confirmed_undone_and_corrected(tabs, url):
     panel.locator("summary").click()
     suspect.get_by_role("button", name="Unmark").click()
     expect(panel).to_contain_text("Marks corrected: 2 of 2")
-    expect(visitor.get_by_role("button", name="Wrong")).to_be_visible()
+    expect(visitor.get_by_role("button", name="Mark as wrong")).to_be_visible()
     expect(panel).not_to_contain_text(re.compile("suspect|Apply anyway"))
     panel.get_by_role("button", name="None is real: apply").click()
     expect(panel).to_contain_text("Update in use")

@@ -245,7 +245,7 @@ def test_a_frame_is_explained_annotated_and_queried(page, recorded):
     page.get_by_role("button", name="\N{MINUS SIGN}10 s").click()
     page.get_by_role("button", name=re.compile("^bright #")).first.click()
     expect(page.locator("#why")).to_contain_text("Nothing was lost")
-    page.get_by_role("button", name="Wrong").click()
+    page.get_by_role("button", name="Mark as wrong").click()
     page.get_by_role("button", name="Add missing object").press("Enter")
     for _ in range(12):
         page.keyboard.press("ArrowDown")

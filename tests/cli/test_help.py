@@ -47,3 +47,8 @@ def test_the_examples_parse_as_printed(
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]
         command.make_context(example, words)  # raises for an unknown option or a missing value
+
+
+def test_the_help_begins_with_the_commands_of_a_new_site(capsys):
+    listing = help_of(capsys).partition("\nCommands:")[2]
+    assert re.findall(r"^  (\w+)", listing, re.MULTILINE)[:4] == ["init", "agent", "invite", "join"]

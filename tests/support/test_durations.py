@@ -10,7 +10,9 @@ from edgesdk.cli.options import duration_option
 from edgesdk.config import parse_config
 from edgesdk.errors import ConfigError
 from edgesdk.support.durations import (
+    format_count,
     format_duration,
+    format_seconds,
     format_time,
     parse_duration,
     parse_space,
@@ -150,3 +152,9 @@ def test_an_option_takes_a_duration_or_a_number_of_its_unit():
     for read, text in ((seconds, "2h"), (seconds, "nan"), (seconds, "soon"), (days, "12h")):
         with pytest.raises(typer.BadParameter):
             read(text)
+
+
+def test_counts_and_seconds_read_as_people_write_them():
+    assert [format_count(count, "camera") for count in (0, 1)] == ["0 cameras", "1 camera"]
+    assert format_count(2, "person", "people") == "2 people"
+    assert [format_seconds(seconds) for seconds in (9.96, 2.5, 0)] == ["10 s", "2.5 s", "0 s"]

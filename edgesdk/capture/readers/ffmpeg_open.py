@@ -19,6 +19,7 @@ from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.capture.tls import system_ca_file
 from edgesdk.capture.v4l2.formats import faster_formats, reaches
 from edgesdk.errors import CaptureError
+from edgesdk.support.durations import format_seconds
 from edgesdk.support.model_references import WATCH_FPS
 from edgesdk.support.redaction import split_url
 
@@ -400,7 +401,7 @@ def capture_error(
             return only_damaged_frames(source, silence_s)
         # A camera that loses power leaves its connection open, so only a new one is evidence.
         state = "connected, but silent" if connection else "silent"
-        return Silent(f"{source.redacted}: {state} for {silence_s:.1f} s")
+        return Silent(f"{source.redacted}: {state} for {format_seconds(silence_s)}")
     if (
         source.kind is Kind.RTSP
         and error_name == "InvalidDataError"

@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from edgesdk.support.backoff import backoff_delay
+from edgesdk.support.durations import format_count
 from edgesdk.support.time_units import SECOND
 
 log = logging.getLogger(__name__)
@@ -112,7 +113,7 @@ class PeerBanList:
 
             message = offence
             if record.unlogged_offences != 1:
-                message = f"{offence} ({record.unlogged_offences} times)"
+                message = f"{offence} ({format_count(record.unlogged_offences, 'time')})"
             must_ban = record.offences_in_window >= _OFFENCES_PER_BAN and not record.banned_until_ns
             if must_ban:
                 record.bans += 1

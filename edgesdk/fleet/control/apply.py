@@ -28,6 +28,7 @@ from edgesdk.fleet.control.report import ManageDocument
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Provider, WatchedProvider
 from edgesdk.planner import Plan, Problem
+from edgesdk.support.durations import format_count
 from edgesdk.support.files import write_atomically
 
 _SHUTDOWN_TIMEOUT_S = 60.0  # the longest wait for terminated machines to disappear
@@ -134,8 +135,9 @@ def apply_plan(
             interruptibly(manage)  # an unresponsive machine must not block the exit
             if is_watched and controller.machines:
                 report(
-                    f"{len(controller.machines)} machines keep running until their lease ends. Run "
-                    "this command again to adopt them, or with --duration 0 to terminate them"
+                    f"{format_count(len(controller.machines), 'machine keeps', 'machines keep')} "
+                    "running until the lease ends. Run this command again to adopt them, or with "
+                    "--duration 0 to terminate them"
                 )
 
         document = msgspec.structs.replace(

@@ -12,6 +12,7 @@ from edgesdk.errors import EdgeError
 from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.state import FleetState
 from edgesdk.fleet.providers.interface import Ask, Host
+from edgesdk.support.durations import format_count
 
 # A machine is stopped this long before its end, for taking the state and fetching the last results.
 _MARGIN_S = 15.0
@@ -41,7 +42,10 @@ class FleetDrainer:
         """Starts to drain *host*, which runs *streams*."""
         running = list(streams)
         self.machines[host.id] = running
-        self._report(f"{host.id} is leaving ({host.reason}); {len(running)} streams move")
+        self._report(
+            f"{host.id} is leaving ({host.reason}); "
+            f"{format_count(len(running), 'stream moves', 'streams move')}"
+        )
         for stream in running:
             self._state.begin_drain(stream, host.id)
 
@@ -56,7 +60,10 @@ class FleetDrainer:
             host = hosts.get(machine_id)
             if host is None or host.live_address is None:
                 if streams:
-                    self._report(f"{machine_id} ended before it handed over {len(streams)} streams")
+                    self._report(
+                        f"{machine_id} ended before it handed over "
+                        f"{format_count(len(streams), 'stream')}"
+                    )
             elif self._should_wait(host, len(streams), now_s):
                 continue
             else:
@@ -87,7 +94,10 @@ class FleetDrainer:
         assert host.address is not None
         self._assigner.park(host, streams)
         if count := self._count_undelivered(host):
-            self._report(f"{host.id} ends with {count} records that its sinks could not deliver")
+            self._report(
+                f"{host.id} ends with {format_count(count, 'record')} that its sinks could not "
+                "deliver"
+            )
         with suppress(EdgeError):  # it ends the frames in flight, so that no result comes later
             self._ask(host.address, "assign", self._assigner.document([]))
         held_note = (

@@ -30,6 +30,7 @@ from edgesdk.planner.autoscaler import (
 )
 from edgesdk.planner.matching import partners
 from edgesdk.planner.problem import Machine, Plan, Problem
+from edgesdk.support.durations import format_count
 
 __all__ = ["FleetController", "ManageDocument", "RateDocument", "failover_targets"]
 
@@ -329,7 +330,8 @@ class FleetController:
 
             streams = set(self.state.streams_placed_on(machine_id))
             self.last_failure = f"{machine_id}: {reason}"
-            self.report(f"lost {self.last_failure}; {len(streams)} streams move")
+            moves = format_count(len(streams), "stream moves", "streams move")
+            self.report(f"lost {self.last_failure}; {moves}")
             self._report_lost_state(machine_id, streams.intersection(machine.assigned or ()))
             self._new_losses[machine_id] = streams
             self._stranded_streams |= streams

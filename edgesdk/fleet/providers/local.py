@@ -13,6 +13,7 @@ from edgesdk.config import ClusterConfig, Config, NodeConfig
 from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.fleet.providers.interface import Host, LaunchBackoff
 from edgesdk.node.host.process import NodeProcess, stop_all
+from edgesdk.support.durations import format_count
 from edgesdk.support.listen import free_port
 
 _STOP_TIMEOUT_S = 1.6
@@ -75,7 +76,9 @@ class LocalProcesses:
         running = sum(1 for h in self._hosts.values() if h.kind == kind and h.state != "gone")
         limit = self._limits.get(kind)
         if limit is not None and running >= limit:
-            raise ProviderError(f"local: the limit of {running} machines of type {kind} is reached")
+            raise ProviderError(
+                f"local: the limit of {format_count(running, 'machine')} of type {kind} is reached"
+            )
         if self._backoff.waits(kind):
             raise ProviderError(
                 f"local: agents of type {kind} exit before responding: retrying later"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.examples import LearningResult
 from edgesdk.history.corrections.report import CorrectionReport, SuspectMark
+from edgesdk.support.durations import format_count
 
 _MIN_TEST_SECONDS = 60
 _MAX_LISTED_CHANGES = 100
@@ -16,7 +17,7 @@ def review(learned: LearningResult, changes: EventChanges | None, now_ns: int) -
     *changes* is None if the marks gave no update to test.
     """
     notes = [
-        f"{_counted(count, 'mark')} could not be used: {reason}."
+        f"{format_count(count, 'mark')} could not be used: {reason}."
         for reason, count in learned.unused_marks.items()
     ]
     if changes is None:
@@ -89,15 +90,11 @@ def _concerns(learned: LearningResult, changes: EventChanges) -> list[str]:
     lost_count = sum(event.change == "vanishes" and not event.marked for event in changes.events)
     if lost_count:
         concerns.append(
-            f"The update loses {_counted(lost_count, 'event')} that you did not mark as wrong. "
+            f"The update loses {format_count(lost_count, 'event')} that you did not mark as wrong. "
             "Check that none shows a real object."
         )
     if changes.repeated:
-        concerns.append(f"The update reports {_counted(changes.repeated, 'object')} twice.")
+        concerns.append(f"The update reports {format_count(changes.repeated, 'object')} twice.")
     if changes.failure:
         concerns.append(f"The application failed during the test: {changes.failure}.")
     return concerns
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

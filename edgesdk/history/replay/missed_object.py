@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.spans import Span
+from edgesdk.support.durations import format_seconds
 
 if TYPE_CHECKING:
     from edgesdk.graph import Application
@@ -64,7 +65,7 @@ def trace_object(
         if requested_findings and all(finding.passed for finding in requested_findings):
             reason = (
                 "it skipped this frame, and the object is gone in the frame "
-                f"{distance_ns / 1e9:.1f} s away"
+                f"{format_seconds(distance_ns / 1e9)} away"
             )
             return requested_frame.info, [Finding(sampler.name, sampler.location, False, reason)]
 

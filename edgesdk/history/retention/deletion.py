@@ -40,6 +40,7 @@ from edgesdk.history.store.hour_files import (
 )
 from edgesdk.history.store.ownership import FolderMark, read_mark
 from edgesdk.history.store.values import STORED_WITHIN_NS, FrameKey, delete_values, stored_frames
+from edgesdk.support.durations import format_count
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.stores import FOLDER_MARK
@@ -124,7 +125,11 @@ def forget_span(
 
 def log_erasure(camera: str, erasure: Erasure) -> None:
     """Logs a deletion requested by an administrator, as retention logs its own."""
-    content = f"{erasure.frames} frames, {erasure.values} model outputs, {erasure.results} results"
+    content = (
+        f"{format_count(erasure.frames, 'frame')}, "
+        f"{format_count(erasure.values, 'model output')}, "
+        f"{format_count(erasure.results, 'result')}"
+    )
     log_deletion(
         camera, content, (erasure.first_ns, erasure.last_ns), erasure.video_bytes, "forget"
     )

@@ -119,7 +119,7 @@ def adapt_model(
     if uses_marks and not marks:
         raise UsageError(
             f"camera {camera!r} has no marks in that period on this node; in the web UI, mark a "
-            "false alarm as Wrong, or a missed object as Missing. To calibrate scores without "
+            "false alarm as wrong, or a missed object as missing. To calibrate scores without "
             "marks, name a more accurate model with --teacher MODEL"
         )
 

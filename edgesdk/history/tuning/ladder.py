@@ -31,6 +31,7 @@ from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.pipeline.ladders import read_ladders
+from edgesdk.support.durations import format_count
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
@@ -360,8 +361,9 @@ def _enough_objects(camera: str, per_frame: Sequence[Detections]) -> int:
     object_count = sum(map(len, per_frame))
     if object_count < _MIN_OBJECTS:
         raise UsageError(
-            f"{camera}: only {object_count} objects were detected in {len(per_frame)} frames, "
-            "too few for a comparison; choose a busier period: --from, --to"
+            f"{camera}: only {format_count(object_count, 'object was', 'objects were')} detected "
+            f"in {format_count(len(per_frame), 'frame')}, too few for a comparison; choose a "
+            "busier period: --from, --to"
         )
     return object_count
 

@@ -9,7 +9,7 @@ from edgesdk.errors import UsageError
 from edgesdk.history.store.spans import Span
 from edgesdk.history.video.clips import clip_file, find_segments, write_clip
 from edgesdk.history.video.overlay import Overlay, stored_overlay
-from edgesdk.support.durations import format_size, format_time
+from edgesdk.support.durations import format_seconds, format_size, format_time
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 # Each reading of packed results starts a process.
@@ -67,7 +67,7 @@ def export_clip(
     _, first_ms = clip.marks[0]
     since = format_time(round(first_ms) * MILLISECOND)
     until = format_time(round(clip.end_ms) * MILLISECOND)
-    facts = [f"{clip.seconds:.1f} s", format_size(target.stat().st_size), clip.codec]
+    facts = [format_seconds(clip.seconds), format_size(target.stat().st_size), clip.codec]
     facts.append(f"re-encoded {clip.reencoded}" if clip.reencoded else "stream copy")
     if clip.gaps:
         facts.append(f"{clip.gaps} {'gap' if clip.gaps == 1 else 'gaps'} in the recording left out")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from edgesdk.errors import CardError, ConfigError
 from edgesdk.models.card import read_labels
 from edgesdk.models.labels import LABEL_FILE, LABEL_FILES, label_problem
+from edgesdk.support.durations import format_count
 from edgesdk.support.toml import read_text
 
 if TYPE_CHECKING:
@@ -92,7 +93,10 @@ def _fitted(labels: dict[int, str], decoding: OutputFormat, nms_classes: int) ->
     for candidate, count in candidates:
         if candidate and max(candidate) + 1 == count:
             return dict(sorted(candidate.items()))
-    raise CardError(f"it has {len(labels)} names, but the model reports {classes} classes")
+    raise CardError(
+        f"it has {format_count(len(labels), 'name')}, but the model reports "
+        f"{format_count(classes, 'class', 'classes')}"
+    )
 
 
 def _shifted(labels: Mapping[int, str], offset: int) -> dict[int, str]:

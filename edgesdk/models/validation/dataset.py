@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import CaptureError, CardError, UsageError
 from edgesdk.models.labels import parse_labels
+from edgesdk.support.durations import format_count
 from edgesdk.support.images.files import READABLE_SUFFIXES, read_image
 
 _MAX_PIXELS = 1 << 28  # aerial datasets have larger images than any camera
@@ -88,8 +89,9 @@ def read_dataset(path: Path, images: Path | None, model_labels: Mapping[int, str
         raise UsageError(f"{path}: expected a COCO .json file, a YOLO data.yaml, or a folder")
     if not any(image.objects for image in dataset.images):
         raise UsageError(
-            f"{path} has no labelled objects in {len(dataset.images)} images; expected a COCO "
-            ".json file, or YOLO .txt labels beside the images or in a parallel folder named labels"
+            f"{path} has no labelled objects in {format_count(len(dataset.images), 'image')}; "
+            "expected a COCO .json file, or YOLO .txt labels beside the images or in a parallel "
+            "folder named labels"
         )
     return dataset
 

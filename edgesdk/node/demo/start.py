@@ -11,6 +11,7 @@ from functools import partial
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.node.demo.cluster import THREADS, DemoCluster
 from edgesdk.node.demo.scenes import FPS, MODEL, SCENES, write_video
+from edgesdk.support.durations import format_count
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +82,7 @@ def _await_members(
             and any(stream.captured for stream in member.streams)
             for member in members
         )
-        show_progress(f"starting {node_count} nodes", ready_count / node_count)
+        show_progress(f"starting {format_count(node_count, 'node')}", ready_count / node_count)
         if ready_count == node_count:
             return
 
@@ -90,7 +91,7 @@ def _await_members(
             raise EdgeError(f"node {agent.scene.name} {agent.deaths[-1]}: {last_line}")
         if time.monotonic() > deadline:
             link_counts = ", ".join(
-                f"{member.node} has {len(member.links)} peers" for member in members
+                f"{member.node} has {format_count(len(member.links), 'peer')}" for member in members
             )
             raise EdgeError(
                 f"the nodes did not find each other within {_READY_S:.0f} s "

@@ -26,6 +26,7 @@ from edgesdk.support.child import (
     signal_on_parent_exit,
     wait_for_close,
 )
+from edgesdk.support.durations import format_count, format_seconds
 from edgesdk.support.model_references import WATCH_FPS
 from edgesdk.support.records import Check, CheckState
 from edgesdk.support.redaction import split_url
@@ -445,7 +446,7 @@ class _Examination:
         self._step("stream", "ok", f"{reader.codec}, {size}")
 
         damaged = reader.damaged
-        detail = f"{count} in {seconds:.1f} s, {damaged} damaged"
+        detail = f"{count} in {format_seconds(seconds)}, {damaged} damaged"
         if damaged > count // 20:  # more than 5 %
             advice = (
                 "the network is losing data: use a cable, or lower the bit rate in the camera's "
@@ -506,7 +507,11 @@ class _Examination:
                 "onvif", "limited", f"{product}: {self._source.conceal(onvif_camera.problem)}"
             )
         else:
-            self._step("onvif", "ok", f"{product} reports {len(onvif_camera.streams)} streams")
+            self._step(
+                "onvif",
+                "ok",
+                f"{product} reports {format_count(len(onvif_camera.streams), 'stream')}",
+            )
         return onvif_camera
 
     def _at_other_ports(self, url: str) -> dict[str, str]:

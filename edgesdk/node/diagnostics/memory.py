@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.core.limits import memory_bytes
 from edgesdk.models.memory import model_bytes
+from edgesdk.support.durations import format_count
 from edgesdk.support.records import Check
 
 if TYPE_CHECKING:
@@ -41,7 +42,10 @@ def check_memory(needed: int | None = None) -> Check:
         spare = memory - _NODE_BYTES - _RUNTIME_BYTES - _SMALL_MODEL_BYTES
         camera_count = max(0, spare // _CAMERA_BYTES)
         fits = camera_count > 0
-        detail = f"{memory // _MB} MB, for a small model and {camera_count} cameras at 1080p"
+        detail = (
+            f"{memory // _MB} MB, for a small model and {format_count(camera_count, 'camera')} at "
+            "1080p"
+        )
         remedy = "raise the memory limit, or leave the inference to another node"
     else:
         fits = needed <= memory

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from edgesdk.support.durations import format_count
 from edgesdk.support.images.opencv import active_wheel
 from edgesdk.support.records import Check
 
@@ -102,7 +103,9 @@ def _shared_memory(root: Path) -> Iterator[Check]:
         return
     free_bytes = shutil.disk_usage(folder).free
     camera_count = free_bytes // (4 * _FRAME_1080P_BYTES)
-    detail = f"{free_bytes >> 20} MB free in {folder}, {camera_count} cameras at 1080p"
+    detail = (
+        f"{free_bytes >> 20} MB free in {folder}, {format_count(camera_count, 'camera')} at 1080p"
+    )
     step = "enlarge /dev/shm (in a container: --shm-size=1g)"
     yield _component_check("shared memory", free_bytes >= _RECOMMENDED_SHM_BYTES, detail, step)
 

@@ -30,6 +30,7 @@ from edgesdk.runtime.models.session import BATCHES, ModelLoader
 from edgesdk.runtime.models.smaller_inputs import SmallerInputLoads
 from edgesdk.runtime.models.thread_count import ThreadAdjuster
 from edgesdk.support.background import EXIT_S, BackgroundLoop
+from edgesdk.support.durations import format_count
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -487,8 +488,9 @@ class ModelManager:
         if device is None or self._may_offload or len(required) <= device.residents:
             return
         raise BackendError(
-            f"the emulated accelerator {device.name} holds {device.residents} models and this "
-            f"node's applications need {len(required)}: {', '.join(sorted(required.values()))}; "
+            f"the emulated accelerator {device.name} holds "
+            f"{format_count(device.residents, 'model')} and this node's applications need "
+            f"{len(required)}: {', '.join(sorted(required.values()))}; "
             "use fewer, raise [emulated] residents, or join a cluster",
             backend="emulated",
             device=device.name,

@@ -12,6 +12,7 @@ from edgesdk.fleet.portal.accounts import User
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.jobs.estimate import JobEstimate
 from edgesdk.fleet.portal.jobs.rows import RETENTION_S
+from edgesdk.support.durations import format_count
 
 
 def check_account(
@@ -27,8 +28,8 @@ def check_account(
     )
     if camera_count + running_count > user.most_cameras and not user.has_role("admin"):
         raise PortalError(
-            f"{camera_count} cameras requested and {running_count} running: this account may "
-            f"use {user.most_cameras} at once",
+            f"{format_count(camera_count, 'camera')} requested and {running_count} running: this "
+            f"account may use {user.most_cameras} at once",
             status=403,
         )
 

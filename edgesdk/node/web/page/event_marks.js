@@ -55,7 +55,7 @@ export function markTools(event) {
   let saving = Promise.resolve(); // arrow keys choose several classes in a row, and the last must win
 
   function show() {
-    button.textContent = event.is_wrong ? "Unmark" : "Wrong";
+    button.textContent = event.is_wrong ? "Unmark" : "Mark as wrong";
     select.value = event.correct_label;
     status.textContent = event.is_wrong ? `Marked as ${event.correct_label || "wrong"}` : "";
   }

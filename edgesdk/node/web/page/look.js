@@ -39,9 +39,9 @@ const MARKUP = `
       <p id="hint" class="hint" role="status"></p>
       <button type="button" id="add">Add missing object</button>
       <input id="label" aria-label="Class of the missed object" placeholder="class of the missed object" maxlength="100">
-      <button type="button" data-verdict="right">Correct</button>
-      <button type="button" data-verdict="wrong">Wrong</button>
-      <button type="button" data-verdict="missing">Missing</button>
+      <button type="button" data-verdict="right">Mark as correct</button>
+      <button type="button" data-verdict="wrong">Mark as wrong</button>
+      <button type="button" data-verdict="missing">Mark as missing</button>
     </div>
     <ul id="why" class="steps" aria-label="Explanation" aria-live="polite"></ul>
   </div>`;

@@ -90,7 +90,7 @@ function detailsText(name, { camera, applications, node }) {
 
   const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
   const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
-  lines.push(`${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged}`);
+  lines.push(`${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} ${camera.frames === 1 ? "frame" : "frames"}${damaged}`);
   for (const [app, { latency_ms: latency }] of Object.entries(applications)) {
     if (latency.p50 !== null) lines.push(`Latency of ${app}: median ${number.format(latency.p50)} ms, p99 ${number.format(latency.p99)} ms`);
   }

@@ -23,7 +23,7 @@ export function queryForm(section) {
     run.disabled = true;
     try {
       const { columns, rows, truncated, warnings } = await postJson("/past/query", statement);
-      const facts = [`${rows.length} ${rows.length === 1 ? "row" : "rows"} in ${((Date.now() - began) / 1000).toFixed(1)} s`];
+      const facts = [`${rows.length} ${rows.length === 1 ? "row" : "rows"} in ${Number(((Date.now() - began) / 1000).toFixed(1))} s`];
       if (rows.length > SHOWN_ROWS) facts.push(`the table shows the first ${SHOWN_ROWS}`);
       if (truncated) facts.push("further rows are cut off: use edgesdk query --csv for all of them");
       status.textContent = [...facts, ...warnings].join("; ");
