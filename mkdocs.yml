@@ -111,6 +111,7 @@ nav:
       - reference/times-and-sizes.md
       - reference/watch.md
       - reference/notifications.md
+      - reference/failover.md
       - reference/memory-and-threads.md
       - reference/cli.md
       - reference/exit-codes-and-json.md

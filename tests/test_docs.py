@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import edgesdk
+from edgesdk.cli.main import COMMANDS
 from edgesdk.errors import NetworkUnavailable
 from edgesdk.integrations.pool.config import pool_folder
 from edgesdk.models import ModelRegistry
@@ -66,6 +67,11 @@ def test_only_the_upgrade_pages_describe_earlier_releases():
     )
     pages = [page for page in PAGES if not page.name.startswith(exempt)]
     assert not [page.name for page in pages if remark.search(page.read_text(encoding="utf-8"))]
+
+
+def test_the_overview_names_every_command():
+    page = (DOCS / "start/commands.md").read_text(encoding="utf-8")
+    assert not [name for name in COMMANDS if not re.search(rf"`(edgesdk )?{name}[` ]", page)]
 
 
 def test_messages_name_existing_pages():

@@ -20,6 +20,7 @@ MODULES = (
     *("edgesdk.core.packets", "edgesdk.core.results", "edgesdk.core.sched", "edgesdk.testing"),
     "edgesdk.testing.conformance",
 )
+_CONFIGURATION = "edgesdk.config.schema."
 _WIDTH = 100
 _INDENTED = r"((?:    .*(?:\n+|\Z))+)"
 _Kind = griffe.ParameterKind
@@ -90,11 +91,21 @@ def _definition(name: str, member: Any) -> Iterator[str]:
     if constructor is not None:
         yield _description(constructor)
     members = _public_members(member)
-    yield _attributes(members, meanings)
+    if member.path.startswith(_CONFIGURATION) and meanings:
+        yield "Its fields are the keys in [Configuration](../configuration.md)."
+        members = {name: one for name, one in members.items() if name not in meanings}
+        meanings = {}
+    yield _attributes(members, meanings, constructor)
     for method_name, method in members.items():
-        if method.is_function:
+        if method.is_function and not _is_for_pytest(method):
             yield f"### {name}.{method_name}"
             yield from _definition(method_name, method)
+
+
+def _is_for_pytest(method: Any) -> bool:
+    """Nobody calls a test or a fixture."""
+    decorators = [str(decorator.value) for decorator in method.decorators]
+    return method.name.startswith("test_") or any("fixture" in text for text in decorators)
 
 
 def _split_attributes(description: str) -> tuple[str, dict[str, str]]:
@@ -104,7 +115,8 @@ def _split_attributes(description: str) -> tuple[str, dict[str, str]]:
     return (before + after).strip(), dict(re.findall(r"- `(.+?)`: (.*(?:\n    .*)*)", listed))
 
 
-def _attributes(members: dict[str, Any], meanings: dict[str, str]) -> str:
+def _attributes(members: dict[str, Any], meanings: dict[str, str], constructor: Any = None) -> str:
+    """Lists the attributes, except fields of which the *constructor*'s signature says all."""
     items = {name: f"- `{name}`: {meaning}" for name, meaning in meanings.items()}
     for name, member in members.items():
         if not member.is_attribute:
@@ -116,7 +128,9 @@ def _attributes(members: dict[str, Any], meanings: dict[str, str]) -> str:
         if member.value and not is_set_by_constructor and len(_type(member.value)) <= _WIDTH:
             declaration += f" = {_type(member.value)}"
         description = meanings.get(name) or textwrap.indent(_description(member), "    ").strip()
-        items[name] = f"- `{declaration}`: {description}".removesuffix(": ")
+        is_field = constructor is not None and name in constructor.parameters
+        if description or not is_field:
+            items[name] = f"- `{declaration}`: {description}".removesuffix(": ")
     return "\n".join(items.values())
 
 
