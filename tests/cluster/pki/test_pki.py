@@ -155,7 +155,9 @@ def test_a_list_that_the_ca_did_not_sign_is_refused(cluster, tmp_path):
     other = Authority.create(tmp_path / "other")
     other.add("x")
     other.remove("x")
-    for forged in (other.revoked_der, b"", bytes(100), cluster.authority.revoked_der[:-1] + b"x"):
+    genuine = cluster.authority.revoked_der
+    altered = genuine[:-1] + bytes([genuine[-1] ^ 1])
+    for forged in (other.revoked_der, b"", bytes(100), altered):
         with pytest.raises(MalformedMessage):
             here.revocations.offer(forged)
     assert here.revocations.number == 1
