@@ -81,6 +81,19 @@ def test_a_board_shares_a_camera_of_its_name_only_at_the_same_address(
     assert load_config(board).cameras["door"].title == title
 
 
+def test_the_first_nodes_file_is_enough_to_manage_deployments(nodes, in_process):
+    nodes.write("a", nodes.door(nodes=[]), is_editor=True)
+    nodes.write("b")
+    nodes.start("a")
+    first, second = (("--config", nodes.folder / f"{name}.toml") for name in "ab")
+
+    code, output, _ = in_process("apps", *first)
+    assert (code, output.splitlines()[1].split()[:2]) == (0, ["door", "a"])
+    assert "nothing" in in_process("undeploy", "nothing", *first)[2]
+    assert "nothing" in in_process("deploy", "--rollback", "nothing", *first)[2]
+    assert "run this on the first node" in in_process("apps", *second)[2]
+
+
 def test_a_board_accepts_edits_only_from_the_node_that_it_names(nodes, caplog):
     nodes.write("a", nodes.door(nodes=[]), is_editor=True)
     nodes.write("b", nodes.door(nodes=[]))
