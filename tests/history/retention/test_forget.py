@@ -74,7 +74,7 @@ def test_it_reports_span_and_amount_and_the_video_beyond(
     assert done == planned.replace("would delete", "deleted")
     assert f"from {format_time(at(5))} to {format_time(at(35))}" in done
     assert "4 frames (200 B of video), 3 model outputs, 3 results" in done
-    assert "1 frames beyond the span: 5.0 s before" in done
+    assert "1 frame beyond the span: 5 s before" in done
     assert f"did not write them: {foreign}" in done
     assert foreign.exists()
     assert values_left(root) == [0, 40, 50]

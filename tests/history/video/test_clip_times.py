@@ -63,7 +63,7 @@ def root(recorded, tmp_path):
 @pytest.mark.parametrize("boxes", [False, True])
 def test_a_clip_plays_evenly_at_real_speed(root, boxes):
     summary, _ = export(root, 0, 24, boxes=boxes)
-    assert "(24.0 s" in summary
+    assert "(24 s" in summary
     assert "gap" not in summary
     assert played(root / "clip.mp4")[1] == pytest.approx(np.arange(240) / 10, abs=0.02)
 

@@ -33,7 +33,7 @@ def test_each_model_can_have_its_own_script():
     app = second.replace_in(first.replace_in(two, "a"), "b")
     result, beyond = edge.run(app, first.frames() * 2)
     assert (result["a"].labels, result["b"].labels) == (("cat",), ("dog",))
-    assert "the script ends after 1 frames" in beyond.reason
+    assert "the script ends after 1 frame" in beyond.reason
     with pytest.raises(UsageError, match="does not detect with 'c'; it uses a, b"):
         first.replace_in(two, "c").build()
 
