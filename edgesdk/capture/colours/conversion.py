@@ -342,6 +342,8 @@ def _rotation_filters(matrix: NDArray[np.int32]) -> str:
         flips.append("hflip")
     if d < 0:
         flips.append("vflip")
+    if flips == ["vflip"]:
+        flips.append("copy")  # the stride is negative, and PyAV's releases differ in its address
     return ",".join(flips)
 
 
