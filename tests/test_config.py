@@ -218,6 +218,7 @@ MISTAKEN_LINES += ('addres = "{value}"', "{value}")
         ("cameras.door", "substream", 'admin:a "hunter2@camera/sub'),
         ("cameras.door", "uri", "192.0.2.5/video?user=admin&pwd=hunter2"),
         ("cameras.door", "uri", "rtsp://192.0.2.5/0/admin:hunter2/main"),
+        ("cameras.door", "url", "https://ntfy.example.org/hunter2"),
         ("notifications.phone", "url", "tgram://hunter2/1"),
         ("notifications.phone", "url", "ntfy.example.org/hunter2"),
     ],
@@ -229,7 +230,14 @@ def test_an_error_never_shows_a_secret_of_an_address(table, key, value):
         assert "hunter2" not in str(found)
 
 
-@pytest.mark.parametrize("address", ["192.0.2.5/video?pwd=hunter2", "cam:554/0/admin:hunter2/main"])
+@pytest.mark.parametrize(
+    "address",
+    [
+        "192.0.2.5/video?pwd=hunter2",
+        "cam.example.org/0/admin:hunter2/main",
+        "me@example.org:hunter2@cam/a",
+    ],
+)
 def test_an_address_with_a_secret_and_no_scheme_is_not_taken_for_a_file(address):
     with pytest.raises(UsageError, match="no scheme") as refusal:
         parse_source(address)

@@ -33,9 +33,7 @@ _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
 _PACKETS_NAME = re.compile(r"[a-z0-9._-]{1,55}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
-_LOGIN = re.compile(r"([^/]*//)?[^/@\s]+:[^@]*@[\w.-]")
-# An IP address, a name with a port, or a name on the LAN, before a path.
-_HOST = re.compile(r"(?:\w*//)?(?:[\d.]{7,}|[\w.-]+(?::\d+|\.local|\.lan))/")
+_LOGIN = re.compile(r"([^/]*//)?[^/\s]+:[^@]*@[\w.-]")
 _FILE_SUFFIX = re.compile(r"\.(?!sdp|cgi)\w{2,5}$")
 _OPTIONS = re.compile(r"(edge\.)?[a-z_]+=[^&]*(&(edge\.)?[a-z_]+=[^&]*)*")
 _PHOTO_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".avif", ".heic")
@@ -364,7 +362,7 @@ def _has_secret_of_an_address(text: str) -> bool:
     path, _, query = text.partition("?")
     if credentials(f"?{query}"):
         return True
-    is_address = _HOST.match(path) and not _FILE_SUFFIX.search(path)
+    is_address = path[:1].isalnum() and not _FILE_SUFFIX.search(path)
     return bool(is_address and credentials("rtsp://" + path.split("//", 1)[-1]))
 
 

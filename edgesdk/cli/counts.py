@@ -240,7 +240,7 @@ def _print_totals(report: CountReport) -> None:
     for counter in report.counters:
         status = list(counter.total.status)
         if _is_before_set_up(counter, report.periods[0][0]):
-            status.append(f"since {_label(str(counter.since), 'hour')}")
+            status.append(f"counted since {_label(str(counter.since), 'hour')}")
         label = f"{counter.title}: {counter.name}"
         rows.append(_row(label, counter.total, [counter.previous_total.came_in], status))
 

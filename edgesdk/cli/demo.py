@@ -221,7 +221,7 @@ def demo_lines(summary: DemoSummary) -> list[str]:
     lines.append(f"results: {summary.results}")
     if summary.picture:
         lines.append(
-            f"summary image with {format_count(summary.people, 'person', 'people')}: "
+            f"summary image with {format_count(summary.people or 0, 'person', 'people')}: "
             f"{summary.picture}"
         )
     return lines

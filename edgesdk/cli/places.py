@@ -35,6 +35,8 @@ def print_place(place: PlaceReport, labels: Sequence[str], time_zone: str) -> No
 
     rows = []
     for label, figures in zip([*labels, "total"], [*place.periods, place.total], strict=True):
+        if label != "total" and figures.marks == ["not analysed"] and not figures.missing_seconds:
+            continue  # it is before the first result
         numbers = figures.came_in, figures.went_out, figures.peak, figures.occupancy
         cells = ["-" if number is None else number for number in numbers]
         rows.append([label, *cells, _status_text(figures)])

@@ -45,7 +45,8 @@ def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> 
         console.print(line, highlight=False)
     if replanned is not None:
         fresh_cost = f"${replanned.fresh.usd_per_hour:,.3f} per hour"
-        moved = f"{replanned.moved:,} streams move; a fresh plan costs {fresh_cost}."
+        moved = f"{replanned.moved:,} streams move" if replanned.moved != 1 else "1 stream moves"
+        moved += f"; a fresh plan costs {fresh_cost}."
         console.print(f"{moved} Cost by number of streams moved:", highlight=False)
         for point in replanned.trade_off:
             usd = f"${point.microusd / 1e6:,.3f} per hour"
@@ -54,7 +55,9 @@ def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> 
 
 def _summary(problem: Problem, plan: Plan) -> Iterator[str]:
     counts = ", ".join(f"{n} {kind}" for kind, n in sorted(plan.instances().items()))
-    yield f"{problem.streams():,} streams on {len(plan.machines):,} machines ({counts})"
+    streams = f"{problem.streams():,} streams" if problem.streams() != 1 else "1 stream"
+    machines = f"{len(plan.machines):,} machines" if len(plan.machines) != 1 else "1 machine"
+    yield f"{streams} on {machines} ({counts})"
     optimality = "optimal, proven" if plan.status == "optimal" else f"gap at most {plan.gap:.3%}"
     yield (
         f"${plan.usd_per_hour:,.3f} per hour; no plan costs less than "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -61,6 +62,11 @@ class CameraAccess:
         """Returns whether the node has marked a camera's *folder* as its own."""
         mark = self._mark(folder)
         return mark is not None and mark.belongs_to(self.owner, folder)
+
+    def may_have_expired(self, folder: str, utc_ns: int) -> bool:
+        """Returns whether the results of that time are older than the retention of *folder*."""
+        mark = self._mark(folder)
+        return mark is not None and utc_ns + mark.results_ns < time.time_ns()
 
     def is_configured(self, folder: str) -> bool:
         """Returns whether *folder* is that of the node's camera with the same name."""

@@ -271,10 +271,10 @@ class TfliteWriter:
     """
 
     def __init__(self) -> None:
-        from ai_edge_litert import schema_py_generated as schema  # type: ignore[import-untyped]
+        from ai_edge_litert import schema_py_generated as schema
 
         self._schema: Any = schema
-        self._buffers: list[Any] = [schema.BufferT()]
+        self._buffers: list[Any] = [self._schema.BufferT()]
         self._tensors: list[Any] = []
         self._codes: dict[tuple[int, str], int] = {}
         self._operators: list[Any] = []

@@ -232,7 +232,7 @@ def _filter_graph(frame: VideoFrame, filters: list[str]) -> Graph:
     """Returns a chain of *filters* (``NAME`` or ``NAME=ARGUMENTS``) for frames like *frame*."""
     import av
 
-    graph = av.filter.Graph()
+    graph: Graph = av.filter.Graph()
     source = graph.add_buffer(
         width=frame.width,
         height=frame.height,

@@ -39,7 +39,7 @@ from edgesdk.core.ring import FrameProperties
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from av import Packet
+    from av import AVRational, Packet
     from av.container import OutputContainer
     from av.video.stream import VideoStream
 
@@ -94,7 +94,7 @@ class _MuxerOutput(list[bytes]):
         return data
 
 
-def _microseconds(timestamp: int | None, time_base: Fraction | None) -> int | None:
+def _microseconds(timestamp: int | None, time_base: Fraction | AVRational | None) -> int | None:
     """Converts a *timestamp* to the nearest microsecond; returns None if either is unset."""
     if timestamp is None or not time_base:
         return None

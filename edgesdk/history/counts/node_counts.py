@@ -217,14 +217,20 @@ class CountReader:
     def _set_up_times(
         self, camera: str, days: Mapping[int, DayCounts | None]
     ) -> dict[CounterName, int]:
-        """Returns when each counter of a *camera*'s first day began, if that is among *days*."""
-        first_ns = min(
-            (day_ns for day_ns, _ in days_of(str(self._archive.root / camera))), default=0
-        )
+        """Returns when each counter began, if that was within a day of the *camera*'s first hour.
+
+        It is unknown if that hour is not among *days*, or if retention may have deleted others.
+        """
+        first_ns, _ = min(_first_hours(str(self._archive.root / camera)), default=(0, ""))
         first_us = first_ns // MICROSECOND
+        day_us = first_us - first_us % _DAY_US
+        if days.get(day_us) is None or self._access.may_have_expired(camera, first_ns - DAY):
+            return {}
+
+        first_days = {start_us: days.get(start_us) for start_us in (day_us, day_us + _DAY_US)}
         times_us = {}
-        for (app, name, _), series in _series_of({first_us: days.get(first_us)}).items():
-            if series.analysed:
+        for (app, name, _), series in _series_of(first_days).items():
+            if series.analysed and series.analysed[0][0] < first_us + _DAY_US:
                 times_us[app, name] = series.analysed[0][0]
         return times_us
 
@@ -305,6 +311,12 @@ class CountReader:
             self._unsaved[key] = day
             if len(self._unsaved) > _DAYS_IN_MEMORY:
                 del self._unsaved[next(iter(self._unsaved))]
+
+
+def _first_hours(camera_folder: str) -> Iterator[tuple[int, str]]:
+    """Yields start and path of each hour of a camera's first day."""
+    for day_ns, folder in sorted(days_of(camera_folder))[:1]:
+        yield from hours_of(day_ns, folder)
 
 
 def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, str], CounterKind]]:

@@ -276,6 +276,11 @@ class OccupancyEstimator:
                 reports.append(PlaceReport(today=of_today, total=total, periods=periods, **fields))
         return reports
 
+    def _set_up_us(self, name: str) -> int:
+        """Returns the time of a place's first result; 0 if earlier ones have expired."""
+        first_us = self.store.first_us(name, self._listings[name]) or 0
+        return 0 if self.store.last_slot(name, first_us - first_us % SLOT_US) else first_us
+
     def _figures(self, status: PlaceStatus, periods: Sequence[UnixPeriod]) -> list[PlaceFigures]:
         """The first of the *periods* includes the others."""
         now_us = self._refreshed_us
@@ -284,21 +289,20 @@ class OccupancyEstimator:
         stored_period = first_us, min(last_us, recent[0].start_us) if recent else last_us
         slots = self.store.slots(status.name, stored_period) + recent
         starts_us = [slot.start_us for slot in slots]
-        set_up_us = self.store.first_us(status.name, self._listings[status.name]) or 0
+        set_up_us = self._set_up_us(status.name)
 
         figures = []
         for period in periods:
             start_us, end_us = (unix_s * SECOND_US for unix_s in period)
             inside = slots[bisect_left(starts_us, start_us) : bisect_left(starts_us, end_us)]
             length_us = max(0, min(end_us, now_us) - start_us)
-            is_first = bool(inside) and 0 <= set_up_us - inside[0].start_us < SLOT_US
             figures.append(
                 period_figures(
                     inside,
                     length_us,
                     status,
                     is_current=now_us < end_us,
-                    before_set_up_us=set_up_us - start_us if is_first else 0,
+                    before_set_up_us=max(0, set_up_us - start_us),
                 )
             )
         return figures

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 
 import numpy as np
@@ -62,6 +63,7 @@ def report_of(
             title=recount.title,
             is_shared=not recount.node,
             pending=[False] * len(periods_us),
+            set_up_us=_set_up_us(_counters_of(stored, recount)),
         )
         counters = node_counters(new_counter, recount.days, recount.counters, "", {}, periods_us)
         answers.setdefault(recount.node, NodeCounts([])).counters.extend(counters)
@@ -79,6 +81,15 @@ def report_of(
 def _counters_of(report: CountReport, recount: CameraRecount) -> list[CounterReport]:
     camera = recount.node, recount.camera
     return [counter for counter in report.counters if (counter.node, counter.camera) == camera]
+
+
+def _set_up_us(stored: Iterable[CounterReport]) -> int:
+    """Returns when the first of a camera's *stored* counters was set up; 0 if that is unknown."""
+    times = [counter.since for counter in stored if isinstance(counter.since, str)]
+    return (
+        min((round(datetime.fromisoformat(one).timestamp()) for one in times), default=0)
+        * SECOND_US
+    )
 
 
 def _mark_unreliable(

@@ -176,7 +176,7 @@ def _assignment(path: KeyPath, value: object, *, is_known: bool = True) -> str:
     key = next((part for part in reversed(path) if isinstance(part, str)), "")
     text = "" if isinstance(value, dict) else _quote(value)[:_EXAMINED_CHARACTERS]
     is_address = ADDRESS_MARK.search(text) is not None
-    if "notifications" in path[:1] or not (is_known or "cameras" in path[:1]):
+    if "notifications" in path[:1] or not (is_known or text.startswith('"rtsp://')):
         is_hidden = is_address or key.lower() in ("url", "urls", "uri")
     else:
         is_hidden = is_address and not (isinstance(value, str) and _HAS_SCHEME.match(value))

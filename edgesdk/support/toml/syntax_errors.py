@@ -18,7 +18,7 @@ ADDRESS_MARK = re.compile(
 """Finds an address with or without its scheme. Any part of one may be a secret."""
 
 _ADDRESS_KEY = re.compile(r"""(?:^|[{,.])\s*["']?(?:ur[il]s?|sub_?stream)\b""", re.IGNORECASE)
-_KEY_AND_SCHEME = re.compile(r"""(?:["']?[\w.-]+["']?\s*[= ]\s*[\["']*)?(?:\w+://)?""")
+_KEY_AND_SCHEME = re.compile(r"""(?:["']?[\w.-]+["']?\s*(?:[= ]|: )\s*[\["']*)?(?:\w+://)?""")
 _SENSITIVE_KEY = (
     r"""\s*["']?[\w.-]*"""
     r"""(?:password|passwd|secret(?:[\w-]*key)?|(?<!require_)token|api[-_ ]?key)["']?"""

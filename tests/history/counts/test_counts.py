@@ -245,6 +245,19 @@ def test_only_the_time_before_a_cameras_first_day_is_not_missing(tmp_path):
     assert later.periods[9].missing_seconds == 20 * 60
 
 
+def test_a_line_of_the_first_day_may_begin_on_the_next_day_of_utc(tmp_path):
+    hour_folder(tmp_path / "door", at("05:30") * SECOND).mkdir(parents=True)
+    store(tmp_path / "door", at("06:10"), at("06:20"))
+    assert report_of(tmp_path).counters[0].since == f"{DAY}T06:10:00+05:45"
+
+
+def test_the_oldest_results_that_retention_has_left_are_no_set_up(tmp_path):
+    store(tmp_path / "door", at("09:20"), at("10:00"))
+    mark = {"owner": "a", "camera": "door", "folder": "door"}
+    (tmp_path / "door/.owner.json").write_text(json.dumps(mark))
+    assert report_of(tmp_path).counters[0].periods[9].missing_seconds == 20 * 60
+
+
 def test_the_command_begins_with_totals_and_lists_many_counters_only_on_request(
     tmp_path, in_process
 ):

@@ -115,6 +115,9 @@ def test_the_time_before_a_places_first_result_is_not_missing(site, tmp_path):
     site.status(at("12:00"), "a")
     assert site.estimator.reports(day, [day])[0].total.missing_seconds == 600
 
+    site.estimator.expire(at("10:45") * SECOND_US)
+    assert site.estimator.reports(day, [day])[0].total.missing_seconds > 600
+
 
 def test_a_failover_doubles_nobody(site, tmp_path):
     store(tmp_path / "a/front", at("09:00"), at("09:03"), crossings={at("09:02"): IN})

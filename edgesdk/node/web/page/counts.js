@@ -111,7 +111,7 @@ function figuresText(counter, figures) {
   const classes = Object.entries(figures.classes);
   const details = classes.length > 1 ? classes.map(([name, counts]) => `${name || "unknown"}: ${directions(counts)}`) : [];
   const notes = [...details, marksText(figures)].filter(Boolean).join("; ");
-  if (figures.in === null) return notes || "before the camera was set up";
+  if (figures.in === null) return notes || "before the first stored result";
   return directions([figures.in, figures.out]) + (notes && ` (${notes})`);
 }
 
@@ -126,13 +126,13 @@ function periodText(shown, index) {
 }
 
 /**
- * Removes the marks of the periods before a camera was set up, since they lack nothing.
- * @param {Counter} counter
+ * Removes the marks of the periods before the first result, since they lack nothing.
+ * @param {Report} shown
  */
-function unmarkBeforeSetUp(counter) {
-  if (!counter.since) return;
-  for (const figures of [counter.total, counter.previous_total, ...counter.periods, ...counter.previous]) {
-    if (figures.in === null && figures.missing_seconds === 0) figures.marks = figures.marks.filter((mark) => mark !== "not analysed");
+function unmarkBeforeSetUp(shown) {
+  const ofCounters = shown.counters.flatMap((one) => (one.since ? [one.total, one.previous_total, ...one.periods, ...one.previous] : []));
+  for (const figures of [...ofCounters, ...shown.places.flatMap((place) => place.periods)]) {
+    if (figures.missing_seconds === 0) figures.marks = figures.marks.filter((mark) => mark !== "not analysed");
   }
 }
 
@@ -300,7 +300,7 @@ async function refresh() {
     const response = await readJson(`/past/counts?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (ownNumber !== requestNumber) return;
 
-    response.counters.forEach(unmarkBeforeSetUp);
+    unmarkBeforeSetUp(response);
     report = response;
     siteToday = response.today;
     showFilters(response);

@@ -124,7 +124,7 @@ export function drawPlace(place, { labels, names, isToday, query }, marksText) {
   drawCounts(/** @type {SVGElement} */ (card.querySelector("svg")), bars, labels, (index) => {
     const figures = place.periods[index];
     const texts = [figures.peak === null ? "" : `peak ${figures.peak}`, figures.in === null ? "" : `${figures.in} in, ${figures.out} out`, marksText(figures)];
-    reading.textContent = `${names[index]}: ${texts.filter(Boolean).join("; ")}.`;
+    reading.textContent = `${names[index]}: ${texts.filter(Boolean).join("; ") || "before the first stored result"}.`;
   });
 }
 
