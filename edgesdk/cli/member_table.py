@@ -11,6 +11,7 @@ from rich.text import Text
 
 from edgesdk.cli.display import rung_text
 from edgesdk.cluster.status import ClusterStatus, LinkStatus, MemberStatus, SilentMember
+from edgesdk.support.durations import format_count
 from edgesdk.support.snapshot import ClientView
 
 __all__ = ["clients_table", "links_table", "load_bar", "members_table", "share"]
@@ -237,7 +238,5 @@ def _ms(value: float | None) -> str:
 def cluster_headline(cluster_status: ClusterStatus) -> str:
     silent = f", {len(cluster_status.silent)} not answering" if cluster_status.silent else ""
     goodput = "" if cluster_status.goodput is None else f", goodput {cluster_status.goodput:.1%}"
-    return (
-        f"cluster {cluster_status.cluster[:16]}: {len(cluster_status.members)} "
-        f"nodes{silent}{goodput}"
-    )
+    nodes = format_count(len(cluster_status.members), "node")
+    return f"cluster {cluster_status.cluster[:16]}: {nodes}{silent}{goodput}"

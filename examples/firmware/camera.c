@@ -197,8 +197,9 @@ static int publish(const char *name, struct capture *capture, struct mock_encode
     print_results(&results, name);
     edge_results_reader_close(results);
 
-    /* The next process (e.g. an upgrade) continues both outputs. */
-    edge_ring_end(outputs.ring);
+    /* A node ends the camera at this mark. Without it, the next process continues both outputs. */
+    if (!stopped && error >= 0)
+        edge_ring_end(outputs.ring);
     edge_ring_writer_close(outputs.ring, 0);
     edge_packets_writer_close(outputs.video, 0);
     return error < 0 ? fail(name, error) : 0;

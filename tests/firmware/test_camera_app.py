@@ -175,6 +175,9 @@ def test_the_agent_survives_the_apps_restart(
     running = agent()
     wait_for(lambda: len(app.results()) >= 3, "results before the restart")
     app.end(how)
+    with RingReader(ring) as reader:
+        list(reader.take())
+        assert not reader.ended
     before = max(int(result["frame"]) for result in app.results())
     upgraded = App([str(camera_app), ring, "-r", "15"])
     wait_for(lambda: any(r["epoch"] == "2" for r in upgraded.results()), "results after it")

@@ -122,7 +122,8 @@ def merge_counts(
         is_elsewhere = (overlaps(absent_spans, elapsed_us) > 0).tolist()
 
         # An absent node may have run the camera before those that answer.
-        set_up_us = 0 if any(is_elsewhere) else min(part.set_up_us for part in merged.parts)
+        set_up_times_us = [part.set_up_us for part in merged.parts if _has_results(part)]
+        set_up_us = 0 if any(is_elsewhere) else min(set_up_times_us, default=0)
         starts_us, ends_us = np.maximum(elapsed_us, set_up_us).T
         lengths_us = _with_totals(ends_us - starts_us).tolist()
         is_new = set_up_us > elapsed_us.min() + TOLERATED_GAP_S * SECOND_US
@@ -202,6 +203,11 @@ def _merged_answers(
     for (camera, *_), namesakes in by_name.items():
         for merged in merged_counters(namesakes):
             yield camera, merged
+
+
+def _has_results(part: NodeCounter) -> bool:
+    """Returns False for a standby that has no copy of a new line yet."""
+    return bool(part.set_up_us) or any(part.analysed_us)
 
 
 def _has_length(part: NodeCounter, length: int) -> bool:
