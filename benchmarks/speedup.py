@@ -132,10 +132,15 @@ def real(bench: Bench, model: Path, video: Path, loads: Sequence[float], rounds:
         ]
         return measure(bench, nodes, settle_s=8, deadline_s=1)
 
+    def capacity_per_second(fps: int = 25) -> float:
+        """Raises the rate of two cameras until one node cannot keep up."""
+        done = run(write_clip(video, bench.folder / "probe.mp4", fps), [2]).per_second
+        return done if done < 0.9 * 2 * fps else capacity_per_second(2 * fps)
+
     ratios: dict[float, list[float]] = {load: [] for load in loads}
     print("load  offered   alone   split  cluster  cluster/split  worst camera  latency, ms")
     for _ in range(rounds):
-        capacity = run(write_clip(video, bench.folder / "probe.mp4", 25), [2]).per_second
+        capacity = capacity_per_second()
         for load in loads:
             uri = write_clip(video, bench.folder / "clip.mp4", load * capacity / CAMERAS)
             alone = run(uri, [CAMERAS])
