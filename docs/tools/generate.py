@@ -1,4 +1,5 @@
-"""Generates the CLI, configuration, metrics, HTTP and Python references, and the JSON Schemas.
+"""Generates the CLI, configuration, metrics, HTTP and Python references, the JSON Schemas, and the
+sizing table.
 
 usage: python docs/tools/generate.py [FOLDER]
 
@@ -24,6 +25,7 @@ from typing import Any
 import msgspec
 import openapi
 import python_api
+import sizing
 
 from edgesdk import __version__, config
 from edgesdk.cli import schemas
@@ -272,6 +274,9 @@ def main(folder: Path) -> None:
         title, *body = parts
         text = "\n\n".join([title, NOTICE, *body]) + "\n"
         (folder / "reference" / f"{name}.md").write_text(text, encoding="utf-8")
+
+    (folder / sizing.PAGE).parent.mkdir(exist_ok=True)
+    (folder / sizing.PAGE).write_text(sizing.page(), encoding="utf-8")
 
 
 def set_chart_version() -> None:
