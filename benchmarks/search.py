@@ -34,7 +34,8 @@ STALLED_S = 300.0
 
 
 def edgesdk_search(config: Path, *arguments: str) -> dict[str, Any]:
-    command = [sys.executable, "-m", "edgesdk", "search", "--config", str(config), "--json"]
+    # With -I, the clone's unbuilt package does not shadow the installed one.
+    command = [sys.executable, "-I", "-m", "edgesdk", "search", "--config", str(config), "--json"]
     done = subprocess.run([*command, *arguments], stdout=subprocess.PIPE, check=True)
     return json.loads(done.stdout)
 
