@@ -217,8 +217,7 @@ class _Recounter:
             text = (
                 f"Analysing {format_count(estimate.frames, 'frame')} with {card.name} will take "
                 f"about {_rough_duration(duration_ns)} on this machine, and less with peers. "
-                "After "
-                "Ctrl-C, the same command resumes."
+                "After Ctrl-C, the same command resumes."
             )
         console.print(text, markup=False)
 

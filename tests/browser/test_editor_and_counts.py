@@ -137,7 +137,8 @@ def test_counts_show_today_and_download_it(page, shop):
     page.get_by_role("link", name="Counts").click()
     card = page.locator(".counter", has_text="=Door: porch")
     expect(card.locator(".outputs div", has_text="entered today").locator("b")).to_have_text("1")
-    expect(card.locator(".reading")).to_contain_text("A week earlier: not analysed")
+    expect(card.locator(".reading")).to_contain_text("A week earlier: before the first stored")
+    expect(card.locator(".reading")).to_contain_text("Counted since")
     assert_fits(page)
 
     page.get_by_role("button", name="7 days").click()
@@ -154,6 +155,7 @@ def test_counts_compare_only_analysed_days_and_drop_figures_after_a_failure(page
         for counter in report["counters"]:
             day = counter["today"] | {"in": 110, "marks": [], "missing_seconds": 0}
             evening = day | {"in": 9, "marks": ["partly analysed"], "missing_seconds": 80_000}
+            del counter["since"]
             counter["periods"] = [day] * 7
             counter["previous"][-2:] = evening, day | {"in": 100}
         route.fulfill(json=report)
