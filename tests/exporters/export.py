@@ -158,11 +158,24 @@ def describe(file, labels, scores, boxes):
     }
 
 
+def keep_openvino_in_float32():
+    """Ultralytics leaves the precision to OpenVINO, which takes bfloat16 on a CPU that has it."""
+    import openvino
+
+    class ExactCore(openvino.Core):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.set_property("CPU", {"INFERENCE_PRECISION_HINT": openvino.Type.f32})
+
+    openvino.Core = ExactCore
+
+
 def main(root, *names):
     # No downloads, and no telemetry. The exporters are imported later.
     os.environ.update(YOLO_AUTOINSTALL="false", YOLO_OFFLINE="true", HF_HUB_OFFLINE="1")
     os.environ.update(ORT_DISABLE_TELEMETRY="1")
     sys.modules["openvino_telemetry"] = None
+    keep_openvino_in_float32()
 
     for name in names or [*ULTRALYTICS, *RFDETR]:
         folder = root / name
