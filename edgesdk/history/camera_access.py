@@ -8,10 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from edgesdk.errors import HistoryError
+from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.counts.copies import read_sharing
 from edgesdk.history.counts.logs import TimeSpan
 from edgesdk.history.counts.silences import CounterName, read_silences
+from edgesdk.history.store.location import check_mounted
 from edgesdk.history.store.ownership import FolderMark, read_mark, read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
 
@@ -123,6 +124,15 @@ class CameraAccess:
             return ""
         rule = f'stay on their {camera.frames} (frames = "{camera.frames}")'
         return f"The frames of {camera.title or folder} {rule}. {remedy}"
+
+    def disk_notes(self) -> list[str]:
+        """Returns why the node's history may look empty. A command checks this when it starts."""
+        if self._node is not None:
+            try:
+                check_mounted(self._node.config, self._root)
+            except (UsageError, HistoryError) as error:
+                return [str(error)]
+        return []
 
     def shared_cameras(self) -> list[str]:
         return [] if self._node is None else list(self._node.pipeline_manager.shared)

@@ -153,7 +153,7 @@ class HistoryOperations:
             events=page.events,
             next=page.next,
             labels=bounded_names(page.labels),
-            notes=list(dict.fromkeys(page.notes))[:_MAX_NOTES],
+            notes=list(dict.fromkeys([*self._access.disk_notes(), *page.notes]))[:_MAX_NOTES],
             cameras=titles,
             zones=bounded_names(page.zones),
             shared=self._access.shared_cameras(),

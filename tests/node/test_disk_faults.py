@@ -165,8 +165,11 @@ def test_an_unmounted_disk_is_reported_and_gets_its_results_later_also_after_a_r
     state = card.path.parent / "state"
     with start(card.path, state=state) as node:
         await_results(node)
+        assert get(node, "/past/events").json()["notes"] == []
         card.unmount()
         assert "is not mounted" in await_message(notifications, "problem")
+        assert "is not mounted" in get(node, "/past/events").json()["notes"][0]
+        assert "is not mounted" in get(node, "/past/events.csv").text
         await_results(node)
         analysed = node.node.ledger.channel("brightness", "door").counts.ok
 

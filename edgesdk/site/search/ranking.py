@@ -51,6 +51,7 @@ def _page_without_events(tracks: SearchedTracks, caller: str | None) -> NodeEven
     access = tracks.access
     titles = access.titles(tracks.archive.cameras(), caller)
     return NodeEvents(
+        notes=access.disk_notes(),
         cameras=titles,
         places={name: access.place(name) for name in titles},
         shared=access.shared_cameras(),

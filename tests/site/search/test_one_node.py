@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 import edgesdk as edge
+from edgesdk.capture.recording.mounts import MountGuard
 from edgesdk.errors import UsageError
 from edgesdk.history.store import vectors
 from edgesdk.history.store.hour_files import VECTORS_FILE
@@ -79,6 +80,17 @@ def test_the_route_the_command_and_the_function_rank_and_filter_alike(stored, in
     assert [event.track for event in answer.events] == [3, 4]
     with pytest.raises(UsageError, match="expected a datetime"):
         edge.search_events("red", stored.config("a"), start="yesterday")
+
+
+def test_an_answer_says_that_the_disk_is_not_mounted(stored, monkeypatch):
+    stored.start("a")
+    assert "is not mounted" not in str(stored.search("a", "red")["notes"])
+
+    def miss_the_disk(guard):
+        raise OSError(errno.ENOMEDIUM, "/mnt/nas is not mounted")
+
+    monkeypatch.setattr(MountGuard, "check", miss_the_disk)
+    assert "/mnt/nas is not mounted; mount it" in stored.search("a", "red")["notes"][0]
 
 
 @pytest.mark.slow
