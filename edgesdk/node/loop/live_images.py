@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Generator, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -61,6 +62,7 @@ class LiveFeeder:
         self._images = images
         self._array_format = array_format or ArrayFormat()
         self._arrivals_ns: deque[int] = deque(maxlen=_RATE_FRAMES)
+        self._last_sequence = 0
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._writer: RingWriter | None = None
@@ -91,9 +93,15 @@ class LiveFeeder:
         except BaseException as error:
             self.error = error
 
+        if self._stopping.is_set():
+            return
+
+        # Frames that no sampler picks do not wake the node, unless the camera is watched.
+        feed = node.feeds[CAMERA]
+        node.dispatcher.post([partial(feed.watch, True)])
         self._wait_until_read(node)
         if not self._stopping.is_set():
-            node.dispatcher.post([node.feeds[CAMERA].finish])
+            node.dispatcher.post([feed.finish])
 
     def _publish_all(self, node: Node) -> None:
         images = iter(self._images)
@@ -126,7 +134,8 @@ class LiveFeeder:
         with self._writer_lock:
             while not self._stopping.is_set():
                 with suppress(RingBusy):  # the ring's monitor holds the last slot for a moment
-                    self._writer_for(frame, properties).publish(frame, properties)
+                    writer = self._writer_for(frame, properties)
+                    self._last_sequence = writer.publish(frame, properties)
                     self._slot_bytes = max(self._slot_bytes, frame.nbytes)
                     self._arrivals_ns.append(arrival_ns)
                     return
@@ -186,8 +195,10 @@ class LiveFeeder:
         return len(intervals_ns) * SECOND / sum(intervals_ns) if intervals_ns else 0.0
 
     def _wait_until_read(self, node: Node) -> None:
-        newest_ns = max(self._arrivals_ns, default=0)
-        while not self._stopping.is_set() and node.feeds[CAMERA].analysed_until_ns < newest_ns:
+        """A frame that no sampler picks is passed over, so its analysis cannot be awaited."""
+        while not self._stopping.is_set():
+            if node.feeds[CAMERA].read_sequence >= self._last_sequence:
+                return
             self._stopping.wait(_POLL_S)
 
 

@@ -287,6 +287,12 @@ class CameraFeed:
         """Returns whether the pipeline passed to :meth:`replace` is active."""
         return self._successor is None
 
+    @property
+    def read_sequence(self) -> int:
+        """Returns the ring's number of the newest frame that was read or passed over, or 0."""
+        position = self._ring_position
+        return 0 if position is None else position.sequence
+
     def has_reader_in(self, readers: Sequence[object]) -> bool:
         """Returns whether one of its ring readers is among *readers*."""
         return self.reader in readers or self._details.reader in readers
@@ -539,10 +545,7 @@ class CameraFeed:
         return status.incarnation > self._ring_position.epoch and self._has_read_all()
 
     def _has_read_all(self) -> bool:
-        if self.reader is None:
-            return True
-        read_sequence = 0 if self._ring_position is None else self._ring_position.sequence
-        return self.reader.sequence <= read_sequence
+        return self.reader is None or self.reader.sequence <= self.read_sequence
 
     # Frames.
 

@@ -17,7 +17,7 @@ from edgesdk.errors import CaptureError, RingError, UsageError
 from edgesdk.node.loop import camera_pace, live_images
 from edgesdk.node.loop.camera_pace import Read, has_camera_pace
 from tests.leaks import assert_leaves_nothing
-from tests.node.loop.test_run import grey, levels, means, node_threads
+from tests.node.loop.test_run import grey, levels, mean_level, means, node_threads
 from tests.waiting import PATIENCE
 
 
@@ -54,6 +54,27 @@ def test_a_slow_loop_gets_the_newest_frames_and_the_rest_are_counted():
     indices = [result.index for result in run if has_ended.wait(PATIENCE)]
     assert indices[-1] == 99
     assert run.dropped == 100 - len(indices) > 0
+
+
+@pytest.mark.parametrize("last_height", [48, 241])
+def test_the_loop_ends_although_no_sampler_picks_the_last_frames(last_height):
+    @edge.app(deadline="60s")
+    def rarely(camera):
+        return {"level": camera.sample(fps=0.01).apply(mean_level)}
+
+    was_received = threading.Event()
+
+    def camera():
+        yield grey(0)
+        was_received.wait(PATIENCE)
+        yield from (grey(1), grey(2), grey(3, last_height))
+
+    results = []
+    for result in edge.run(rarely, camera(), live=True):
+        results.append(result)
+        was_received.set()
+    assert results[0].index == 0
+    assert len(results) < 4
 
 
 def test_errors_reach_the_loop(make_clip):
