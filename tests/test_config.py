@@ -235,6 +235,7 @@ def test_an_error_never_shows_a_secret_of_an_address(table, key, value):
     [
         "192.0.2.5/video?pwd=hunter2",
         "cam.example.org/0/admin:hunter2/main",
+        "//192.0.2.5/0/admin:hunter2*/main",
         "me@example.org:hunter2@cam/a",
     ],
 )
@@ -246,7 +247,13 @@ def test_an_address_with_a_secret_and_no_scheme_is_not_taken_for_a_file(address)
 
 @pytest.mark.parametrize(
     "path",
-    ["clips/Camera01FrontDoor/a.mp4?loop=1", "192.0.2.5/10:30:00/a.mp4", "user=a/b.mp4?fps=5"],
+    [
+        "clips/Camera01FrontDoor/a.mp4?loop=1",
+        "192.0.2.5/10:30:00/a.mp4",
+        "user=a/b.mp4?fps=5",
+        "data/VisDrone2019DETval/images/*",
+        "frames/2024-06-12T10:30:00/door_*_left",
+    ],
 )
 def test_a_file_whose_path_resembles_a_secret_stays_a_file(path):
     assert parse_source(path).location == path.partition("?")[0]
