@@ -459,6 +459,7 @@ def _as_int(duration: int | None) -> int | None:
 def _note_of(config: Config, owner: str) -> HistoryNote:
     assert config.history is not None
     cluster = config.cluster
+    cameras = config.cameras.items()
     return HistoryNote(
         str(Path(config.history.path).absolute()),
         [app.app for app in config.apps.values()],
@@ -470,7 +471,8 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
         encode_entries(config.apps),
         config.node.time_zone,
         str(cache_directory(config.node).absolute()),
-        [name for name, camera in config.cameras.items() if config.is_searched(camera)],
+        {name: camera.place for name, camera in cameras if config.is_searched(camera)},
+        node_name(config.node),
     )
 
 

@@ -26,9 +26,9 @@ class HistoryNote(msgspec.Struct):
     """Records the history's location and applications, for later commands on this machine.
 
     *bundle* and *listen* come from the node's [cluster]. *owner* is the id that marks the node's
-    folders. *entries* has the applications with all of their settings, as JSON. *searched* names
-    the cameras with ``search``. Release 0.4 has only *apps*, their *params* as JSON, and their
-    *cameras* or None for all.
+    folders. *entries* has the applications with all of their settings, as JSON. *searched* has
+    the place of each camera with ``search``, and *node* is the node's name. Release 0.4 has only
+    *apps*, their *params* as JSON, and their *cameras* or None for all.
     """
 
     path: str
@@ -41,7 +41,8 @@ class HistoryNote(msgspec.Struct):
     entries: str = ""
     time_zone: str | None = None
     cache: str = ""
-    searched: list[str] = []
+    searched: dict[str, str] = {}
+    node: str = ""
 
 
 def read_note(config: Config) -> HistoryNote | None:

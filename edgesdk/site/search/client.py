@@ -106,8 +106,10 @@ def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:
     cache = cache_directory(settings.node)
     cameras = dict(settings.cameras)
     if note is not None and Path(note.path) == root.absolute():
-        for name in note.searched:
-            cameras.setdefault(name, CameraConfig(uri="synthetic:", search=True))
+        for name, place in note.searched.items():
+            cameras.setdefault(name, CameraConfig(uri="synthetic:", place=place, search=True))
+        if settings.history is None and note.node:
+            settings = replace(settings, node=replace(settings.node, name=note.node))
         if settings.history is None and not settings.node.cache and note.cache:
             cache = Path(note.cache)
 

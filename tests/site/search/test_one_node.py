@@ -73,7 +73,8 @@ def test_the_route_the_command_and_the_function_rank_and_filter_alike(stored, in
 
     code, output, _ = in_process("search", "blue", "--config", stored.config("a"), "--json")
     assert (code, json.loads(output)["events"][0]) == (0, page["events"][0])
-    assert json.loads(in_process("search", "blue", "--json")[1])["events"][0]["track"] == 2
+    without_config = json.loads(in_process("search", "blue", "--place", "front", "--json")[1])
+    assert without_config["events"][0] == page["events"][0]
     assert "'nope'" in stored.search("a", "red", camera="nope")["notes"][0]
     start = datetime.fromtimestamp(minutes(60) / SECOND)
     answer = edge.search_events("red", stored.config("a"), start=start)
