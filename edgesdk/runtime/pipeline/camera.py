@@ -203,6 +203,7 @@ class CameraFeed:
         joins_running_stream = source.kind == "ring" or waits_until_ns > 0
         self._ring_position = None if joins_running_stream else _RingPosition(0, 0)
         self._last_capture_ns = 0
+        self._processed_ns = 0  # the time that samplers saw last, which may be estimated
         self._last_shed_count = 0
         self._counted_sequence = 0
         """The camera's sequence number of the newest frame that is counted."""
@@ -637,7 +638,8 @@ class CameraFeed:
     def _process(self, frame: Frame, now_ns: int) -> None:
         """Counts *frame* and the gap before it, and passes it to the pipeline."""
         tag = self._tag_of(frame)
-        self._count_gap(frame, tag)
+        times = self._capture_times(frame, now_ns)
+        self._count_gap(frame, tag, times.mono_ns)
         self._advance_to(frame, tag)
         self._update_incarnation(tag.epoch)
         if self._is_tagged and self._has_reached_limit():
@@ -645,7 +647,7 @@ class CameraFeed:
 
         self.frames += 1
         self.analysed_until_ns = frame.properties.capture_mono_ns
-        times = self._capture_times(frame, now_ns)
+        self._processed_ns = times.mono_ns
         info = self._frame_info(frame, tag, times)
         delay_ns = tag.delay_ns + times.local_ns - times.mono_ns
         may_record = self._may_record
@@ -673,9 +675,13 @@ class CameraFeed:
         finally:
             lease.release()
 
+    @property
+    def _pauses_writer(self) -> bool:
+        return self._source.kind is Kind.RING and self._time_estimator.is_on_node_clock
+
     def _pause_writer(self, info: FrameInfo, now_ns: int) -> None:
         assert self.reader is not None
-        if self._time_estimator.is_on_node_clock:
+        if self._pauses_writer:
             capture_ns = info.capture_mono_ns
             self._pause.begin(self.reader, self._demand, capture_ns, info.frame_rate, now_ns)
         else:  # its clock says nothing about the frames that samplers will pick
@@ -779,8 +785,8 @@ class CameraFeed:
 
     # Counting the frames that do not reach the pipeline.
 
-    def _count_gap(self, frame: Frame, tag: FrameTag) -> None:
-        """Counts the frames between the previous one from the ring and *frame*.
+    def _count_gap(self, frame: Frame, tag: FrameTag, capture_ns: int) -> None:
+        """Counts the frames between the previous one from the ring and *frame*, of *capture_ns*.
 
         Those that the ring carried were lost. The worker did not publish the others.
         """
@@ -795,7 +801,11 @@ class CameraFeed:
             self._incarnation_offset += max(0, position.epoch - tag.epoch + 1)
             lost_frames = frame.sequence - 1
             self._counted_sequence = 0
-        if lost_frames:
+        if lost_frames and self._pauses_writer and self._processed_ns:
+            # A pause ends while the node is held up, so the ring then carries every frame.
+            self.frames += lost_frames
+            self.pipeline.count_missed(lost_frames, self._processed_ns, capture_ns, "overrun")
+        elif lost_frames:
             self._count_lost(lost_frames)
 
         unpublished_frames = tag.sequence - self._counted_sequence - 1 - lost_frames

@@ -220,7 +220,11 @@ class CameraPipeline:
             stream.channel.skip_unseen(frames)
 
     def count_shed(self, frames: int, after_ns: int, before_ns: int) -> None:
-        """Counts *frames* that the capture worker could not decode between two capture times.
+        """Counts *frames* that the capture worker could not decode between two capture times."""
+        self.count_missed(frames, after_ns, before_ns, DECODING)
+
+    def count_missed(self, frames: int, after_ns: int, before_ns: int, reason: str) -> None:
+        """Counts *frames* between two capture times that this node has not seen, for *reason*.
 
         An application has lost one for each of its sampling periods in between.
         """
@@ -230,7 +234,7 @@ class CameraPipeline:
             if math.isfinite(fps):
                 needed_frames = min(frames, periods_between(after_ns, before_ns, fps))
             if needed_frames:
-                stream.channel.drop_unseen(needed_frames, DECODING)
+                stream.channel.drop_unseen(needed_frames, reason)
             stream.channel.skip_unseen(frames - needed_frames)
 
     def count_lost(self, frames: int) -> None:

@@ -6,6 +6,8 @@ import contextlib
 import os
 import pickle
 import signal
+import threading
+import time
 from dataclasses import replace
 from typing import Any
 
@@ -173,6 +175,38 @@ def test_lost_frames_that_the_worker_picked_are_dropped() -> None:
     channel.skip_unseen(99)
     channel.lose(3, "overrun")
     assert (channel.counts.skipped_sample, channel.counts.dropped) == (99, 3)
+
+
+@pytest.mark.parametrize("has_times", [True, False])
+def test_of_the_frames_that_firmware_overwrites_only_the_samples_are_dropped(has_times) -> None:
+    name = f"pytest.stall.{os.getpid()}"
+    fps = 20
+    may_resume = threading.Event()
+
+    def publish():
+        capture_ns = time.monotonic_ns() if has_times else 0
+        properties = FrameProperties(128, 96, PixelFormat.GRAY, 128, capture_ns, 0)
+        writer.publish(np.zeros(128 * 96, np.uint8), properties)
+
+    with (
+        RingWriter(name, slot_bytes=128 * 96, slots=4) as writer,
+        Node([sampled("app", fps=fps)], {"cam": f"ring:{name}"}) as node,
+    ):
+        channel = node.ledger.channel("app", "cam")
+        start_s = time.monotonic()
+        publish()
+        wait_for(lambda: channel.counts.captured)
+
+        node.dispatcher.post([lambda: may_resume.wait(PATIENCE)])
+        for _ in range(100):
+            time.sleep(0.002)  # the mock camera's pace
+            publish()
+        may_resume.set()
+        wait_for(lambda: channel.counts.captured == 101)
+        periods = (time.monotonic() - start_s) * fps
+
+    assert has_times <= channel.dropped_by_reason["overrun"] <= periods
+    assert channel.counts.balanced()
 
 
 @pytest.mark.slow
