@@ -79,6 +79,7 @@ class PeerState:
     dial_ns: int = 0  # earliest time to dial it again
     timeout_factor: float = 1
     addresses: set[Address] = field(default_factory=set)  # all at which it was met
+    replaced_incarnation: int | None = None  # of the process whose place it took
 
     def overdue_s(self, now: int, keepalive_ns: int) -> float:
         """Returns for how long it has left the regular ping unanswered."""

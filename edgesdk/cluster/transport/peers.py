@@ -412,14 +412,21 @@ class PeerLinks:
         self._dialer.reached(address, now)
 
         state = self._peers.get(peer.number)
-        if state is not None and state.peer.incarnation != peer.incarnation:
-            if self.duplicates.holds(peer.number, peer.incarnation):
-                self._links[link] = None
-                self.duplicates.hold(link, address, now)
-                return
-            self._retire_process(state, address, now)
-            state = None
-        self._add_link(link, peer, state, now)
+        if state is None or state.peer.incarnation == peer.incarnation:
+            self._add_link(link, peer, state, now)
+            return
+
+        # The handshake of a replaced process may finish after its standby link has closed.
+        was_replaced = peer.incarnation == state.replaced_incarnation
+        if was_replaced or self.duplicates.holds(peer.number, peer.incarnation):
+            self._links[link] = None
+            self.duplicates.hold(link, address, now)
+            return
+
+        self._retire_process(state, address, now)
+        self._add_link(link, peer, None, now)
+        if successor := self._peers.get(peer.number):  # unless it has left at once
+            successor.replaced_incarnation = state.peer.incarnation
 
     def _retire_process(self, state: PeerState, new_address: Address, now: int) -> None:
         """Removes a peer that has restarted, and ignores what its previous process still sends."""

@@ -1,6 +1,8 @@
 """Two machines with one bundle are detected, and do not displace each other."""
 
+import contextlib
 import signal
+import socket
 import time
 
 import pytest
@@ -23,6 +25,26 @@ def test_a_clone_is_reported_by_all_three_and_takes_over_when_the_other_stops(cl
     clone.transport.close()
     hub.wait(lambda: [peer.address for peer in hub.transport.peers()] == [original.address])
     assert duplicates(hub) == []
+
+
+def test_a_replaced_process_that_connects_again_does_not_displace_its_successor(
+    cluster, start_node
+):
+    hub, original, clone = (start_node(cluster.credentials(n)) for n in (1, 2, 2))
+    original.transport.reach(*hub.address, forever=True)
+    hub.wait(hub.names)
+    clone.transport.reach(*hub.address)
+    wait_for(lambda: duplicates(hub), "the detection")
+
+    standby = hub.transport._links.duplicates._standby
+    for _ in range(2):  # the hub's own dial may still be under way at first
+        broken_links = set(standby)
+        for link in broken_links:
+            with contextlib.suppress(OSError):  # a spare one that has just closed
+                socket.socket.shutdown(link.sock, socket.SHUT_RDWR)
+        wait_for(lambda b=broken_links: len(hub.left) > 1 or set(standby) - b, "a new connection")
+    assert hub.left == [("node-2", "restarted")]
+    assert [peer.address for peer in hub.transport.peers()] == [clone.address]
 
 
 @pytest.mark.slow
