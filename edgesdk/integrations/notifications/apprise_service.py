@@ -90,10 +90,13 @@ class AppriseService:
 
         silent: set[str] = set()
         silence: Silence | None = None
+        foreign_messages: set[str] = set()
 
         def note_silence(entry: NotifyLogEntry, plugin: Any) -> None:
             nonlocal silence
-            if _UNANSWERED.search(entry.message) and not _is_handling_setup_error():
+            if _is_in_finalizer():
+                foreign_messages.add(entry.message)
+            elif _UNANSWERED.search(entry.message) and not _is_handling_setup_error():
                 silent.update(one.service_receipt for one in checklists if one.plugin is plugin)
                 silence = silence or _logged_silence(entry.message, plugin.verify_certificate)
 
@@ -115,16 +118,17 @@ class AppriseService:
 
         with result:
             if not result:
-                raise self._failure(result, checklists, frozenset(silent), silence)
+                entries = [one for one in result.logs() if one.message not in foreign_messages]
+                raise self._failure(result, entries, checklists, frozenset(silent), silence)
 
     def _failure(
         self,
         result: AppriseResult,
+        entries: list[NotifyLogEntry],
         checklists: list[_Checklist],
         silent: frozenset[str],
         silence: Silence | None,
     ) -> WriterUnavailable:
-        entries = list(result.logs())
         warnings = [entry.message for entry in entries if entry.level in ("WARNING", "ERROR")]
         reason = warnings[0] if warnings else "the service has not accepted the notification"
         if names := self._failing_recipients(checklists):
@@ -188,6 +192,12 @@ class _Checklist:
         name = "" if type(key) is object else repr(key)
         part = self._plugin_id, None if per_message else self._piece, name
         return hashlib.blake2b(repr(part).encode(), digest_size=8).hexdigest()
+
+
+def _is_in_finalizer() -> bool:
+    """A discarded Matrix plugin logs out when it is collected, which may be in any delivery."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_code.co_name == "__del__" for frame, _ in frames)
 
 
 def _is_handling_setup_error() -> bool:

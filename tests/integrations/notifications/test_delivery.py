@@ -2,12 +2,14 @@
 
 import http.server
 import json
+import logging
 import socket
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+import requests
 
 from edgesdk.integrations.notifications import apprise_service, probe, relay
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
@@ -123,6 +125,26 @@ def rule_for(service):
             return rule
 
         yield make
+
+
+def test_the_logout_of_a_collected_service_is_not_the_reason_of_a_failure(
+    service, rule_for, monkeypatch
+):
+    class MockMatrixPlugin:
+        def __del__(self):
+            logging.getLogger("apprise").warning("Matrix: Read timed out")
+
+    def send_during_a_collection(*arguments, **options):
+        MockMatrixPlugin()
+        return send(*arguments, **options)
+
+    send = requests.Session.send
+    monkeypatch.setattr(requests.Session, "send", send_during_a_collection)
+    service.status = lambda topic, body: 403
+    rule = rule_for("ntfy://{}/owner?mode=private")
+    rule.notify("refused")
+    assert "403" in rule.error
+    assert len(rule.waiting) == 1
 
 
 def test_a_refusing_recipient_is_named_and_catches_up_without_troubling_another(service, rule_for):
