@@ -90,12 +90,12 @@ class AppriseService:
 
         silent: set[str] = set()
         silence: Silence | None = None
-        foreign_messages: set[str] = set()
+        foreign_entries: set[NotifyLogEntry] = set()  # their times tell equal texts apart
 
         def note_silence(entry: NotifyLogEntry, plugin: Any) -> None:
             nonlocal silence
             if _is_in_finalizer():
-                foreign_messages.add(entry.message)
+                foreign_entries.add(entry)
             elif _UNANSWERED.search(entry.message) and not _is_handling_setup_error():
                 silent.update(one.service_receipt for one in checklists if one.plugin is plugin)
                 silence = silence or _logged_silence(entry.message, plugin.verify_certificate)
@@ -118,7 +118,7 @@ class AppriseService:
 
         with result:
             if not result:
-                entries = [one for one in result.logs() if one.message not in foreign_messages]
+                entries = [one for one in result.logs() if one not in foreign_entries]
                 raise self._failure(result, entries, checklists, frozenset(silent), silence)
 
     def _failure(

@@ -127,12 +127,21 @@ def rule_for(service):
         yield make
 
 
-def test_the_logout_of_a_collected_service_is_not_the_reason_of_a_failure(
-    service, rule_for, monkeypatch
+@pytest.mark.parametrize("fails_alike", [False, True])
+def test_the_logout_of_a_collected_service_does_not_change_the_reason_of_a_failure(
+    service, rule_for, monkeypatch, fails_alike
 ):
+    service.status = lambda topic, body: 403
+    undisturbed = rule_for("ntfy://{}/owner?mode=private")
+    undisturbed.notify("refused")
+    assert "403" in undisturbed.error
+    # The error hides the topic, which the plugin's own warning names.
+    own_warning = undisturbed.error.replace("***", "owner")
+
     class MockMatrixPlugin:
         def __del__(self):
-            logging.getLogger("apprise").warning("Matrix: Read timed out")
+            warning = own_warning if fails_alike else "Matrix: Read timed out"
+            logging.getLogger("apprise").warning(warning)
 
     def send_during_a_collection(*arguments, **options):
         MockMatrixPlugin()
@@ -140,10 +149,9 @@ def test_the_logout_of_a_collected_service_is_not_the_reason_of_a_failure(
 
     send = requests.Session.send
     monkeypatch.setattr(requests.Session, "send", send_during_a_collection)
-    service.status = lambda topic, body: 403
     rule = rule_for("ntfy://{}/owner?mode=private")
     rule.notify("refused")
-    assert "403" in rule.error
+    assert rule.error == undisturbed.error
     assert len(rule.waiting) == 1
 
 
