@@ -46,6 +46,15 @@ def wait_for(
     return found
 
 
+def wait_for_analysis(node, feed, frames):
+    """Waits until *feed* has taken that many *frames* and none is in flight, so that the next
+    frame replaces none."""
+    wait_for(lambda: feed.frames >= frames, f"frame {frames}")
+    # The dispatcher counts a frame before it opens that frame's task.
+    assert node.dispatcher.call(lambda: None, PATIENCE)
+    wait_for(lambda: not feed.pipeline.open_tasks, f"the analysis of frame {frames}")
+
+
 def worker_pid(supervisor, camera):
     """Returns the pid of a capture worker. Frames may precede it, and a signal to the 0 that stands
     for it until then would end the whole test run."""

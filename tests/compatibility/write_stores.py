@@ -101,7 +101,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 from tests.conftest import CELLS_CARD, SIDE, cells_model
 from tests.history.corrections.yard import CAR, PERSON, POSTER, Yard
 from tests.integrations.home_assistant.mock_camera import MockCamera
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, wait_for, wait_for_analysis
 
 EDGESDK = str(Path(sys.executable).with_name("edgesdk"))
 PASSWORD = "password of the archive"
@@ -772,7 +772,7 @@ def record_cameras() -> None:
                 image[: 16 + 31 * (number % 2), : 16 + 47 * (number // 4)] = 230
                 times = time.monotonic_ns(), time.time_ns()
                 writer.publish(image, FrameProperties(63, 47, PixelFormat.GRAY, 63, *times))
-                wait_for(lambda n=number: feed.frames > n and not feed.pipeline.open_tasks)
+                wait_for_analysis(running.node, feed, number + 1)
             writer.close(unlink=bool(numbers.start))
         wait_for(lambda: min(feeds[name].frames for name in ("rotated", "widened")) >= 10)
 

@@ -23,7 +23,7 @@ from edgesdk.support.time_units import MICROSECOND, SECOND
 from tests.history.conftest import NEVER
 from tests.history.corrections.yard import PERSON, mock_yolox
 from tests.history.test_history import ask, without_times
-from tests.waiting import wait_for
+from tests.waiting import wait_for, wait_for_analysis
 
 pytestmark = pytest.mark.slow
 
@@ -78,7 +78,7 @@ def run_live(root, app):
             pixels = cv2.resize(image_of(number), SMALL_SIZE, interpolation=cv2.INTER_AREA)
             layout = *SMALL_SIZE, PixelFormat.BGR, pixels.strides[0]
             ring.publish(pixels, FrameProperties(*layout, int(times_ns[number]), 0, frame_rate=5))
-            wait_for(lambda count=count: feed.frames == count and not feed.pipeline.open_tasks)
+            wait_for_analysis(node, feed, count)
         wait_for(lambda: len(Archive(root).video_rows("door", 0, NEVER)) >= FRAMES - 4)
         plan = node.spec.compile(node.registry.resolve, {})
     return results, plan

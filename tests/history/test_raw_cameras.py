@@ -48,7 +48,7 @@ from tests.history.stored import HOUR, SECOND
 from tests.history.test_history import ask, without_times
 from tests.history.test_reload import APP, configured
 from tests.leaks import assert_leaves_nothing
-from tests.waiting import PATIENCE, wait_for
+from tests.waiting import PATIENCE, wait_for, wait_for_analysis
 
 START_NS = 1_700_000_000 * SECOND
 STEP_NS = SECOND // 5
@@ -252,7 +252,7 @@ def test_reprocessing_a_ring_equals_the_live_run_across_a_restart(cards, ring, t
                 image[80:160, left : left + 80] = 255 if number < 40 else 0
                 times = mono_ns + number * SECOND // 10, utc_ns + number * SECOND // 10
                 writer.publish(image, FrameProperties(321, 319, PixelFormat.GRAY, 321, *times))
-                wait_for(lambda n=number: feed.frames > n and not feed.pipeline.open_tasks)
+                wait_for_analysis(node, feed, number + 1)
             writer.close(unlink=bool(numbers.start))
 
     rows = rows_in(root)
