@@ -16,11 +16,17 @@ PORCH, STREET = (1, 2), (3, 0)
 
 
 def write_detector(folder):
-    """Returns the path of the detector's card."""
-    (folder / "mock-people.onnx").write_bytes(cells_model(side=SIDE))
-    card = CELLS_CARD.format(name="mock-people", side=SIDE).replace('"bright"', '"person"')
-    (folder / "mock-people.toml").write_text(card)
-    return folder / "mock-people.toml"
+    """Returns the path of the detector's card. It leaves existing files alone, because a running
+    node may be reading them."""
+    model = folder / "mock-people.onnx"
+    if not model.exists():
+        model.write_bytes(cells_model(side=SIDE))
+
+    card = folder / "mock-people.toml"
+    if not card.exists():
+        text = CELLS_CARD.format(name="mock-people", side=SIDE)
+        card.write_text(text.replace('"bright"', '"person"'))
+    return card
 
 
 def people_in(jpeg):
