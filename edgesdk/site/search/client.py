@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from edgesdk.config import CameraConfig, Config, load_config
-from edgesdk.errors import PeerError, UsageError
+from edgesdk.errors import ModelNotFound, PeerError, UsageError
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.events.index import LATEST_US
 from edgesdk.history.store.location import history_root, read_note
@@ -80,11 +80,7 @@ def search_events(
     except PeerError as error:
         if error.cause == "refused":
             raise
-        answer = _from_folder(settings, query)
-        answer.notes.insert(
-            0, f"only this machine was searched, because its node does not answer: {error}"
-        )
-        return answer
+        return _without_node(settings, query, error)
     return SEARCH_SITE.read_reply(reply)
 
 
@@ -94,6 +90,22 @@ def _time_us(name: str, moment: datetime | None, default_us: int) -> int:
     if not isinstance(moment, datetime):
         raise UsageError(f"search_events: {name} is {moment!r:.60}; expected a datetime")
     return min(max(0, round(moment.timestamp() * 1e6)), LATEST_US)
+
+
+def _without_node(settings: Config, query: TextQuery, error: PeerError) -> SearchAnswer:
+    """Searches this machine alone, because asking its node has failed with *error*."""
+    try:
+        answer = _from_folder(settings, query)
+    except ModelNotFound:  # a peer may hold the model, so a download is the wrong advice
+        raise ModelNotFound(
+            f"this machine has no usable search model, and its node does not answer: {error}; "
+            "start it, so that it can ask its peers"
+        ) from None
+
+    answer.notes.insert(
+        0, f"only this machine was searched, because its node does not answer: {error}"
+    )
+    return answer
 
 
 def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:

@@ -8,7 +8,7 @@ import edgesdk as edge
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.config import CameraConfig, Config, HistoryConfig
-from edgesdk.errors import PeerError
+from edgesdk.errors import ModelNotFound, PeerError
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.view_requests import NodeEvents
 from edgesdk.node.search_service import SearchService
@@ -48,6 +48,25 @@ def test_a_board_sends_only_the_crops_that_may_leave_it_once_a_holder_answers(si
 
     site.running["board"].close()
     assert list(site.search("strong", "red")["absent"]) == ["board"]
+
+
+@pytest.mark.slow
+def test_a_stopped_node_is_named_and_only_a_holder_searches_its_own_folder(site):
+    for name in ("strong", "board"):
+        store_object(site.camera(name, "door"), minutes(1), 1, "red")
+        tables = history_table(name) + camera_table("door")
+        site.write(name, tables, holds_model=name == "strong", in_cluster=True)
+    site.start("strong")
+    site.wait_for_events("strong", 1)
+
+    with pytest.raises(ModelNotFound, match=r"node does not answer.*start it") as raised:
+        edge.search_events("red", site.config("board"))
+    assert "--install" not in str(raised.value)
+
+    site.running["strong"].close()
+    answer = edge.search_events("red", site.config("strong"))
+    assert [event.track for event in answer.events] == [1]
+    assert "only this machine was searched" in answer.notes[0]
 
 
 @pytest.mark.slow
