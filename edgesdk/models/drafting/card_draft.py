@@ -329,9 +329,8 @@ class _Drafting:
         has_one_head = decoding.task == "classify" and len(decoding.outputs) == 1
         if not labels and (decoding.task == "detect" or has_one_head):
             labels, notes = labels_beside(self._file.path, decoding, self._nms_classes)
-            is_darknet = len(labels) == 80 and _DARKNET_NAMES.issubset(labels.values())
-            if is_darknet and not decoding.has_label_file:  # applications ask for COCO's spelling
-                labels = {}
+            if _is_respelled_coco(labels) and not decoding.has_label_file:
+                labels = {}  # applications ask for COCO's spelling
             else:
                 self._doubtful += notes
         if not labels and is_coco_sized and decoding.task == "detect":
@@ -492,6 +491,18 @@ _KNOWN_PRECISIONS = ("fp32", "fp16", "bf16", "int8", "int4", "mixed")
 
 # the minimum side of an image, since other tensors can also have a dimension of three or four
 _MIN_IMAGE_SIDE = 8
+
+
+def _is_respelled_coco(labels: dict[int, str]) -> bool:
+    """Returns whether *labels* are COCO's 80 classes as Darknet names them, or with capitals or
+    underscores."""
+    names = list(labels.values())
+    if len(names) == 80 and _DARKNET_NAMES.issubset(names):
+        return True
+
+    coco_names = list(parse_labels(_COCO.read_text()).values())
+    plain_labels = {number: name.lower().replace("_", " ") for number, name in labels.items()}
+    return names != coco_names and plain_labels == dict(enumerate(coco_names))
 
 
 def _has_detr_outputs(decoding: OutputFormat) -> bool:

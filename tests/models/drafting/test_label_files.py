@@ -90,3 +90,13 @@ def test_darknets_names_get_cocos_spelling(tmp_path):
     (tmp_path / "labels.txt").write_text("\n".join(names))
     model = blobs.yolo_v8(tmp_path / "m.onnx")
     assert load_card(write_draft(model)[0]).labels[3] == "motorcycle"
+
+
+@pytest.mark.parametrize("respell", [str.title, lambda name: name.replace(" ", "_")])
+def test_cocos_list_in_another_spelling_changes_no_card(tmp_path, respell):
+    model = blobs.yolo_v8(tmp_path / "m.onnx")
+    labels = load_card(write_draft(model)[0]).labels
+    (tmp_path / "copy").mkdir()
+    (tmp_path / "copy" / "labels.txt").write_text("\n".join(map(respell, labels.values())))
+    model = blobs.yolo_v8(tmp_path / "copy" / "m.onnx")
+    assert load_card(write_draft(model)[0]).labels == labels
