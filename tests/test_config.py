@@ -253,10 +253,28 @@ def test_an_address_with_a_secret_and_no_scheme_is_not_taken_for_a_file(address)
         "user=a/b.mp4?fps=5",
         "data/VisDrone2019DETval/images/*",
         "frames/2024-06-12T10:30:00/door_*_left",
+        "exports/FrontDoor20270106/a.mpegts",
     ],
 )
 def test_a_file_whose_path_resembles_a_secret_stays_a_file(path):
     assert parse_source(path).location == path.partition("?")[0]
+
+
+def test_an_existing_path_is_no_address(tmp_path, monkeypatch):
+    path = "exports/FrontDoor20270106/video"
+    (tmp_path / path).parent.mkdir(parents=True)
+    (tmp_path / path).touch()
+    monkeypatch.chdir(tmp_path)
+    assert parse_source(path).location == path
+
+
+@pytest.mark.parametrize(
+    ("table", "line"),
+    [("web", 'listen = "127.0.0.1:8080/"'), ("notifications.phone", 'hours = "22:00/06:00"')],
+)
+def test_an_error_shows_a_stray_slash(table, line):
+    text = f'notifications.phone.url = "json://127.0.0.1"\n{table}.{line}\n'
+    assert line in str(mistakes(text))
 
 
 @pytest.mark.parametrize(
