@@ -1,6 +1,9 @@
 """Whichever OpenCV wheel is in effect, what it lacks comes with the command that installs it."""
 
+import sys
 from importlib.metadata import version
+from pathlib import Path
+from types import ModuleType
 
 import cv2
 import pytest
@@ -15,6 +18,16 @@ from edgesdk.support.images.opencv import OpenCvWheel
 def test_the_wheel_is_named_as_pip_names_it():
     wheel = opencv.active_wheel()
     assert str(wheel) == f"{wheel.name} {version(wheel.name)}"
+
+
+@pytest.mark.parametrize("has_extension_module", [False, True])
+def test_the_wheel_is_found_while_another_thread_imports_it(monkeypatch, has_extension_module):
+    wheel = opencv.active_wheel()
+    monkeypatch.syspath_prepend(Path(cv2.__file__).parent)
+    monkeypatch.delitem(sys.modules, "cv2")
+    if has_extension_module:
+        monkeypatch.setitem(sys.modules, "cv2", ModuleType("cv2"))
+    assert opencv.active_wheel.__wrapped__() == wheel
 
 
 def test_a_missing_class_names_a_wheel_that_keeps_the_windows(monkeypatch):

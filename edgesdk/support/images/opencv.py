@@ -7,7 +7,10 @@ whatever pip lists.
 from __future__ import annotations
 
 import runpy
+import sys
+from contextlib import suppress
 from functools import cache
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -41,7 +44,7 @@ class OpenCvWheel(NamedTuple):
 @cache
 def active_wheel() -> OpenCvWheel:
     """Returns the wheel that ``import cv2`` loads, without the cost of loading it."""
-    spec = find_spec("cv2")
+    spec = _package_spec()
     if spec is None or spec.origin is None or not spec.submodule_search_locations:
         return OpenCvWheel()
     try:
@@ -49,6 +52,17 @@ def active_wheel() -> OpenCvWheel:
         return OpenCvWheel(build["opencv_version"], build["contrib"], build["headless"])
     except (OSError, KeyError):
         return OpenCvWheel()
+
+
+def _package_spec() -> ModuleSpec | None:
+    with suppress(ValueError):
+        spec = find_spec("cv2")
+        if spec is None or spec.submodule_search_locations:
+            return spec
+
+    # While another thread imports the package, its extension module has the name, and its folder
+    # is on the path.
+    return PathFinder.find_spec("cv2", [path for path in sys.path if Path(path).name != "cv2"])
 
 
 def missing_class_message(name: str, feature: str) -> str:
