@@ -80,7 +80,7 @@ def search_events(
     except PeerError as error:
         if error.cause == "refused":
             raise
-        return _without_node(settings, query, error)
+        return _from_folder(settings, query, node_error=error)
     return SEARCH_SITE.read_reply(reply)
 
 
@@ -92,24 +92,11 @@ def _time_us(name: str, moment: datetime | None, default_us: int) -> int:
     return min(max(0, round(moment.timestamp() * 1e6)), LATEST_US)
 
 
-def _without_node(settings: Config, query: TextQuery, error: PeerError) -> SearchAnswer:
-    """Searches this machine alone, because asking its node has failed with *error*."""
-    try:
-        answer = _from_folder(settings, query)
-    except ModelNotFound:  # a peer may hold the model, so a download is the wrong advice
-        raise ModelNotFound(
-            f"this machine has no usable search model, and its node does not answer: {error}; "
-            "start it, so that it can ask its peers"
-        ) from None
-
-    answer.notes.insert(
-        0, f"only this machine was searched, because its node does not answer: {error}"
-    )
-    return answer
-
-
-def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:
-    """The node's note has what *settings* lack: the shared cameras, or without a file all of it."""
+def _from_folder(
+    settings: Config, query: TextQuery, node_error: PeerError | None = None
+) -> SearchAnswer:
+    """The node's note has what *settings* lack: the shared cameras, or without a file all of it.
+    *node_error* is why this machine's node in a cluster could not be asked."""
     note = read_note(settings)
     if settings.history is None and note is None:
         raise UsageError("this machine has no history; name the node's file, as in --config FILE")
@@ -127,4 +114,15 @@ def _from_folder(settings: Config, query: TextQuery) -> SearchAnswer:
 
     site = SiteSearch(root, CameraAccess(root, None, replace(settings, cameras=cameras)), cache)
     with closing(site.holders):
-        return site.search(query)
+        if node_error is None:
+            return site.search(query)
+
+        silence = f"its node does not answer: {node_error}"
+        if not site.holders.known():  # a peer may hold it, so a download is the wrong advice
+            raise ModelNotFound(
+                f"this machine lacks the search model, and {silence}; start it, so that it can ask "
+                "its peers"
+            )
+        answer = site.search(query)
+        answer.notes.insert(0, f"only this machine was searched, because {silence}")
+        return answer

@@ -11,6 +11,7 @@ from edgesdk.config import CameraConfig, Config, HistoryConfig
 from edgesdk.errors import ModelNotFound, PeerError
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.view_requests import NodeEvents
+from edgesdk.models.siglip import files
 from edgesdk.node.search_service import SearchService
 from edgesdk.site.edits.entries import CameraEntry, CameraIndex
 from edgesdk.site.edits.overlay import _Merger
@@ -62,6 +63,12 @@ def test_a_stopped_node_is_named_and_only_a_holder_searches_its_own_folder(site)
     with pytest.raises(ModelNotFound, match=r"node does not answer.*start it") as raised:
         edge.search_events("red", site.config("board"))
     assert "--install" not in str(raised.value)
+
+    damaged_model = files.model_folder(site.folder / "board/cache")
+    damaged_model.mkdir(parents=True)
+    (damaged_model / files.MANIFEST).write_text("{}")
+    with pytest.raises(ModelNotFound, match="--install"):
+        edge.search_events("red", site.config("board"))
 
     site.running["strong"].close()
     answer = edge.search_events("red", site.config("strong"))
