@@ -329,7 +329,8 @@ class _Drafting:
         has_one_head = decoding.task == "classify" and len(decoding.outputs) == 1
         if not labels and (decoding.task == "detect" or has_one_head):
             labels, notes = labels_beside(self._file.path, decoding, self._nms_classes)
-            if _is_respelled_coco(labels) and not decoding.has_label_file:
+            is_coco = decoding.task == "detect" and _is_respelled_coco(labels)
+            if is_coco and not decoding.has_label_file:
                 labels = {}  # applications ask for COCO's spelling
             else:
                 self._doubtful += notes
@@ -494,15 +495,16 @@ _MIN_IMAGE_SIDE = 8
 
 
 def _is_respelled_coco(labels: dict[int, str]) -> bool:
-    """Returns whether *labels* are COCO's 80 classes as Darknet names them, or with capitals or
-    underscores."""
-    names = list(labels.values())
-    if len(names) == 80 and _DARKNET_NAMES.issubset(names):
+    """Returns whether *labels* are COCO's 80 classes as Darknet names them, or with capitals,
+    underscores or hyphens."""
+    plain_labels = {
+        number: name.lower().replace("_", " ").replace("-", " ") for number, name in labels.items()
+    }
+    if len(labels) == 80 and _DARKNET_NAMES.issubset(plain_labels.values()):
         return True
 
-    coco_names = list(parse_labels(_COCO.read_text()).values())
-    plain_labels = {number: name.lower().replace("_", " ") for number, name in labels.items()}
-    return names != coco_names and plain_labels == dict(enumerate(coco_names))
+    coco_labels = dict(enumerate(parse_labels(_COCO.read_text()).values()))
+    return labels != coco_labels and plain_labels == coco_labels
 
 
 def _has_detr_outputs(decoding: OutputFormat) -> bool:
