@@ -221,6 +221,7 @@ MISTAKEN_LINES += ('addres = "{value}"', "{value}")
         ("cameras.door", "url", "https://ntfy.example.org/hunter2"),
         ("notifications.phone", "url", "tgram://hunter2/1"),
         ("notifications.phone", "url", "ntfy.example.org/hunter2"),
+        ("notifications.phone", "url", "hunter2.hooks.example.org/"),
     ],
 )
 def test_an_error_never_shows_a_secret_of_an_address(table, key, value):
@@ -236,6 +237,7 @@ def test_an_error_never_shows_a_secret_of_an_address(table, key, value):
         "192.0.2.5/video?pwd=hunter2",
         "cam.example.org/0/admin:hunter2/main",
         "//192.0.2.5/0/admin:hunter2*/main",
+        "192.0.2.5/0/admin:hunter2/main.stream",
         "me@example.org:hunter2@cam/a",
     ],
 )

@@ -34,7 +34,7 @@ _PACKETS_NAME = re.compile(r"[a-z0-9._-]{1,55}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
 _LOGIN = re.compile(r"([^/]*//)?[^/\s]+:[^@]*@[\w.-]")
-_FILE_ENDING = re.compile(r"(\.(?!sdp|cgi)\w{2,6}|\*[^/:]*)$")  # a suffix or a wildcard
+_FILE_ENDING = re.compile(r"(\.(?!sdp|cgi)\w{2,5}|\.mpegts|\*[^/:]*)$")  # a suffix or a wildcard
 _OPTIONS = re.compile(r"(edge\.)?[a-z_]+=[^&]*(&(edge\.)?[a-z_]+=[^&]*)*")
 _PHOTO_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".avif", ".heic")
 _EXPECTED = (
