@@ -31,6 +31,7 @@ _INDEX = re.compile(r"\[(\d+)\]")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _LONG_NUMBER = re.compile(r"[0-9_]{4000}")
 _HAS_SCHEME = re.compile(r"[A-Za-z][\w+.-]*://")
+_STRAY_SLASH = re.compile(r'"[\d.:]+/(\d\d?:\d\d)?"')  # after a port, or between two hours
 _SHOWN_CHARACTERS = 80
 _EXAMINED_CHARACTERS = 500
 _TOO_DEEP = "nested too deeply: expected tables of keys"
@@ -175,7 +176,7 @@ def _assignment(path: KeyPath, value: object, *, is_known: bool = True) -> str:
     """
     key = next((part for part in reversed(path) if isinstance(part, str)), "")
     text = "" if isinstance(value, dict) else _quote(value)[:_EXAMINED_CHARACTERS]
-    is_address = ADDRESS_MARK.search(text) is not None
+    is_address = ADDRESS_MARK.search(text) is not None and not _STRAY_SLASH.fullmatch(text)
     if "notifications" in path[:1] or not (is_known or text.startswith('"rtsp://')):
         is_hidden = is_address or key.lower() in ("url", "urls", "uri")
     else:

@@ -13,8 +13,7 @@ _MAX_EXAMINED_CHARACTERS = 500
 ADDRESS_MARK = re.compile(
     r"//|:.*@"  # the end of a scheme, or a login
     r"|\?.*=|/[^/]*:.*/|/.*(?:pass|pwd|token)\w*="  # a query, or a login in a path
-    r"|\w\.[a-z]{2,}(?::\d+)?/"  # a host's name before a path
-    r"""|(?:\d(?:\.\d+){3}|:\d+)/(?!(?:\d\d?:\d\d)?["']?$)"""  # a number; not a stray slash
+    r"|(?:\w\.[a-z]{2,}|\d(?:\.\d+){3}|:\d+)/"  # a host before a path
 )
 """Finds an address with or without its scheme. Any part of one may be a secret."""
 
