@@ -48,30 +48,42 @@ ON_HOST = {
 IN_CONTAINER = {
     "an absent disk": (mounted("sda1"), mounted("card", "/mnt/usb"), True),
     "an absent folder": (mounted("sda1", "/a"), mounted("card", "/mnt/usb/a"), True),
-    "an absent subvolume": (mounted("sda1", "/@video"), mounted("card", "/@/mnt/video"), True),
-    "an absent bound folder": (mounted("sda1", "/cameras"), mounted("card", "/srv/video"), True),
     "the card has the disk's name": (mounted("sda1", "/a"), mounted("sda1", "/mnt/usb/a"), True),
     "a replaced or renamed disk": (mounted("sda1", "/a"), mounted("sdb1", "/a"), False),
     "a whole disk for a folder": (mounted("sda1", "/a"), mounted("sdb1"), False),
     "another folder of the disk": (mounted("sda1", "/a"), mounted("sda1", "/b"), False),
     "a first disk": (mounted("card", "/srv/video"), mounted("sda1", "/cameras"), False),
     "a new volume": (mounted("card", VOLUME), mounted("card", "/volumes/new/_data"), False),
-    "a volume for a disk's folder": (mounted("sda1", "/a"), mounted("card", VOLUME), False),
     "a disk for a volume": (mounted("card", VOLUME), mounted("sda1", "/a"), False),
 }
+# The paths of these do not tell an absent disk from the owner's choice of another folder.
+BY_AGE = {
+    "a subvolume": (mounted("sda1", "/@video"), mounted("card", "/@/mnt/video")),
+    "a bound folder": (mounted("sda1", "/cameras"), mounted("card", "/srv/video")),
+    "a folder of another disk": (mounted("sda1", "/a"), mounted("sdb1", "/cameras/video")),
+    "a volume for a disk's folder": (mounted("sda1", "/a"), mounted("card", VOLUME)),
+}
+HOSTS_FILE = MountedFolder("/etc/hosts", "/etc/hosts", "card", "ext4", "/var/lib/docker/hosts")
 
 
 @pytest.mark.parametrize("situation", ON_HOST)
 def test_a_folder_without_the_history_on_a_host(situation):
     before, now, is_absent = ON_HOST[situation]
-    assert may_be_mount_point(before, now, [CARD, now]) == is_absent
+    assert may_be_mount_point(before, now, [CARD, now], is_stale=False) == is_absent
 
 
+@pytest.mark.parametrize("is_stale", [False, True])
 @pytest.mark.parametrize("situation", IN_CONTAINER)
-def test_a_folder_without_the_history_in_a_container(situation):
+def test_a_folder_without_the_history_in_a_container(situation, is_stale):
     before, now, is_absent = IN_CONTAINER[situation]
-    hosts = MountedFolder("/etc/hosts", "/etc/hosts", "card", "ext4", "/var/lib/docker/hosts")
-    assert may_be_mount_point(before, now, [hosts, now]) == is_absent
+    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_stale=is_stale) == is_absent
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize("situation", BY_AGE)
+def test_a_stale_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, is_stale):
+    before, now = BY_AGE[situation]
+    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_stale=is_stale) == is_stale
 
 
 class MockShare:
@@ -225,9 +237,22 @@ def test_deleting_the_note_gives_up_the_share(share):
     assert not share.guard().network_share
 
 
-def test_a_bound_folder_may_give_way_to_an_empty_one_of_a_new_disk():
-    before = MountedFolder("/video/history", "/video", "/dev/sda1", "ext4", "/nvr/history")
-    now = MountedFolder("/video/history", "/video", "/dev/nvme0n1p1", "ext4", "/cameras/history")
-    for point, is_doubtful in ("/mnt/new", False), ("/", True):
-        disk = MountedFolder(point, point, now.source, "ext4", "/")
-        assert may_be_mount_point(before, now, [disk]) == is_doubtful
+def test_a_bound_folder_gives_way_to_a_new_one_but_not_to_its_mount_point(share, tmp_path):
+    share.unmount()
+    (share.content / "video").mkdir()
+    share.bind(share.content / "video")
+    share.history.mkdir()
+    share.guard().remember()
+    share.unmount()
+    subprocess.run(["umount", "--lazy", share.content], check=True)
+
+    other = tmp_path / "other"
+    other.mkdir()
+    noted_at = share.note.stat().st_mtime
+    os.utime(other, (noted_at - 1, noted_at - 1))
+    share.bind(other)
+    with pytest.raises(OSError, match="is not mounted"):
+        share.guard().check()
+
+    os.utime(other, (noted_at + 1, noted_at + 1))
+    share.guard().check()

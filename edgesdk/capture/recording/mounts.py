@@ -27,7 +27,6 @@ NOT_MOUNTED = "is not mounted"
 _NOTE_VERSION = 1
 _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
-_VOLUME_NAME = re.compile(r"_data|@.+")  # of Docker; of btrfs, by convention
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -45,6 +44,11 @@ class MountedFolder(msgspec.Struct, frozen=True):
         inside = os.path.normpath(os.path.join(self.inside, os.path.relpath(path, self.path)))
         return self.source, self.file_system, inside
 
+    @property
+    def is_on_whole_disk(self) -> bool:
+        """Whether the mount shows all of its file system, and not one folder or subvolume."""
+        return self.place_of(self.point)[2] == "/"
+
 
 class _Note(msgspec.Struct, frozen=True, kw_only=True):
     """Holds where a *folder* was last. The file *witness* exists only where its content is."""
@@ -55,10 +59,13 @@ class _Note(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def may_be_mount_point(
-    before: MountedFolder, now: MountedFolder, mounts: Collection[MountedFolder]
+    before: MountedFolder, now: MountedFolder, mounts: Collection[MountedFolder], *, is_stale: bool
 ) -> bool:
     """Returns whether a folder without the history is *now* below the bare mount point of the disk
-    that it was on *before*, and not on an emptied or replaced disk. *mounts* are all present ones.
+    that it was on *before*, and not on an emptied, replaced or newly chosen one. Pure.
+
+    *mounts* are all present ones. *is_stale* says that the top folder of its mount has not changed
+    since the history came to that disk, as is true of a mount point that the disk has covered.
     """
     if not Path(now.path).is_relative_to(before.point):
         return False  # a symbolic link was changed
@@ -67,20 +74,19 @@ def may_be_mount_point(
     if now.inside == before.inside and (now.source == before.source or now.point != "/"):
         return False
     if now.point != before.point:
-        return Path(before.point).is_relative_to(now.point)
-
-    # A container keeps its mount, which is then bound to the host's mount point. The path of that
-    # point precedes the folder's path on its disk, even if the devices have swapped their names.
-    if before.inside.endswith(now.inside.rstrip("/")):
+        return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
+    if now.is_on_whole_disk:
         return False
+
+    # A container always has a mount, which is bound to the host's mount point without the disk.
+    if is_stale and all(mount.source != before.source for mount in mounts):
+        return True
     others = [m for m in mounts if m.source == now.source and m.point != now.point]
-    origins = [m.point for m in others if Path(now.inside).is_relative_to(m.inside)]  # on a host
-    if now.inside.endswith(before.inside.rstrip("/")):
-        return not (origins and before.place_of(before.point)[2] == "/")
-    if origins and "/" not in origins:
-        return False  # the owner has bound a folder of another data disk here
-    is_volume = _VOLUME_NAME.fullmatch(os.path.basename(now.place_of(now.point)[2]))
-    return not is_volume and all(mount.source != before.source for mount in mounts)
+    is_on_host = any(Path(now.inside).is_relative_to(mount.inside) for mount in others)
+    if is_on_host and before.is_on_whole_disk:
+        return False  # the owner has bound a folder in place of the disk
+    # Docker creates a volume's missing folder, which is then new, but ends with its former path.
+    return now.inside.endswith(before.inside.rstrip("/"))
 
 
 def locate(folder: Path) -> MountedFolder | None:
@@ -218,17 +224,27 @@ class MountGuard:
         if now is None or note is None or os.path.exists(note.witness):
             return now
 
-        is_doubtful = may_be_mount_point(note.folder, now, read_mounts().values())
-        if is_doubtful and not self._holds_history():
+        noted_at = self._noted_at()
+        is_stale = os.stat(now.point).st_mtime <= noted_at
+        is_doubtful = may_be_mount_point(
+            note.folder, now, read_mounts().values(), is_stale=is_stale
+        )
+        if is_doubtful and not self._holds_history(noted_at):
             raise OSError(errno.ENOMEDIUM, f"{note.folder.point} {NOT_MOUNTED}", str(self._folder))
         return now
 
-    def _holds_history(self) -> bool:
-        """Returns whether the folder has recordings or results from after the disk was noted.
-        Earlier ones may be strays below the mount point."""
+    def _noted_at(self) -> float:
+        """Returns when the history came to its disk, in seconds since 1970."""
+        try:
+            return self.note_file.stat().st_mtime
+        except OSError:  # the note was on that disk
+            return time.time()
+
+    def _holds_history(self, noted_at: float) -> bool:
+        """Returns whether the folder has recordings or results from after *noted_at*. Earlier ones
+        may be strays below the mount point."""
+        first_day = time.strftime("%Y-%m-%d", time.gmtime(noted_at))
         with suppress(OSError):
-            noted_at = self.note_file.stat().st_mtime
-            first_day = time.strftime("%Y-%m-%d", time.gmtime(noted_at))
             days = [day for day in self._folder.glob(_DAY_FOLDERS) if day.name >= first_day]
             # An open file still grows after a disk has covered it, but its hour gets no entries.
             return any(hour.stat().st_mtime > noted_at for day in days for hour in day.iterdir())
