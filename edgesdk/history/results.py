@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 # Begins a list of a record's line crossings or zone entries that is not empty.
 _NEW_COUNTS = re.compile(rb'"(?:crossed|entries)":\[[^]]')
-_BOX = re.compile(rb'"box":\[%s\]' % b",".join([rb"(-?\d+(?:\.\d+)?)"] * 4))
+_OBJECT = re.compile(
+    rb'"box":\[%s\],"score":[^,]+,"label_id":[^,]+,"label":"([^"]*)'
+    % b",".join([rb"(-?\d+(?:\.\d+)?)"] * 4)
+)
 _CAPTURE_TIME = re.compile(rb'"captured":\{"utc_ns":(\d+)')
 _MIN_SCORE = 0.5  # of a model's own detection that counts as an object
 _CLOSING_SYNC_S = 0.5
@@ -43,7 +46,7 @@ class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
     in which its frame was captured. *folder_of* returns a camera's folder, and may wait. *plan*
     returns what the node runs now. A file is synced soon after a record that adds to a count, and a
-    camera's video while its objects move.
+    camera's video while it shows people or moving objects.
     Records that wait for an absent or failed disk move to the file *backlog* at the close, and back
     into memory at the next start."""
 
@@ -78,9 +81,10 @@ class HistorySink(Sink):
         application of *camera* returns no boxes, such as a mere counter. Never waits."""
         if camera not in self._files.cameras_without_boxes:
             return
-        detections = [value for value in values if isinstance(value, Detections)]
-        boxes = [box for found in detections for box in found.boxes[found.scores >= _MIN_SCORE]]
-        if detections and self._files.movement[camera, operator].is_active(boxes, loop_time()):
+        found = [v.select(v.scores >= _MIN_SCORE) for v in values if isinstance(v, Detections)]
+        boxes = [box for detections in found for box in detections.boxes]
+        labels = [label for detections in found for label in detections.labels]
+        if found and self._files.movement[camera, operator].is_active(boxes, labels, loop_time()):
             self._files.video_syncer.note_activity(camera, utc_ns)
 
     def fault(self, hang_s: float = math.inf) -> str:
@@ -196,7 +200,10 @@ class _HourFiles(RecordWriter):
             return
         if b'"type":"detections"' not in record:
             self.cameras_without_boxes.add(camera)
-        is_active = self.movement[camera, file.name].is_active(_BOX.findall(record), loop_time())
+        objects = _OBJECT.findall(record)
+        boxes = [row[:4] for row in objects]
+        labels = [row[4].decode() for row in objects]
+        is_active = self.movement[camera, file.name].is_active(boxes, labels, loop_time())
         if (has_new_counts or is_active) and (captured := _CAPTURE_TIME.search(record)):
             self.video_syncer.note_activity(camera, int(captured[1]))
 

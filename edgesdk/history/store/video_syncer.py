@@ -1,9 +1,9 @@
-"""Makes the video of moving objects survive a power cut, and leaves a still scene's disk alone."""
+"""Makes the video of people and moving objects survive a power cut, and syncs no still scene."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from edgesdk.capture.recording.files import FRAMES_FILE, hour_folder, video_ms
 from edgesdk.errors import HistoryError
+from edgesdk.graph.operators.objects.classes import PEOPLE
 from edgesdk.history.store.file_syncer import FileSyncer
 from edgesdk.history.store.hour_folders import names_in
 from edgesdk.support.background import BackgroundLoop, loop_time
@@ -22,6 +23,7 @@ _INTERVAL_S = 2.5
 _HOLD_S = 10.0  # after an active object: it may be missed, or be analysed seldom
 _STAY_S = 60.0  # until an object that has stopped counts as parked
 _START_S = 5.0  # objects that a stream shows this early were parked before
+_PERSON_STAY_S = 3600.0  # until a person who does not move counts as a poster or a statue
 _WRITEBACK_NS = 35 * SECOND  # Linux has written older data by itself
 # A detector's jitter: a share of the box's width or height, and a minimum.
 _JITTER_SHARE = 0.15
@@ -40,10 +42,10 @@ class MovementDetector:
         self._places = np.zeros(0, _PLACE)
         self._start_s = math.inf
 
-    def is_active(self, boxes: ArrayLike, now_s: float) -> bool:
+    def is_active(self, boxes: ArrayLike, labels: Sequence[str], now_s: float) -> bool:
         """Returns whether one of a frame's *boxes* (x1, y1, x2, y2 in pixels) has moved, or has
-        come to rest within the last minute. Slow movement adds up, and a parked car may be missed
-        at times."""
+        come to rest within the last minute; within the last hour if its label is a person's. Slow
+        movement adds up, and a parked car may be missed at times."""
         self._start_s = min(self._start_s, now_s)
         corners = np.asarray(boxes, np.float32).reshape(-1, 4)
         if not len(corners):
@@ -62,7 +64,9 @@ class MovementDetector:
         new = np.zeros(len(moved), _PLACE)
         new["box"] = moved
         new["credit"] = 1
-        new["parked_s"] = now_s if now_s < self._start_s + _START_S else now_s + _STAY_S
+        is_person = np.delete([label.lower() in PEOPLE for label in labels], resting)
+        stay_s = 0 if now_s < self._start_s + _START_S else _STAY_S
+        new["parked_s"] = now_s + np.where(is_person, _PERSON_STAY_S, stay_s)
         self._places = np.concatenate([places[places["credit"] > 0], new])
         return True
 

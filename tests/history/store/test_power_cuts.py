@@ -35,6 +35,10 @@ def detections(*boxes):
     return Detections(corners, np.ones(count, np.float32), np.zeros(count, np.int32), ("person",))
 
 
+def is_active(detector, boxes, now_s):
+    return detector.is_active(boxes, ["car"] * len(boxes), now_s)
+
+
 def result(camera, outputs, utc_ns=TURN_NS):
     captured = CaptureTime(utc_ns=utc_ns, mono_ns=0)
     frame = {"incarnation": 1, "sequence": 1, "captured": captured, "width": 640, "height": 360}
@@ -45,10 +49,10 @@ def test_parked_objects_rest_despite_jitter_and_missed_detections():
     random = np.random.default_rng(1)
     parked = np.array([CAR, person_at(400)])
     detector = MovementDetector()
-    assert detector.is_active(parked, 0)
+    assert is_active(detector, parked, 0)
     for second in range(200):
         boxes = parked + random.uniform(-6, 6, parked.shape)
-        assert not detector.is_active(boxes[random.random(2) < 0.6], second)
+        assert not is_active(detector, boxes[random.random(2) < 0.6], second)
 
 
 @pytest.mark.parametrize(("count", "found_share"), [(30, 0.6), (300, 0.95)])
@@ -57,28 +61,38 @@ def test_a_car_park_rests_although_no_frame_shows_every_car(count, found_share):
     cars = np.array([person_at(100 * number) for number in range(count)])
     detector = MovementDetector()
     active = [
-        detector.is_active(cars[random.random(count) < found_share], frame / 5)
+        is_active(detector, cars[random.random(count) < found_share], frame / 5)
         for frame in range(600)
     ]
     assert not any(active[450:])
 
 
 @pytest.mark.parametrize("stays", [True, False])
-def test_a_person_who_stops_is_active_for_a_minute_while_in_view(stays):
+def test_an_object_that_stops_is_active_for_a_minute_while_in_view(stays):
     detector = MovementDetector()
-    detector.is_active([CAR], 0)
+    is_active(detector, [CAR], 0)
     for second in range(10, 15):
-        assert detector.is_active([CAR, person_at(30 * second)], second)
+        assert is_active(detector, [CAR, person_at(30 * second)], second)
 
     boxes = [CAR, person_at(30 * 14)] if stays else [CAR]
-    active = [second for second in range(15, 200) if detector.is_active(boxes, second)]
+    active = [second for second in range(15, 200) if is_active(detector, boxes, second)]
     assert active == (list(range(15, 74)) if stays else [])
+
+
+def test_a_person_who_stands_from_the_start_is_active_for_an_hour():
+    detector = MovementDetector()
+    active = [
+        minute
+        for minute in range(90)
+        if detector.is_active([CAR, person_at(400)], ["car", "Person"], 60 * minute)
+    ]
+    assert active == list(range(60))
 
 
 @pytest.mark.parametrize("lefts", [range(0, 200, 2), [0, 10, 20, 10] * 25, [0, 200, 400] * 30])
 def test_an_object_that_creeps_paces_or_repeats_a_path_keeps_moving(lefts):
     detector = MovementDetector()
-    moved = [detector.is_active([CAR, person_at(left)], 0) for left in lefts]
+    moved = [is_active(detector, [CAR, person_at(left)], 0) for left in lefts]
     assert all(any(moved[start : start + 5]) for start in range(len(moved) - 5))
 
 
