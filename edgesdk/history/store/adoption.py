@@ -89,7 +89,8 @@ def is_being_written(folder: Path) -> bool:
 def _latest_hour(folder: Path) -> tuple[int, dict[str, tuple[int, int]]]:
     """Returns the start of the newest hour that has begun, and its files' times and sizes."""
     now_ns = time.time_ns()
-    start_ns, hour = max((one for one in _hours_in(folder) if one[0] <= now_ns), default=(0, ""))
+    begun = [(start_ns, hour) for start_ns, hour in _hours_in(folder) if start_ns <= now_ns]
+    start_ns, hour = max(begun, default=(0, ""))
     files = {}
     # Closing the file of a database would drop the locks that this process holds on it.
     for name in filter(lambda name: name.endswith((".jsonl", ".mp4")), names_in(hour)):

@@ -123,12 +123,12 @@ class RetentionSettings(NamedTuple):
 
     def lengthened(self, mark: FolderMark) -> FolderMark:
         """Returns *mark* with those of these rules that cannot delete more than its own."""
-        wanted = self.applied_to(mark)
+        configured = self.applied_to(mark)
         return replace(
             mark,
-            keep_ns=max(mark.keep_ns or 0, wanted.keep_ns or 0) or None,
-            results_ns=max(mark.results_ns, wanted.results_ns),
-            free=mark.free or wanted.free,
+            keep_ns=max(mark.keep_ns or 0, configured.keep_ns or 0) or None,
+            results_ns=max(mark.results_ns, configured.results_ns),
+            free=mark.free or configured.free,
         )
 
 

@@ -171,13 +171,15 @@ class CameraFolders:
 
         own_cameras = {mark.camera for mark in marks.values() if mark.owner == self.owner}
         for folder in candidates:
-            former = {one: mark for one, mark in marks.items() if mark.owner == marks[folder].owner}
+            former = {
+                other: mark for other, mark in marks.items() if mark.owner == marks[folder].owner
+            }
             if self._is_abandoned(folder, former, device):
-                for one, mark in former.items():
+                for other, mark in former.items():
                     if mark.camera not in own_cameras:
-                        log.warning("%s is from an earlier installation, and is adopted", one)
-                        adopted = adoption.taken_over(mark, self.owner, one)
-                        self._save(one, settings.applied_to(adopted))
+                        log.warning("%s is from an earlier installation, and is adopted", other)
+                        adopted = adoption.taken_over(mark, self.owner, other)
+                        self._save(other, settings.applied_to(adopted))
                 return folder
         return usual_folder
 
@@ -199,7 +201,7 @@ class CameraFolders:
         if mark.node != self._node or (is_in_use_here and mark.former and not mark.former.owner):
             return False
 
-        idle_ns, latest_folder = min((adoption.idle_time_ns(one), one) for one in marks)
+        idle_ns, latest_folder = min((adoption.idle_time_ns(other), other) for other in marks)
         if is_in_use_here:
             idle_ns = adoption.IDLE_NS  # the latest writes are its own
         if not adoption.may_adopt(mark, device, idle_ns, is_on_share=self._is_on_share()):

@@ -148,10 +148,10 @@ class CameraPeers:
     def names(self) -> list[str]:
         return sorted(self._addresses.keys() - {self.node})
 
-    def find(self, known: Iterable[str] = ()) -> bool:
-        """Adds the *known* nodes, and all that they or this machine's node know of. Returns
-        whether the latter has answered."""
-        self._add({name: self._roster.address_of(name) for name in known})
+    def find(self, names: Iterable[str] = ()) -> bool:
+        """Adds the nodes of these *names*, and all that they or this machine's node know of.
+        Returns whether the latter has answered."""
+        self._add({name: self._roster.address_of(name) for name in names})
         while unasked := dict(self._addresses.items() - self._asked):
             self._asked.update(unasked.items())
             replies = _HOLDERS.ask_all(self._send, unasked, self._camera)
