@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import select
 import socket
@@ -13,7 +12,7 @@ from typing import Any, cast
 
 __all__ = [
     "camera_tls_context",
-    "key_fingerprint",
+    "subject_and_key",
     "system_ca_file",
     "untrusted_certificate",
     "wrap_for_threads",
@@ -21,7 +20,7 @@ __all__ = [
 
 _POLL_MS = 1000  # another thread may have read what this one waits for
 _VERSION_TAG = b"\xa0"
-_KEY_FIELD = 5  # after the serial number, algorithm, issuer, validity and subject (RFC 5280)
+_SUBJECT_FIELD = 4  # after the serial number, algorithm, issuer and validity (RFC 5280)
 _LONG_LENGTH = 0x80
 
 
@@ -80,13 +79,14 @@ class _SharedSocket(ssl.SSLSocket):
             poller.poll(_POLL_MS)
 
 
-def key_fingerprint(certificate: bytes) -> str:
-    """Returns the SHA-256 of the public key in a DER *certificate*, which a renewal keeps."""
+def subject_and_key(certificate: bytes) -> tuple[bytes, bytes]:
+    """Returns the subject and the public key of a DER *certificate*, which a renewal keeps."""
     signed_part = _split_der(_split_der(certificate)[0])[0]
     fields = _split_der(signed_part)[1] if signed_part.startswith(_VERSION_TAG) else signed_part
-    for _ in range(_KEY_FIELD):
+    for _ in range(_SUBJECT_FIELD):
         fields = _split_der(fields)[1]
-    return hashlib.sha256(_split_der(fields)[0] or certificate).hexdigest()
+    subject, fields = _split_der(fields)
+    return subject, _split_der(fields)[0] or certificate
 
 
 def _split_der(data: bytes) -> tuple[bytes, bytes]:

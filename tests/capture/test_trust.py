@@ -12,17 +12,18 @@ from msgspec.structs import replace
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.authentication import RtspLogin
-from edgesdk.capture.network import trust
+from edgesdk.capture.network import reachability, trust
 from edgesdk.capture.readers.ffmpeg_open import open_container
 from edgesdk.capture.worker import open_reader
 from edgesdk.errors import CaptureError
 
 from .rtsp_camera import MockRtspCamera
 from .test_odd_cameras import OK, answer, camera, show
-from .test_tls import behind_tls, certificates  # noqa: F401
+from .test_tls import behind_tls, certificates, openssl  # noqa: F401
 
 DIGEST = 'Digest realm="camera", nonce="1"'
 BASIC = 'Basic realm="camera"'
+MAC = "02:00:00:00:00:01"
 
 
 class MockLogin(MockRtspCamera):
@@ -108,12 +109,56 @@ def test_a_new_key_gets_only_digest(challenge, path, goes_on, behind_tls, tmp_pa
         assert not start(first, tmp_path)
 
 
+def certificate_of(name, key):
+    command = ["openssl", "req", "-x509", "-subj", f"/CN={name}", "-outform", "der", "-key", key]
+    return subprocess.check_output(command)
+
+
 def test_a_renewed_certificate_keeps_its_key(certificates):  # noqa: F811
-    known = trust.CameraTrust()
+    camera_trust = trust.CameraTrust()
     for name in ("old", "renewed"):
-        command = ["openssl", "req", "-x509", "-subj", f"/CN={name}", "-outform", "der", "-key"]
-        known.note_certificate(subprocess.check_output([*command, certificates["self-signed"]]))
-    assert not known.has_new_key
+        camera_trust.note_certificate(certificate_of(name, certificates["self-signed"]), "")
+    assert not camera_trust.has_new_key
+
+
+@pytest.mark.parametrize(
+    ("first_mac", "mac", "name", "is_trusted"),
+    [
+        (MAC, MAC, "camera", True),
+        (MAC, "02:00:00:00:00:02", "camera", False),
+        (MAC, MAC, "printer", False),  # a Wi-Fi repeater lends its address to all its devices
+        (MAC, "", "camera", False),
+        ("", "", "camera", False),
+    ],
+)
+def test_only_the_same_device_may_replace_its_key(certificates, first_mac, mac, name, is_trusted):  # noqa: F811
+    camera_trust = trust.CameraTrust()
+    camera_trust.note_certificate(certificate_of("camera", certificates["self-signed"]), first_mac)
+    for key in "another host", "authority":
+        camera_trust.note_certificate(certificate_of(name, certificates[key]), mac)
+        assert camera_trust.allows_basic == is_trusted
+
+
+def test_a_camera_with_basic_may_boot_with_a_new_key(
+    certificates,  # noqa: F811
+    behind_tls,  # noqa: F811
+    tmp_path,
+    monkeypatch,
+):
+    table = tmp_path / "arp"
+    table.write_text(
+        "IP address  HW type  Flags  HW address         Mask  Device\n"
+        "127.0.0.1   0x1      0x0    00:00:00:00:00:00  *     wlan0\n"
+        f"127.0.0.1   0x1      0x2    {MAC}  *     eth0\n"
+    )
+    monkeypatch.setattr(reachability, "_ARP_TABLE", table)
+    assert reachability.mac_address("127.0.0.1") == MAC
+    file = tmp_path / "cameras" / "door.json"  # each proxy has another port
+    monkeypatch.setattr(trust, "with_trust_file", lambda s, _: replace(s, trust_file=str(file)))
+    monkeypatch.setitem(certificates, "rebooted", openssl(tmp_path, "own"))
+    with camera(MockLogin(BASIC).talk) as address:
+        for name in "self-signed", "rebooted":
+            assert not start(f"rtsps://admin:secret@{behind_tls(address, name)}/main", tmp_path)
 
 
 @pytest.mark.parametrize("path", ["//main", "/a/../main", "/tür/main?a=1"])

@@ -6,7 +6,8 @@ import errno
 import ipaddress
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError
@@ -21,6 +22,9 @@ REDIRECTED_ADVICE = (
 NO_ROUTE_ERRORS = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ENETUNREACH, errno.ENETDOWN)
 
 DHCP_ADVICE = "DHCP may have changed its address, so give it a fixed one in the router"
+
+_ARP_TABLE = Path("/proc/net/arp")
+_ARP_COMPLETE = 0x2
 
 
 def unreachable(error_number: int = errno.ETIMEDOUT) -> str:
@@ -51,3 +55,13 @@ def lan_address(source: Source) -> str:
     except ValueError:
         return ""
     return str(address) if address.is_private and not address.is_loopback else ""
+
+
+def mac_address(ip_address: str) -> str:
+    """Returns the MAC address of a connected IPv4 host; empty unless it is on a local network."""
+    with suppress(OSError):
+        for line in _ARP_TABLE.read_text().splitlines()[1:]:
+            address, _, flags, hardware_address, *_ = line.split()
+            if address == ip_address and int(flags, 16) & _ARP_COMPLETE:
+                return hardware_address
+    return ""

@@ -5,26 +5,32 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import logging
 import re
 from pathlib import Path
 
 import msgspec
 
 from edgesdk.capture.source import Source
-from edgesdk.capture.tls import key_fingerprint
+from edgesdk.capture.tls import subject_and_key
 from edgesdk.errors import CaptureError
 from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import credentials, split_url
 from edgesdk.support.stores import read_dispensable_document
 
+log = logging.getLogger("edgesdk.capture")
+
 _SCHEMA = 1
 _TOKEN = re.compile(r"[A-Za-z0-9]{16,}|[0-9a-fA-F-]{36}")
 
 
-class _Known(msgspec.Struct, frozen=True):
+class _Memory(msgspec.Struct, frozen=True):
+    """Holds digests of the pinned *key*, and of the *device*'s MAC address and subject."""
+
     schema: int = _SCHEMA
     uses_digest: bool = False
     key: str = ""
+    device: str = ""
 
 
 class CameraTrust:
@@ -34,13 +40,13 @@ class CameraTrust:
     CaptureError if a newer release has written it.
 
     Attributes:
-        has_new_key: Whether the last TLS connection had another key than the first.
+        has_new_key: Whether the last TLS connection had another key than the pinned one.
     """
 
     def __init__(self, file: str = "") -> None:
         self.has_new_key = False
         self._file = file
-        self._unsaved: _Known | None = None
+        self._unsaved: _Memory | None = None
 
     @property
     def allows_basic(self) -> bool:
@@ -50,12 +56,24 @@ class CameraTrust:
         """Notes that the camera has accepted Digest, or offers nothing else."""
         self._save(msgspec.structs.replace(self._read(), uses_digest=True))
 
-    def note_certificate(self, certificate: bytes) -> None:
-        """Pins the key of the first *certificate* (DER), and compares later ones with it."""
-        key = key_fingerprint(certificate)
-        known = self._read()
-        self.has_new_key = known.key not in ("", key)
-        self._save(msgspec.structs.replace(known, key=known.key or key))
+    def note_certificate(self, certificate: bytes, mac_address: str) -> None:
+        """Pins the key of the first *certificate* (DER), and compares later ones with it.
+
+        Cameras make new keys at a boot or a reset, so the device with the same *mac_address* and
+        subject may replace its key. An empty address is unknown.
+        """
+        subject, public_key = subject_and_key(certificate)
+        key = hashlib.sha256(public_key).hexdigest()
+        device = hashlib.sha256(mac_address.encode() + subject).hexdigest() if mac_address else ""
+        memory = self._read()
+        is_other_key = memory.key not in ("", key)
+        self.has_new_key = is_other_key and not (device and device == memory.device)
+        if self.has_new_key:
+            return
+
+        if is_other_key:
+            log.warning("the camera with the MAC address %s has a new TLS key", mac_address)
+        self._save(msgspec.structs.replace(memory, key=key, device=device or memory.device))
 
     def explain(self) -> str:
         """Returns why secrets are withheld, with the remedy."""
@@ -64,26 +82,26 @@ class CameraTrust:
             return (
                 "the camera's TLS key has changed, so no token is sent, and no password as Basic; "
                 f"if the camera was reset or replaced, {reset} or change its uri. If it makes a "
-                "new key at each boot, set edge.verify=0"
+                "new key at each boot and is behind a router, set edge.verify=0"
             )
         return (
             "the camera used Digest before, so the password is not sent as Basic; if the camera "
             f"was changed or replaced, {reset} or change its uri"
         )
 
-    def _read(self) -> _Known:
+    def _read(self) -> _Memory:
         if self._unsaved is not None or not self._file:
-            return self._unsaved or _Known()
-        stored = read_dispensable_document(Path(self._file), _Known, _SCHEMA, CaptureError)
-        return stored or _Known()
+            return self._unsaved or _Memory()
+        stored = read_dispensable_document(Path(self._file), _Memory, _SCHEMA, CaptureError)
+        return stored or _Memory()
 
-    def _save(self, known: _Known) -> None:
-        if self._unsaved is None and known == self._read():
+    def _save(self, memory: _Memory) -> None:
+        if self._unsaved is None and memory == self._read():
             return
-        self._unsaved = known
+        self._unsaved = memory
         if self._file:
             with contextlib.suppress(OSError):  # a full disk must not stop the camera
-                write_private(Path(self._file), known)
+                write_private(Path(self._file), memory)
                 self._unsaved = None
 
 

@@ -18,7 +18,7 @@ import msgspec
 
 from edgesdk.capture.authentication import RtspLogin
 from edgesdk.capture.frames import CameraRefusal, Silent
-from edgesdk.capture.network.reachability import REDIRECTED_ADVICE, REFUSED, connecting
+from edgesdk.capture.network.reachability import REDIRECTED_ADVICE, REFUSED, connecting, mac_address
 from edgesdk.capture.network.trust import has_token, trust_of
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.source import Source
@@ -143,7 +143,7 @@ class _Relay(RtspLogin):
     def _check_certificate(self, certificate: bytes) -> None:
         trust = trust_of(self._source)
         if self._is_pinned:
-            trust.note_certificate(certificate)
+            trust.note_certificate(certificate, mac_address(self._camera_address))
         if trust.has_new_key and has_token(self._source.location):
             self._camera.close()
             raise CaptureError(trust.explain())
