@@ -225,6 +225,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
             hint = "`ls /dev/video*` lists cameras"
             if "/by-path/" in self.location:
                 hint = "plug the camera into that port, or use another link of /dev/v4l/by-path"
+            elif "/by-id/" in self.location:
+                hint = "plug that camera in, or use another link of /dev/v4l/by-id"
             _check_path(
                 self.location,
                 stat.S_ISCHR,

@@ -34,7 +34,7 @@ from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.ring_watch import RingWatch
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
-from edgesdk.capture.v4l2.ports import CameraPort, is_numbered
+from edgesdk.capture.v4l2.ports import CameraPort, is_usb_source
 from edgesdk.capture.worker_process import WorkerProcess
 from edgesdk.core.ring import RingReader, unlink
 from edgesdk.errors import RingError, UsageError
@@ -95,7 +95,7 @@ class _Camera:
 
     worker: WorkerProcess | None = None
     located: Source | None = None  # what the worker reads, which may be at another address
-    port: CameraPort | None = None  # of a USB camera that is configured by its number
+    port: CameraPort | None = None  # of a USB camera
     moves: int = 0  # the restarts that were due to a changed address
     backoff: Backoff = field(default_factory=lambda: Backoff(random.random))
     restart_at: float = 0.0  # 0 unless a restart is scheduled
@@ -236,7 +236,7 @@ class CaptureSupervisor:
             camera = _ring_camera(name, source, ring, worker_settings)
         else:
             camera = _Camera(name, source, ring, slots, worker_settings, None, demand=demand)
-        if is_numbered(source):
+        if is_usb_source(source):
             camera.port = CameraPort(name, source)
         warn_of_unused_decoders(name, source, is_recorded=bool(record) and not copy)
         if record and source.is_raw():

@@ -30,7 +30,13 @@ from edgesdk.node.member import entry_store_of, node_credentials
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.model_lists import local_card
 from edgesdk.runtime.models.session import ModelLoader
-from edgesdk.runtime.node_spec import cache_directory, node_name, resolve, state_directory
+from edgesdk.runtime.node_spec import (
+    cache_directory,
+    node_name,
+    refused_rotations,
+    resolve,
+    state_directory,
+)
 from edgesdk.support.model_references import is_address
 
 
@@ -181,6 +187,7 @@ def _check_cameras(config: Config, errors: _Errors) -> None:
         with errors.under(f"cameras.{name}"):
             node_spec = resolve(without_applications, cameras={name: camera.uri}, standing=True)
             node_spec.sources[name].check()
+    errors.lines += refused_rotations(config.cameras)
 
 
 def _check_applications(

@@ -15,6 +15,7 @@ from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of
 from edgesdk.runtime.management.inputs import Change, Composition, ConfigSupply, FileVersion, Inputs
+from edgesdk.runtime.node_spec import refused_rotations
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.service import NodeService
@@ -64,6 +65,7 @@ class ConfigSource(ConfigSupply):
         self._reported: _Observed | None = None
         self.probe = VideoProbe(self._open_camera)
         self._zone: str | None = None  # in the file, when it was last read
+        self._rotations: list[str] = []  # the refused ones that the node has started with
         self.entries: EntryStore | None = None
 
     @property
@@ -87,7 +89,9 @@ class ConfigSource(ConfigSupply):
             config = load_config(origin, again=is_running)
 
         check_notifications(config)
+        rotations = refused_rotations(config.cameras)
         if not is_running:
+            self._rotations = rotations
             state = state_directory(config.node)
             with suppress(OSError):  # whatever needs the folder reports that
                 # With state = ".", other users may depend on the owner's files in that folder.
@@ -96,6 +100,8 @@ class ConfigSource(ConfigSupply):
             self.entries = entry_store_of(config)
         elif config.node.time_zone not in (self._zone, None):
             check_offset(config.node.time_zone)  # one that the node has started with must pass
+        if new_rotations := [text for text in rotations if text not in self._rotations]:
+            raise ConfigError("\n".join(new_rotations))
         self._zone = config.node.time_zone
         return FileVersion(config, origin, content, takeover)
 

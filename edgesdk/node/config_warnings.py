@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.config.validation import misread_settings
 from edgesdk.integrations.notifications.coverage import rule_warnings
+from edgesdk.runtime.node_spec import refused_rotations
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.problems import NodeProblem, OpenProblems
 
@@ -96,7 +97,8 @@ class ConfigWarnings(NodeService):
                 own_rules = node.reconfigurer.applied.file.config.notifications
                 warnings = config_warnings(spec.config, spec.cameras, own_rules, [plan])
                 self._problems.update(NodeProblem("configuration", "", text) for text in warnings)
-                misread = misread_settings(spec.config)  # reading the file has logged these
+                # Reading the file has logged these.
+                misread = [*misread_settings(spec.config), *refused_rotations(spec.cameras)]
                 self._misread = tuple(NodeProblem("configuration", "", text) for text in misread)
                 self._checked = plan, spec
             return self._problems.current + self._misread

@@ -7,6 +7,7 @@ import logging
 import re
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from edgesdk.capture import Kind, Source, parse_source
 from edgesdk.capture.network.trust import with_trust_file
-from edgesdk.capture.v4l2.ports import is_numbered
+from edgesdk.capture.v4l2.ports import is_usb_source
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
@@ -35,7 +36,7 @@ log = logging.getLogger(__name__)
 
 _NO_CAMERA = "camera"
 _REFUSED_ROTATION = (
-    "is refused, and neither output is rotated, because the node cannot rotate the ring in "
+    "camera {name}: rotate={degrees} is refused, because the node cannot rotate the ring in "
     "substream; rotate both outputs in the firmware, or remove substream"
 )
 _UNUSED_SUBSTREAM = (
@@ -273,6 +274,25 @@ def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraCon
     return cameras
 
 
+def refused_rotations(cameras: Mapping[str, CameraConfig]) -> list[str]:
+    """Returns a message for each camera whose ``rotate`` would turn only one of its two outputs."""
+    refusals = []
+    for name, camera in cameras.items():
+        if camera.substream is None:
+            continue
+        with suppress(EdgeError):  # opening the camera reports an invalid URI
+            source = parse_source(camera.uri)
+            substream = parse_source(camera.substream)
+            if source.rotate and _is_ring_beside_video(camera, source, substream):
+                refusals.append(_REFUSED_ROTATION.format(name=name, degrees=source.rotate))
+    return refusals
+
+
+def _is_ring_beside_video(camera: CameraConfig, source: Source, substream: Source) -> bool:
+    is_encoded = source.is_network_camera or source.kind is Kind.PACKETS
+    return is_encoded and substream.kind is Kind.RING and not camera.nodes
+
+
 def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
     """Returns the source of *camera*, with its sub-stream or idle mode if it can have them.
 
@@ -289,10 +309,9 @@ def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
             rotate = source.rotate if substream.rotate is None else substream.rotate
             substream = replace(substream, rotate=rotate, aspect=substream.aspect or source.aspect)
             return replace(source, substream=substream)
-        is_encoded = source.is_network_camera or source.kind is Kind.PACKETS
-        if is_encoded and substream.kind is Kind.RING and not camera.nodes:
-            if source.rotate:  # an error would stop a node that has run with this file
-                log.warning("camera %s: rotate=%d %s", name, source.rotate, _REFUSED_ROTATION)
+        if _is_ring_beside_video(camera, source, substream):
+            for refusal in refused_rotations({name: camera}):  # a node with that file must start
+                log.warning("%s", refusal)
             return replace(substream, main_stream=replace(source, frozen=0.0, rotate=None))
         log.warning("camera %s: %s", name, _UNUSED_SUBSTREAM)
     if camera.idle == "keyframes":
@@ -323,8 +342,8 @@ def resolve(
     all_cameras = with_sources(config, cameras or {})
     sources = {name: _source_of(name, camera, config.node) for name, camera in all_cameras.items()}
     for name, source in sources.items():
-        # A number on a command line means the device that has it today.
-        if is_numbered(source) and name not in (cameras or {}):
+        # A number or port on a command line means the device that has it today.
+        if is_usb_source(source) and name not in (cameras or {}):
             digest = hashlib.sha256(name.encode()).hexdigest()[:16]
             port_file = state_directory(config.node) / "cameras" / f"{digest}.port.json"
             sources[name] = replace(source, trust_file=str(port_file))

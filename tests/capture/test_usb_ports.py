@@ -1,5 +1,7 @@
 """USB cameras whose numbers change, with a mock of udev's links."""
 
+from pathlib import Path
+
 import pytest
 
 from edgesdk.capture.v4l2 import ports
@@ -11,16 +13,20 @@ DOOR = "v4l2:/dev/video70?format=mjpeg"
 
 @pytest.fixture
 def plug(tmp_path, monkeypatch):
-    """Sets the number of the camera in each port."""
-    monkeypatch.setattr(ports, "LINKS", tmp_path)
+    """Sets the number of the camera in each port, and its model if *models* has the port."""
+    monkeypatch.setattr(ports, "LINKS", Path(f"/dev/..{tmp_path}"))  # a URI must name /dev
+    monkeypatch.setattr(ports, "IDENTITIES", tmp_path)
 
-    def plug_in(**numbers):
-        for link in tmp_path.glob("pci-*"):
+    def plug_in(models=None, **numbers):
+        for link in [*tmp_path.glob("pci-*"), *tmp_path.glob("usb-*")]:
             link.unlink()
         for port, number in numbers.items():
             for index in (0, 1):  # the second device has metadata
-                link = tmp_path / f"pci-0000:00:14.0-usb-0:{port}:1.0-video-index{index}"
-                link.symlink_to(f"/dev/video{number + index}")
+                names = [f"pci-0000:00:14.0-usb-0:{port}:1.0-video-index{index}"]
+                names += [f"usb-{models[port]}-video-index{index}"] if models else []
+                for name in names:
+                    (tmp_path / name).unlink(missing_ok=True)  # the last of two twins wins
+                    (tmp_path / name).symlink_to(f"/dev/video{number + index}")
 
     return plug_in
 
@@ -72,6 +78,48 @@ def test_a_camera_may_arrive_late_and_move_to_a_new_port(plug, start, others):
     for port in "aca":
         plug(**{port: 70}, **others)
         assert port_of(camera) == port
+
+
+@pytest.fixture(params=["number", "link"])
+def door(request, tmp_path):
+    """The URI of the camera in port a."""
+    link = tmp_path / "pci-0000:00:14.0-usb-0:a:1.0-video-index0"
+    return DOOR if request.param == "number" else f"v4l2:/dev/..{link}"
+
+
+def test_a_camera_is_followed_to_another_port_also_across_a_restart(plug, start, door):
+    plug({"a": "door"}, a=70)
+    start(door).locate()
+    plug({"c": "door"}, c=72)
+    assert port_of(start(door)) == "c"
+
+
+def test_two_cameras_that_swap_their_ports_are_never_mixed_up(plug, start, door):
+    plug({"a": "door", "b": "yard"}, a=70, b=72)
+    camera = start(door)
+    camera.locate()
+    plug({"a": "yard"}, a=70)
+    assert camera.locate().location.endswith("usb-door-video-index0")
+    plug({"a": "yard", "b": "door"}, a=70, b=72)
+    assert port_of(camera) == "b"
+
+
+def test_a_new_camera_in_its_port_replaces_it(plug, start, door):
+    plug({"a": "old"}, a=70)
+    camera = start(door)
+    camera.locate()
+    plug({"a": "new", "b": "old"}, a=72, b=70)
+    assert port_of(camera) == "a"
+
+
+def test_a_twin_is_not_taken_for_it(plug, start, door):
+    plug({"a": "cheap"}, a=70)
+    camera = start(door)
+    camera.locate()
+    plug({"a": "cheap", "b": "cheap"}, a=70, b=72)
+    camera.locate()
+    plug({"b": "cheap"}, b=70)
+    assert port_of(camera) == "a"
 
 
 @pytest.mark.parametrize("text", ["{", '{"schema": 99}'])

@@ -15,6 +15,7 @@ from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.core.packets import PacketWriter
 from edgesdk.core.results import ResultReader
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
+from edgesdk.errors import ConfigError
 from edgesdk.runtime import Node
 from edgesdk.runtime.node_spec import resolve
 from tests.capture.firmware.encoded_video import FRAME_NS, encode
@@ -82,6 +83,21 @@ def test_rotate_is_refused_only_beside_a_ring(uri, substream, caplog):
     source = resolve(Config(cameras={"door": camera}), [widths]).sources["door"]
     assert (source.main_stream or source).geometry.rotate == (0 if substream else 180)
     assert ("rotate=180 is refused" in caplog.text) == bool(substream)
+
+
+def test_a_check_and_a_reload_refuse_rotate_and_a_start_lists_it(tmp_path):
+    def config(degrees):
+        camera = CameraConfig(uri=f"packets:{NAME}?rotate={degrees}", substream=f"ring:{NAME}")
+        return Config(node=NodeConfig(state=str(tmp_path)), cameras={"door": camera})
+
+    with pytest.raises(ConfigError, match="rotate=180 is refused"):
+        edge.check_node(config(180))
+    with edge.start_node(config(180)) as node:
+        node.reload(config(180))
+        assert "rotate=180 is refused" in str(node.node.snapshot().problems())
+        with pytest.raises(ConfigError, match="rotate=90 is refused"):
+            node.reload(config(90))
+        node.reload(config(0))
 
 
 @pytest.mark.slow
