@@ -99,7 +99,7 @@ class KeyframeFinder:
         if self._is_ordinary or time_ns < (self._overdue_ns or 0):
             return False, None
         if not self._refresh_frames:
-            self._look_for_refresh(data, may_be_start)
+            self._probe_refresh(data, may_be_start)
         if not (may_be_start and self._refresh_frames):
             return False, None
 
@@ -107,7 +107,7 @@ class KeyframeFinder:
         point = _recovery_point(self._codec, self._refresh_frames)
         return True, b"".join([data[:-slice_bytes], point, START_CODE, data[-slice_bytes:]])
 
-    def _look_for_refresh(self, data: memoryview, may_be_start: bool) -> None:
+    def _probe_refresh(self, data: memoryview, may_be_start: bool) -> None:
         if self._probe is None and may_be_start:
             self._probe = RefreshProbe(self._codec, self._max_pixels)
         if (probe := self._probe) is None:

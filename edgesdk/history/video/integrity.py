@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 
 from edgesdk.capture.recording.files import hour_folder, video_ms
 from edgesdk.errors import CaptureError
@@ -18,6 +19,7 @@ from edgesdk.support.time_units import HOUR
 
 _INTACT_FRAMES = 5  # a keyframe alone says nothing about the frames that depend on it
 _NEWEST_FILES = 3
+_MAX_UNWRITTEN_SHARE = 0.002
 
 
 def judge_folders(request: bytes) -> bytes:
@@ -52,15 +54,30 @@ def _has_intact_frames(files: Sequence[Path]) -> bool:
             for packet in container.demux(stream):
                 if packet.size:
                     with suppress(av.error.FFmpegError):
-                        intact += sum(not frame.is_corrupt for frame in decoder.decode(packet))
+                        intact += sum(
+                            _is_intact(frame, decoder.name) for frame in decoder.decode(packet)
+                        )
                     packets += bool(intact)
                 if intact >= _INTACT_FRAMES and 2 * intact > packets:
                     return True
 
     if decoder is not None:
         with suppress(av.error.FFmpegError):
-            intact += sum(not frame.is_corrupt for frame in decoder.decode(None))
+            intact += sum(_is_intact(frame, decoder.name) for frame in decoder.decode(None))
     return 2 * intact > packets
+
+
+def _is_intact(frame: Any, codec: str) -> bool:
+    """FFmpeg does not mark an H.265 frame that lacks a slice, but leaves its part of a new buffer
+    zero. No colour of a camera has zero in both chroma planes."""
+    if frame.is_corrupt or codec != "hevc" or len(frame.planes) < 3:
+        return not frame.is_corrupt
+    sample = np.uint8 if frame.format.components[0].bits <= 8 else np.uint16
+    blue, red = (
+        np.frombuffer(plane, sample).reshape(plane.height, -1)[:, : plane.width]
+        for plane in frame.planes[1:3]
+    )
+    return bool(np.mean((blue | red) == 0) <= _MAX_UNWRITTEN_SHARE)
 
 
 def _decoder_like(original: Any) -> Any:

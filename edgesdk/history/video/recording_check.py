@@ -73,14 +73,14 @@ class RecordingCheck(NodeService):
 
         # A camera that has reconnected may send something else, so its verdict lapses.
         verdicts = {camera: self._verdicts.get(camera, _Verdict()) for camera in recorded}
-        changed = [one for one, verdict in verdicts.items() if verdict.recorded != recorded[one]]
+        changed = [name for name, verdict in verdicts.items() if verdict.recorded != recorded[name]]
         if any(verdicts[camera].due_s <= loop_time() for camera in changed):
             for camera, is_decodable in self._decode(changed).items():
                 failures = verdicts[camera].failures + 1 if is_decodable is False else 0
                 verdicts[camera] = _Verdict(failures, recorded[camera], _next_check_s(failures))
 
         self._verdicts = verdicts
-        failing = [one for one, verdict in verdicts.items() if verdict.failures >= _MIN_FAILURES]
+        failing = [name for name, verdict in verdicts.items() if verdict.failures >= _MIN_FAILURES]
         self._problems.update(map(_problem, failing))
 
     def _decode(self, cameras: list[str]) -> dict[str, bool | None]:

@@ -15,18 +15,26 @@ from edgesdk.capture.recording.files import hour_folder, video_name
 from edgesdk.history.video import recording_check
 from edgesdk.history.video.integrity import is_decodable
 
+QUIET = {"h264": "threads=1", "hevc": "log-level=error:repeat-headers=1:ctu=16"}
 
-def record(camera, number, options="", *, frames=30, change=lambda unit, is_key: unit):
+
+def record(
+    camera, number, options="", *, frames=30, change=lambda unit, is_key: unit, codec="h264"
+):
     """Writes the file of that *number*, with each access unit as *change* returns it."""
     file = hour_folder(camera, time.time_ns()) / video_name(number)
     file.parent.mkdir(parents=True, exist_ok=True)
     noise = np.random.default_rng(0).integers(0, 255, (128, 160, 3), np.uint8)
-    coder = av.CodecContext.create("libx264", "w")
+    library = {"h264": "x264", "hevc": "x265"}[codec]
+    coder = av.CodecContext.create(f"lib{library}", "w")
     coder.width, coder.height, coder.pix_fmt = 160, 128, "yuv420p"
     coder.time_base = Fraction(1, 10)
-    coder.options = {"tune": "zerolatency", "x264-params": f"keyint=10:threads=1:{options}"}
+    coder.options = {
+        "tune": "zerolatency",
+        f"{library}-params": f"keyint=10:{QUIET[codec]}:{options}",
+    }
     with av.open(str(file), "w", options={"use_editlist": "0"}) as video:
-        stream = video.add_mux_stream("h264", width=160, height=128)
+        stream = video.add_mux_stream(codec, width=160, height=128)
         for index in range(frames):
             frame = av.VideoFrame.from_ndarray(np.roll(noise, index, 1)).reformat(format="yuv420p")
             frame.pts = index
@@ -46,16 +54,18 @@ def without_last_slice(unit, is_key):
 @pytest.mark.parametrize(
     ("options", "frames"), [("", 30), ("", 1), ("slices=4", 30), ("intra-refresh=1", 30)]
 )
-def test_ordinary_video_is_decodable(tmp_path, options, frames):
+@pytest.mark.parametrize("codec", ["h264", "hevc"])
+def test_ordinary_video_is_decodable(tmp_path, options, frames, codec):
     assert is_decodable(tmp_path) is None
-    record(tmp_path, 0, options, frames=frames)
+    record(tmp_path, 0, options, frames=frames, codec=codec)
     assert is_decodable(tmp_path)
     (next(tmp_path.glob("*/*")) / video_name(1)).touch()  # a file that has only just begun
     assert is_decodable(tmp_path)
 
 
-def test_frames_that_lack_a_slice_are_not_decodable(tmp_path):
-    record(tmp_path, 0, "slices=4", change=without_last_slice)
+@pytest.mark.parametrize("codec", ["h264", "hevc"])
+def test_frames_that_lack_a_slice_are_not_decodable(tmp_path, codec):
+    record(tmp_path, 0, "slices=4", change=without_last_slice, codec=codec)
     assert is_decodable(tmp_path) is False
 
 
