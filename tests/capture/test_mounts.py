@@ -48,6 +48,11 @@ ON_HOST = {
 IN_CONTAINER = {
     "an absent disk": (mounted("sda1"), mounted("card", "/mnt/usb"), True),
     "an absent folder": (mounted("sda1", "/a"), mounted("card", "/mnt/usb/a"), True),
+    "an absent folder of a subvolume": (
+        mounted("sda1", "/@video/a"),
+        mounted("card", "/@/mnt/video/a"),
+        True,
+    ),
     "the card has the disk's name": (mounted("sda1", "/a"), mounted("sda1", "/mnt/usb/a"), True),
     "a replaced or renamed disk": (mounted("sda1", "/a"), mounted("sdb1", "/a"), False),
     "a whole disk for a folder": (mounted("sda1", "/a"), mounted("sdb1"), False),
@@ -69,21 +74,21 @@ HOSTS_FILE = MountedFolder("/etc/hosts", "/etc/hosts", "card", "ext4", "/var/lib
 @pytest.mark.parametrize("situation", ON_HOST)
 def test_a_folder_without_the_history_on_a_host(situation):
     before, now, is_absent = ON_HOST[situation]
-    assert may_be_mount_point(before, now, [CARD, now], is_stale=False) == is_absent
+    assert may_be_mount_point(before, now, [CARD, now], is_unused=False) == is_absent
 
 
-@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize("is_unused", [False, True])
 @pytest.mark.parametrize("situation", IN_CONTAINER)
-def test_a_folder_without_the_history_in_a_container(situation, is_stale):
+def test_a_folder_without_the_history_in_a_container(situation, is_unused):
     before, now, is_absent = IN_CONTAINER[situation]
-    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_stale=is_stale) == is_absent
+    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_absent
 
 
-@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize("is_unused", [False, True])
 @pytest.mark.parametrize("situation", BY_AGE)
-def test_a_stale_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, is_stale):
+def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, is_unused):
     before, now = BY_AGE[situation]
-    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_stale=is_stale) == is_stale
+    assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_unused
 
 
 class MockShare:
@@ -256,3 +261,20 @@ def test_a_bound_folder_gives_way_to_a_new_one_but_not_to_its_mount_point(share,
 
     os.utime(other, (noted_at + 1, noted_at + 1))
     share.guard().check()
+    (other / "films").mkdir()
+    os.utime(other, (noted_at - 1, noted_at - 1))
+    share.guard().check()
+
+
+def test_a_binding_is_missed_in_a_partition_with_the_same_path_inside():
+    before = MountedFolder("/srv/video/history", "/srv/video", "sda1", "ext4", "/video/history")
+    now = MountedFolder(before.path, "/srv", "sdb2", "ext4", before.inside)
+    assert may_be_mount_point(before, now, [CARD], is_unused=False)
+
+
+@pytest.mark.parametrize(("point", "is_absent"), [("/mnt/new", False), ("/", True)])
+def test_an_unused_folder_of_another_data_disk_may_be_bound(point, is_absent):
+    before = mounted("sda1", "/nvr")
+    now = mounted("nvme0n1p1", "/cameras")
+    disk = MountedFolder(point, point, now.source, "ext4", "/")
+    assert may_be_mount_point(before, now, [disk], is_unused=True) == is_absent

@@ -27,6 +27,7 @@ NOT_MOUNTED = "is not mounted"
 _NOTE_VERSION = 1
 _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
+_SUBVOLUME = re.compile(r"^/@[^/]*(?=/)")  # of btrfs, by convention
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -45,9 +46,9 @@ class MountedFolder(msgspec.Struct, frozen=True):
         return self.source, self.file_system, inside
 
     @property
-    def is_on_whole_disk(self) -> bool:
-        """Whether the mount shows all of its file system, and not one folder or subvolume."""
-        return self.place_of(self.point)[2] == "/"
+    def top(self) -> str:
+        """The folder of the file system that is mounted; empty for all of it."""
+        return self.place_of(self.point)[2].rstrip("/")
 
 
 class _Note(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,34 +60,46 @@ class _Note(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def may_be_mount_point(
-    before: MountedFolder, now: MountedFolder, mounts: Collection[MountedFolder], *, is_stale: bool
+    before: MountedFolder, now: MountedFolder, mounts: Collection[MountedFolder], *, is_unused: bool
 ) -> bool:
     """Returns whether a folder without the history is *now* below the bare mount point of the disk
     that it was on *before*, and not on an emptied, replaced or newly chosen one. Pure.
 
-    *mounts* are all present ones. *is_stale* says that the top folder of its mount has not changed
-    since the history came to that disk, as is true of a mount point that the disk has covered.
+    *mounts* are all present ones. *is_unused* says that the top folder of its mount has been empty
+    since the history came to that disk, as a mount point is that the disk has covered.
     """
     if not Path(now.path).is_relative_to(before.point):
         return False  # a symbolic link was changed
     if now.file_system == "autofs":
         return True
-    if now.inside == before.inside and (now.source == before.source or now.point != "/"):
+    # Release 0.10 noted the mount that systemd makes for the history of a service.
+    is_same_point = now.point == before.point or (before.point == before.path and now.point != "/")
+    if now.inside == before.inside and (now.source == before.source or is_same_point):
         return False
     if now.point != before.point:
         return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
-    if now.is_on_whole_disk:
-        return False
 
     # A container always has a mount, which is bound to the host's mount point without the disk.
-    if is_stale and all(mount.source != before.source for mount in mounts):
-        return True
+    # On a host, the origin of a binding shows whether the owner has chosen it.
     others = [m for m in mounts if m.source == now.source and m.point != now.point]
-    is_on_host = any(Path(now.inside).is_relative_to(mount.inside) for mount in others)
-    if is_on_host and before.is_on_whole_disk:
-        return False  # the owner has bound a folder in place of the disk
+    origins = [m.point for m in others if Path(now.inside).is_relative_to(m.inside)]
+    if not now.top or (origins and not (before.top and "/" in origins)):
+        return False
+    if is_unused and all(mount.source != before.source for mount in mounts):
+        return True
     # Docker creates a volume's missing folder, which is then new, but ends with its former path.
-    return now.inside.endswith(before.inside.rstrip("/"))
+    former_path, path = (_SUBVOLUME.sub("", folder.top) for folder in (before, now))
+    return path != former_path and path.endswith(former_path)
+
+
+def _is_unused(folder: MountedFolder, since: float) -> bool:
+    """Returns whether the top of the mount of *folder* is unchanged *since* that time, and holds
+    nothing but strays of the history. Raises OSError."""
+    way_down = Path(folder.path).relative_to(folder.point).parts[:1]
+    with suppress(PermissionError), os.scandir(folder.point) as entries:
+        if way_down and any(entry.name not in way_down for entry in entries):
+            return False
+    return os.stat(folder.point).st_mtime <= since
 
 
 def locate(folder: Path) -> MountedFolder | None:
@@ -225,9 +238,9 @@ class MountGuard:
             return now
 
         noted_at = self._noted_at()
-        is_stale = os.stat(now.point).st_mtime <= noted_at
+        is_unused = _is_unused(now, noted_at)
         is_doubtful = may_be_mount_point(
-            note.folder, now, read_mounts().values(), is_stale=is_stale
+            note.folder, now, read_mounts().values(), is_unused=is_unused
         )
         if is_doubtful and not self._holds_history(noted_at):
             raise OSError(errno.ENOMEDIUM, f"{note.folder.point} {NOT_MOUNTED}", str(self._folder))
