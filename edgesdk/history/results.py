@@ -19,7 +19,7 @@ from edgesdk.errors import HistoryError, SinkError
 from edgesdk.history.events.zones import trackers_of
 from edgesdk.history.store.backlog import restore_backlog, save_backlog
 from edgesdk.history.store.file_syncer import FileSyncer
-from edgesdk.history.store.video_syncer import MovementDetector, VideoSyncer
+from edgesdk.history.store.video_syncer import HOLD_S, MovementDetector, VideoSyncer
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
@@ -84,8 +84,9 @@ class HistorySink(Sink):
         found = [v.select(v.scores >= _MIN_SCORE) for v in values if isinstance(v, Detections)]
         boxes = [box for detections in found for box in detections.boxes]
         labels = [label for detections in found for label in detections.labels]
-        if found and self._files.movement[camera, operator].is_active(boxes, labels, loop_time()):
-            self._files.video_syncer.note_activity(camera, utc_ns)
+        movement = self._files.movement[camera, operator]
+        if found and (hold_s := movement.hold_s(boxes, labels, loop_time())):
+            self._files.video_syncer.note_activity(camera, utc_ns, hold_s)
 
     def fault(self, hang_s: float = math.inf) -> str:
         """Returns why records do not reach the disk, or an empty string. A write that has taken
@@ -203,9 +204,9 @@ class _HourFiles(RecordWriter):
         objects = _OBJECT.findall(record)
         boxes = [row[:4] for row in objects]
         labels = [row[4].decode() for row in objects]
-        is_active = self.movement[camera, file.name].is_active(boxes, labels, loop_time())
-        if (has_new_counts or is_active) and (captured := _CAPTURE_TIME.search(record)):
-            self.video_syncer.note_activity(camera, int(captured[1]))
+        hold_s = self.movement[camera, file.name].hold_s(boxes, labels, loop_time())
+        if (has_new_counts or hold_s) and (captured := _CAPTURE_TIME.search(record)):
+            self.video_syncer.note_activity(camera, int(captured[1]), hold_s or HOLD_S)
 
 
 def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | None] | None:

@@ -20,10 +20,12 @@ from edgesdk.support.time_units import HOUR, MILLISECOND, SECOND
 
 # Half of the 5 s that a cut may cost. The rest is for the recorder's batches and a slow card.
 _INTERVAL_S = 2.5
-_HOLD_S = 10.0  # after an active object: it may be missed, or be analysed seldom
+HOLD_S = 10.0
+"""How long video is synced after an active object, which may be missed, or be analysed seldom."""
+_PERSON_HOLD_S = 25.0  # a gate passes a still scene every 10 s, and one such frame may miss them
 _STAY_S = 60.0  # until an object that has stopped counts as parked
+_PERSON_STAY_S = 3600.0  # without a person's movement, until those in view count as posters
 _START_S = 5.0  # objects that a stream shows this early were parked before
-_PERSON_STAY_S = 3600.0  # until a person who does not move counts as a poster or a statue
 _WRITEBACK_NS = 35 * SECOND  # Linux has written older data by itself
 # A detector's jitter: a share of the box's width or height, and a minimum.
 _JITTER_SHARE = 0.15
@@ -41,15 +43,18 @@ class MovementDetector:
     def __init__(self) -> None:
         self._places = np.zeros(0, _PLACE)
         self._start_s = math.inf
+        self._people_parked_s = -math.inf
 
-    def is_active(self, boxes: ArrayLike, labels: Sequence[str], now_s: float) -> bool:
-        """Returns whether one of a frame's *boxes* (x1, y1, x2, y2 in pixels) has moved, or has
-        come to rest within the last minute; within the last hour if its label is a person's. Slow
-        movement adds up, and a parked car may be missed at times."""
+    def hold_s(self, boxes: ArrayLike, labels: Sequence[str], now_s: float) -> float:
+        """Returns how long to sync after a frame with these *boxes* (x1, y1, x2, y2 in pixels).
+
+        That is 0 unless one has moved, or has come to rest within the last minute; within the last
+        hour if it is a person. Slow movement adds up, and a parked car may be missed at times.
+        """
         self._start_s = min(self._start_s, now_s)
         corners = np.asarray(boxes, np.float32).reshape(-1, 4)
         if not len(corners):
-            return False
+            return 0.0
 
         places = self._places
         resting, taken = _near_pairs(corners, places["box"])
@@ -57,18 +62,22 @@ class MovementDetector:
         change[taken] = 1
         places["credit"] = np.clip(places["credit"] + change, 0, _MAX_CREDIT)
 
+        is_person = np.array([label.lower() in PEOPLE for label in labels])
         moved = np.delete(corners, resting, axis=0)
         if not len(moved):
-            return bool((places["parked_s"][taken] > now_s).any())
+            if is_person.any() and now_s < self._people_parked_s:
+                return _PERSON_HOLD_S
+            return HOLD_S if (places["parked_s"][taken] > now_s).any() else 0.0
 
+        is_start = now_s < self._start_s + _START_S
+        if not is_start and np.delete(is_person, resting).any():
+            self._people_parked_s = now_s + _PERSON_STAY_S
         new = np.zeros(len(moved), _PLACE)
         new["box"] = moved
         new["credit"] = 1
-        is_person = np.delete([label.lower() in PEOPLE for label in labels], resting)
-        stay_s = 0 if now_s < self._start_s + _START_S else _STAY_S
-        new["parked_s"] = now_s + np.where(is_person, _PERSON_STAY_S, stay_s)
+        new["parked_s"] = now_s if is_start else now_s + _STAY_S
         self._places = np.concatenate([places[places["credit"] > 0], new])
-        return True
+        return HOLD_S
 
 
 def _near_pairs(
@@ -97,9 +106,10 @@ class VideoSyncer:
         self._synced_sizes: dict[Path, int] = {}
         self._loop = BackgroundLoop("video sync", self._sync, None, delay_s=None)
 
-    def note_activity(self, camera: str, utc_ns: int) -> None:
-        """Syncs the video around the capture time *utc_ns*, and what follows it. Never waits."""
-        self._activity[camera] = utc_ns, loop_time() + _HOLD_S
+    def note_activity(self, camera: str, utc_ns: int, hold_s: float) -> None:
+        """Syncs the video around the capture time *utc_ns*, and the next *hold_s*. Never waits."""
+        _, end_s = self._activity.get(camera, (0, 0.0))
+        self._activity[camera] = utc_ns, max(end_s, loop_time() + hold_s)
         self._loop.start()
         self._loop.wake()
 

@@ -36,7 +36,7 @@ def detections(*boxes):
 
 
 def is_active(detector, boxes, now_s):
-    return detector.is_active(boxes, ["car"] * len(boxes), now_s)
+    return detector.hold_s(boxes, ["car"] * len(boxes), now_s) > 0
 
 
 def result(camera, outputs, utc_ns=TURN_NS):
@@ -79,14 +79,24 @@ def test_an_object_that_stops_is_active_for_a_minute_while_in_view(stays):
     assert active == (list(range(15, 74)) if stays else [])
 
 
-def test_a_person_who_stands_from_the_start_is_active_for_an_hour():
+def test_a_poster_is_parked_from_the_start():
     detector = MovementDetector()
-    active = [
-        minute
-        for minute in range(90)
-        if detector.is_active([CAR, person_at(400)], ["car", "Person"], 60 * minute)
-    ]
-    assert active == list(range(60))
+    holds_s = [detector.hold_s([person_at(400)], ["person"], second) for second in range(100)]
+    assert not any(holds_s[1:])
+
+
+def test_each_visitor_who_stands_at_one_spot_is_active_for_an_hour():
+    detector = MovementDetector()
+    detector.hold_s([], [], 0)
+    for arrival_s in 100, 10_000:
+        for left in 200, 300, 400:
+            detector.hold_s([person_at(left)], ["Person"], arrival_s)
+        holds_s = [
+            detector.hold_s([person_at(400)], ["Person"], arrival_s + 60 * minute)
+            for minute in range(90)
+        ]
+        assert min(holds_s[:60]) > 20  # which outlasts one miss behind a gate
+        assert not any(holds_s[60:])
 
 
 @pytest.mark.parametrize("lefts", [range(0, 200, 2), [0, 10, 20, 10] * 25, [0, 200, 400] * 30])
