@@ -34,7 +34,7 @@ class CameraLogin(httpx.Auth):
     """Digest authentication as in httpx, but tolerant of malformed challenges.
 
     Sends Basic credentials preemptively if :attr:`uses_basic` is set, unless *trust* forbids it. It
-    informs *trust* of the use of Digest.
+    informs *trust* of the scheme in use.
     """
 
     def __init__(self, user: str, password: str, trust: CameraTrust | None = None) -> None:
@@ -52,6 +52,8 @@ class CameraLogin(httpx.Auth):
         """Yields the requests of one exchange; see :class:`httpx.Auth`."""
         request.headers.encoding = "utf-8"  # for non-ASCII user names
         if self.uses_basic and self.allows_basic:
+            if self._trust is not None:
+                self._trust.note_basic()
             yield from self._basic.auth_flow(request)
             return
 
@@ -63,14 +65,14 @@ class CameraLogin(httpx.Auth):
             if response.status_code != 401 or not challenge:
                 return
             if self._trust is not None and "basic" not in challenges(response).lower():
-                self._trust.note_digest()
+                self._trust.note_digest(is_accepted=False)
 
             with contextlib.suppress(StopIteration, httpx.ProtocolError, NotImplementedError):
                 headers = {b"WWW-Authenticate": challenge.encode()}  # a realm may have umlauts
                 challenge_response = httpx.Response(401, headers=headers, request=request)
                 response = yield flow.send(challenge_response)
             if self._trust is not None and response.status_code < 400 and not needs_login(response):
-                self._trust.note_digest()
+                self._trust.note_digest(is_accepted=True)
             if response.status_code != 401 or "stale=true" not in challenges(response).lower():
                 return
 
@@ -243,8 +245,8 @@ class RtspLogin(threading.Thread):
 
     def _retry_request(self, message: bytes) -> bytes | None:
         """Returns the last request with new credentials, if *message* is a challenge."""
-        head, _, _ = message.decode(errors="replace").partition("\r\n\r\n")
-        status_line, *header_lines = head.split("\r\n")
+        head, _, _ = message.decode(errors="replace").replace("\r", "").partition("\n\n")
+        status_line, *header_lines = head.split("\n")
         status = re.match(r"\s*RTSP/\S+ +(\d{3})", status_line)
         if self._auth_flow is None or status is None:
             return None

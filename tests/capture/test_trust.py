@@ -78,6 +78,41 @@ def test_no_basic_follows_digest_until_a_reset(scheme, later, tmp_path):
         start(uri, tmp_path)
 
 
+@pytest.mark.parametrize("scheme", ["http", "rtsp"])
+def test_a_device_that_refuses_digest_does_not_lock_out_a_camera_with_basic(scheme, tmp_path):
+    mock = MockLogin(BASIC)
+    is_away = False
+
+    def talk(connection, request, number):
+        if not is_away:
+            return mock.talk(connection, request, number)
+        while request:
+            answer(connection, DIGEST, request=request)
+            request = connection.recv(4096) if scheme == "rtsp" else b""
+
+    with camera(talk) as address:
+        uri = f"{scheme}://admin:secret@{address}/main"
+        start(uri, tmp_path)
+        is_away = True
+        with pytest.raises(CaptureError):
+            start(uri, tmp_path)
+        is_away = False
+        assert not start(uri, tmp_path)
+
+
+def test_a_challenge_with_bare_line_feeds_is_answered(tmp_path):
+    mock = MockLogin(DIGEST)
+
+    def talk(connection, request, number):
+        challenge = f"RTSP/1.0 401 Unauthorized\nCSeq: 1\nWWW-Authenticate: {DIGEST}\n\n"
+        connection.sendall(challenge.encode())
+        mock.talk(connection, connection.recv(4096), number)
+
+    with camera(talk) as address:
+        start(f"rtsp://admin:secret@{address}/main", tmp_path)
+    assert b"Authorization: Digest" in mock.received
+
+
 @pytest.mark.parametrize(
     ("challenge", "path", "goes_on"),
     [

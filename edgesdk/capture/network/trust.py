@@ -29,6 +29,7 @@ class _Memory(msgspec.Struct, frozen=True):
 
     schema: int = _SCHEMA
     uses_digest: bool = False
+    got_basic: bool = False
     key: str = ""
     device: str = ""
 
@@ -52,9 +53,18 @@ class CameraTrust:
     def allows_basic(self) -> bool:
         return not self.has_new_key and not self._read().uses_digest
 
-    def note_digest(self) -> None:
-        """Notes that the camera has accepted Digest, or offers nothing else."""
-        self._save(msgspec.structs.replace(self._read(), uses_digest=True))
+    def note_basic(self) -> None:
+        """Notes that the camera gets Basic credentials."""
+        self._save(msgspec.structs.replace(self._read(), got_basic=True))
+
+    def note_digest(self, *, is_accepted: bool) -> None:
+        """Notes that the camera offers only Digest, or that such a login *is_accepted*.
+
+        What may be another device at its address does not count, or the camera could not return.
+        """
+        memory = self._read()
+        if not self.has_new_key and (is_accepted or not memory.got_basic):
+            self._save(msgspec.structs.replace(memory, uses_digest=True))
 
     def note_certificate(self, certificate: bytes, mac_address: str) -> None:
         """Pins the key of the first *certificate* (DER), and compares later ones with it.
@@ -82,7 +92,7 @@ class CameraTrust:
             return (
                 "the camera's TLS key has changed, so no token is sent, and no password as Basic; "
                 f"if the camera was reset or replaced, {reset} or change its uri. If it makes a "
-                "new key at each boot and is behind a router, set edge.verify=0"
+                "new key at each boot, set edge.verify=0"
             )
         return (
             "the camera used Digest before, so the password is not sent as Basic; if the camera "
