@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -20,6 +20,9 @@ from edgesdk.support.time_units import HOUR
 _INTACT_FRAMES = 5  # a keyframe alone says nothing about the frames that depend on it
 _NEWEST_FILES = 3
 _MAX_UNWRITTEN_SHARE = 0.002
+_PADDING = 16  # rows and columns of chroma, which firmware may leave zero in an aligned buffer
+
+_Verdict = Literal["intact", "corrupt", "incomplete"]
 
 
 def judge_folders(request: bytes) -> bytes:
@@ -43,7 +46,6 @@ def is_decodable(camera: Path) -> bool | None:
 
 def _has_intact_frames(files: Sequence[Path]) -> bool:
     """Decodes consecutive *files* until most frames are intact, from the first that is shown."""
-    import av
 
     decoder = None
     packets = 0
@@ -53,31 +55,44 @@ def _has_intact_frames(files: Sequence[Path]) -> bool:
             decoder = decoder or _decoder_like(stream.codec_context)
             for packet in container.demux(stream):
                 if packet.size:
-                    with suppress(av.error.FFmpegError):
-                        intact += sum(
-                            _is_intact(frame, decoder.name) for frame in decoder.decode(packet)
-                        )
+                    verdicts = _decode(decoder, packet)
+                    if not intact and "incomplete" in verdicts:
+                        return False  # later frames reuse buffers, which hides their gaps
+                    intact += verdicts.count("intact")
                     packets += bool(intact)
                 if intact >= _INTACT_FRAMES and 2 * intact > packets:
                     return True
 
     if decoder is not None:
-        with suppress(av.error.FFmpegError):
-            intact += sum(_is_intact(frame, decoder.name) for frame in decoder.decode(None))
+        intact += _decode(decoder, None).count("intact")
     return 2 * intact > packets
 
 
-def _is_intact(frame: Any, codec: str) -> bool:
+def _decode(decoder: Any, packet: Any) -> list[_Verdict]:
+    """Judges each frame that *packet* completes. None flushes the decoder."""
+    import av
+
+    with suppress(av.error.FFmpegError):
+        return [_judge(frame, decoder.name) for frame in decoder.decode(packet)]
+    return []
+
+
+def _judge(frame: Any, codec: str) -> _Verdict:
     """FFmpeg does not mark an H.265 frame that lacks a slice, but leaves its part of a new buffer
     zero. No colour of a camera has zero in both chroma planes."""
-    if frame.is_corrupt or codec != "hevc" or len(frame.planes) < 3:
-        return not frame.is_corrupt
+    if frame.is_corrupt:
+        return "corrupt"
+    if codec != "hevc" or len(frame.planes) < 3:
+        return "intact"
+
     sample = np.uint8 if frame.format.components[0].bits <= 8 else np.uint16
     blue, red = (
         np.frombuffer(plane, sample).reshape(plane.height, -1)[:, : plane.width]
         for plane in frame.planes[1:3]
     )
-    return bool(np.mean((blue | red) == 0) <= _MAX_UNWRITTEN_SHARE)
+    is_unwritten = (blue | red)[:-_PADDING, :-_PADDING] == 0
+    is_complete = is_unwritten.sum() <= _MAX_UNWRITTEN_SHARE * is_unwritten.size
+    return "intact" if is_complete else "incomplete"
 
 
 def _decoder_like(original: Any) -> Any:

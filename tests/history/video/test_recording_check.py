@@ -13,7 +13,7 @@ import pytest
 from edgesdk.capture import CameraState, CameraStatus
 from edgesdk.capture.recording.files import hour_folder, video_name
 from edgesdk.history.video import recording_check
-from edgesdk.history.video.integrity import is_decodable
+from edgesdk.history.video.integrity import _judge, is_decodable
 
 QUIET = {"h264": "threads=1", "hevc": "log-level=error:repeat-headers=1:ctu=16"}
 
@@ -24,17 +24,17 @@ def record(
     """Writes the file of that *number*, with each access unit as *change* returns it."""
     file = hour_folder(camera, time.time_ns()) / video_name(number)
     file.parent.mkdir(parents=True, exist_ok=True)
-    noise = np.random.default_rng(0).integers(0, 255, (128, 160, 3), np.uint8)
+    noise = np.random.default_rng(0).integers(0, 255, (256, 160, 3), np.uint8)
     library = {"h264": "x264", "hevc": "x265"}[codec]
     coder = av.CodecContext.create(f"lib{library}", "w")
-    coder.width, coder.height, coder.pix_fmt = 160, 128, "yuv420p"
+    coder.width, coder.height, coder.pix_fmt = 160, 256, "yuv420p"
     coder.time_base = Fraction(1, 10)
     coder.options = {
         "tune": "zerolatency",
         f"{library}-params": f"keyint=10:{QUIET[codec]}:{options}",
     }
     with av.open(str(file), "w", options={"use_editlist": "0"}) as video:
-        stream = video.add_mux_stream(codec, width=160, height=128)
+        stream = video.add_mux_stream(codec, width=160, height=256)
         for index in range(frames):
             frame = av.VideoFrame.from_ndarray(np.roll(noise, index, 1)).reformat(format="yuv420p")
             frame.pts = index
@@ -67,6 +67,14 @@ def test_ordinary_video_is_decodable(tmp_path, options, frames, codec):
 def test_frames_that_lack_a_slice_are_not_decodable(tmp_path, codec):
     record(tmp_path, 0, "slices=4", change=without_last_slice, codec=codec)
     assert is_decodable(tmp_path) is False
+
+
+@pytest.mark.parametrize(("zero_rows", "verdict"), [(8, "intact"), (64, "incomplete")])
+def test_the_padding_of_an_aligned_buffer_is_no_missing_slice(zero_rows, verdict):
+    frame = av.VideoFrame.from_ndarray(np.full((1088 * 3 // 2, 1920), 128, np.uint8), "yuv420p")
+    for plane in frame.planes[1:]:
+        np.frombuffer(plane, np.uint8)[-plane.line_size * zero_rows // 2 :] = 0
+    assert _judge(frame, "hevc") == verdict
 
 
 @pytest.mark.slow
