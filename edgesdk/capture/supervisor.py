@@ -508,7 +508,8 @@ class CaptureSupervisor:
 
     def _locate(self, camera: _Camera) -> Source | None:
         if camera.port is not None:
-            return camera.port.locate()
+            ports = [other.port for other in self._cameras.values() if other.port is not None]
+            return camera.port.locate({port.identity for port in ports})
         return self._moved_cameras.locate(camera.source)
 
     def _start_worker(self, camera: _Camera) -> None:

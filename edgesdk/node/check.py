@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from edgesdk.config import Config, load_config
+from edgesdk.config import CameraConfig, Config, load_config
 from edgesdk.config.time_zones import check_offset
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
@@ -182,11 +182,12 @@ class _Errors:
 
 
 def _check_cameras(config: Config, errors: _Errors) -> None:
-    without_applications = Config(cluster=config.cluster)  # a client's camera needs the table
     for name, camera in config.cameras.items():
+        # A client's camera needs the table [cluster], and a USB camera the node's state.
+        cameras = {name: CameraConfig(uri=camera.uri)}
+        only_camera = Config(node=config.node, cluster=config.cluster, cameras=cameras)
         with errors.under(f"cameras.{name}"):
-            node_spec = resolve(without_applications, cameras={name: camera.uri}, standing=True)
-            node_spec.sources[name].check()
+            resolve(only_camera, standing=True).check_source(name)
     errors.lines += refused_rotations(config.cameras)
 
 

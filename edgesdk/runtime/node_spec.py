@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from edgesdk.capture import Kind, Source, parse_source
 from edgesdk.capture.network.trust import with_trust_file
-from edgesdk.capture.v4l2.ports import is_usb_source
+from edgesdk.capture.v4l2.ports import CameraPort, is_usb_source
 from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
@@ -188,12 +188,19 @@ class NodeSpec:
 
     def check(self, before: NodeSpec | None = None) -> None:
         """Checks that the local sources added since *before* exist. Raises CaptureError."""
-        for name, source in self.sources.items():
+        for name in self.sources:
             if before is None or self.moved(before, name):
                 try:
-                    source.check()
+                    self.check_source(name)
                 except CaptureError as error:
                     raise CaptureError(f"camera {name}: {error}") from None
+
+    def check_source(self, name: str) -> None:
+        """Checks that a local source exists, also if it has moved. Raises CaptureError."""
+        source = self.sources[name]
+        if is_usb_source(source):
+            source = CameraPort(name, source).present_source()
+        source.check()
 
     def compile(self, resolve: Callable[[str], Card], since: Pairs) -> ExecutionPlan:
         """Returns the plan of all applications on their cameras. Raises GraphError."""

@@ -91,6 +91,7 @@ def test_a_camera_is_followed_to_another_port_also_across_a_restart(plug, start,
     plug({"a": "door"}, a=70)
     start(door).locate()
     plug({"c": "door"}, c=72)
+    assert "usb-0:c:" in start(door).present_source().location
     assert port_of(start(door)) == "c"
 
 
@@ -99,7 +100,9 @@ def test_two_cameras_that_swap_their_ports_are_never_mixed_up(plug, start, door)
     camera = start(door)
     camera.locate()
     plug({"a": "yard"}, a=70)
-    assert camera.locate().location.endswith("usb-door-video-index0")
+    yard = camera.identity.replace("usb-door", "usb-yard")
+    assert camera.locate({camera.identity, yard}).location == camera.identity
+    assert port_of(camera) == "a"  # a camera that is not configured may be its replacement
     plug({"a": "yard", "b": "door"}, a=70, b=72)
     assert port_of(camera) == "b"
 
@@ -118,8 +121,16 @@ def test_a_twin_is_not_taken_for_it(plug, start, door):
     camera.locate()
     plug({"a": "cheap", "b": "cheap"}, a=70, b=72)
     camera.locate()
-    plug({"b": "cheap"}, b=70)
-    assert port_of(camera) == "a"
+    for port in "ab":
+        plug({port: "cheap"}, **{port: 70})
+        assert port_of(camera) == "a"
+
+
+def test_a_new_camera_in_the_configured_port_is_read_after_a_move(plug, start, door):
+    camera = start(door)
+    for port, model in ("a", "old"), ("c", "old"), ("a", "new"):
+        plug({port: model}, **{port: 70})
+        assert port_of(camera) == port
 
 
 @pytest.mark.parametrize("text", ["{", '{"schema": 99}'])

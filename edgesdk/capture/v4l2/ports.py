@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,13 +28,17 @@ _SCHEMA = 1
 
 class _Memory(msgspec.Struct, frozen=True):
     """Holds the *link* and *identity* of the camera that is configured as *device*, and the ports
-    and identities of other cameras that were seen at the same time."""
+    and identities of other cameras that were seen at the same time.
+
+    Identities are not used once it *has_seen_twins*: equal cameras without a serial number.
+    """
 
     device: str
     link: str = ""
     identity: str = ""
     other_ports: frozenset[str] = frozenset()
     other_identities: frozenset[str] = frozenset()
+    has_seen_twins: bool = False
     schema: int = _SCHEMA
 
 
@@ -90,9 +95,23 @@ class CameraPort:
         if stored and stored.device == source.location and not lacks_udev:
             self._memory = stored
 
-    def locate(self) -> Source:
-        """Returns the source with the link of its port, as soon as that is known. While another
-        camera has that port, it has the link of its own identity, which does not exist."""
+    @property
+    def identity(self) -> str:
+        """The link with the camera's model and serial number; empty if that is not known."""
+        return self._memory.identity
+
+    def present_source(self) -> Source:
+        """Returns the source with the link at which :meth:`locate` would look. Notes nothing."""
+        links = usb_links()
+        memory = _updated(self._memory, links, _identities(links))
+        return replace(self._source, location=memory.link or memory.device)
+
+    def locate(self, configured: Container[str] = ()) -> Source:
+        """Returns the source with the link of its port, as soon as that is known.
+
+        While a camera with another of the *configured* identities has that port, the source has
+        the link of its own identity, which does not exist.
+        """
         links = usb_links()
         identities = _identities(links)
         memory = _updated(self._memory, links, identities)
@@ -102,7 +121,8 @@ class CameraPort:
                 with suppress(OSError):
                     write_private(self._file, memory)
 
-        if identities.get(memory.link) in memory.other_identities:
+        occupant = identities.get(memory.link, "")
+        if occupant in memory.other_identities and occupant in configured:
             return replace(self._source, location=memory.identity)
         for device, link in links.items():
             if link == memory.link and device != self._device:
@@ -117,13 +137,13 @@ def _updated(memory: _Memory, links: dict[str, str], identities: dict[str, str])
     if not link:
         return memory
 
-    ports = memory.other_ports.union(map(_port_of, links.values()))
-    memory = replace(memory, link=link, other_ports=ports - {_port_of(link)})
-    if link not in identities:  # a twin would have the same identity
-        may_have_twin = len(ports) > 1
-        return (
-            replace(memory, identity="", other_identities=frozenset()) if may_have_twin else memory
-        )
+    ports = set(map(_port_of, links.values()))
+    memory = replace(memory, link=link, other_ports=(memory.other_ports | ports) - {_port_of(link)})
+    if not identities and len(ports) > 1:
+        return replace(memory, identity="", other_identities=frozenset(), has_seen_twins=True)
+    if not identities or memory.has_seen_twins:
+        return memory
+
     others = [name for other, name in identities.items() if _port_of(other) != _port_of(link)]
     other_identities = memory.other_identities.union(others) - {identities[link]}
     return replace(memory, identity=identities[link], other_identities=other_identities)
@@ -137,6 +157,8 @@ def _present_link(memory: _Memory, links: dict[str, str], identities: dict[str, 
     for link, identity in identities.items():
         if identity == memory.identity:
             return link
+    if memory.device in links.values() and memory.device not in others:
+        return memory.device
 
     # The device with its number is only taken for it if that cannot be one of the other cameras.
     link = links.get(memory.device, "")
