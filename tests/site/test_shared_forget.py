@@ -15,6 +15,7 @@ from edgesdk.cluster.transport.requests import request
 from edgesdk.config import load_config
 from edgesdk.errors import HistoryError, PeerError, UsageError
 from edgesdk.history.counts.copies import mark_as_shared
+from edgesdk.history.store import location
 from edgesdk.site.deletion import peers as shared_forget
 from edgesdk.support.listen import free_port
 from edgesdk.support.time_units import DAY, HOUR
@@ -67,7 +68,13 @@ class Site:
         return roster.count('"node"') == 2 and any(state.glob("site/cameras-*.json"))
 
     def forget(self, name, **options):
-        forget("door", "100y", "1m", config=name and self.folder / f"{name}.toml", **options)
+        """Without a *name*, it runs on the machine of c, without a file."""
+        # All nodes share this machine's note here, and each reload writes it again.
+        note = location.read_note(load_config(self.folder / "c.toml"))
+        with pytest.MonkeyPatch.context() as patch:
+            if name is None:
+                patch.setattr(location, "read_note", lambda config: note)
+            forget("door", "100y", "1m", config=name and self.folder / f"{name}.toml", **options)
 
     def left(self):
         return "".join(name for name, video in self.videos.items() if video.exists())
@@ -104,7 +111,7 @@ def test_a_joined_node_names_and_covers_all_nodes_also_while_it_is_stopped(
 def test_a_former_node_cannot_delete_on_the_others(make_site):
     site = make_site(own=False)
     with pytest.raises(HistoryError, match=r"a: .*does not know c.*; b: .*does not know c"):
-        site.forget(None)  # c started last, so the note is its own
+        site.forget(None)
     assert site.left() == "ab"
 
 
