@@ -223,7 +223,8 @@ def test_projected_coordinates_are_reported(position: str) -> None:
     [("cp1250", "Plzeň náměstí"), ("cp1251", "Невский проспект"), ("cp932", "新宿駅の東口")],
 )
 def test_a_legacy_encoding_is_guessed_and_can_be_changed(encoding: str, name: str) -> None:
-    data = f"name;url\r\n{name};{HOST}\r\n".encode(encoding)
+    others = "".join(f"Camera {number};{HOST}?{number}\r\n" for number in range(300))
+    data = f"name;url\r\n{name};{HOST}\r\n{others}".encode(encoding)
     found = read(data)
     assert (found.cameras[0].name, found.encoding, found.encoding_guessed) == (name, encoding, True)
     assert read(data, encoding="cp850").cameras[0].name != name
