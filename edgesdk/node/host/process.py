@@ -9,9 +9,9 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
+import psutil
 
 from edgesdk.config import Config, format_config
 from edgesdk.node.host.status import LIFELINE_VARIABLE, STATUS_VARIABLE
@@ -20,10 +20,17 @@ from edgesdk.support.files import write_atomically
 
 _LOG_END_BYTES = 4000
 _POLL_S = 0.02
+_JOB_COMMANDS = (
+    ["-m", "edgesdk", "run", "--config", "node.toml"],
+    ["-m", "edgesdk", "manage", "plan.toml"],
+)
 
 
 class _Identity(msgspec.Struct, frozen=True):
-    """Identifies one process for good: a pid is reused, but not with the same start time."""
+    """Identifies one process for good: a pid is reused, but not with the same start time.
+
+    *started* is in clock ticks since the *boot*, which setting the clock does not change.
+    """
 
     pid: int
     started: int
@@ -33,12 +40,6 @@ class _Identity(msgspec.Struct, frozen=True):
 class _Status(msgspec.Struct, frozen=True):
     pid: int
     url: str | None = None
-
-
-class _Stat(NamedTuple):
-    parent: int
-    session: int
-    started: int
 
 
 class NodeProcess:
@@ -96,8 +97,7 @@ class NodeProcess:
                 env={**os.environ, "NO_COLOR": "1", **node_variables, **(environment or {})},
             )
         self._terminated = None
-        if stat := _stat(self._child.pid):
-            identity = _Identity(self._child.pid, stat.started, _boot())
+        if identity := _identity_of(self._child.pid):
             with suppress(OSError):  # on a full disk, it is found by its command line
                 write_atomically(self._identity, msgspec.json.encode(identity))
 
@@ -110,10 +110,7 @@ class NodeProcess:
             identity = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
         except (OSError, msgspec.DecodeError):
             return self._find_unrecorded_process()
-        stat = _stat(identity.pid)
-        if stat and (stat.started, _boot()) == (identity.started, identity.boot):
-            return identity.pid
-        return None
+        return identity.pid if _identity_of(identity.pid) == identity else None
 
     @property
     def exit_code(self) -> int | None:
@@ -123,27 +120,18 @@ class NodeProcess:
     @property
     def url(self) -> str | None:
         """Returns the address of the running node's web UI, once it has one."""
-        pid = self.pid
         with suppress(OSError, msgspec.DecodeError):
             status = msgspec.json.decode(self._status.read_bytes(), type=_Status)
-            return status.url if status.pid == pid else None
-        if pid is None or self._identity.exists():
-            return None
-        # A node of release 0.2 writes no status file, and has only this line in its log.
-        tokens = self.log_end(4 * _LOG_END_BYTES).partition("previews: ")[2].split()
-        return tokens[0] if tokens and tokens[0].startswith("http://127.0.0.1:") else None
+            return status.url if status.pid == self.pid else None
+        return None
 
     def pids(self) -> list[int]:
         """Returns the main process and then its descendants; nothing if it is not running."""
-        if (main := self.pid) is None:
-            return []
-        children: dict[int, list[int]] = {}
-        for pid, stat in _processes().items():
-            children.setdefault(stat.parent, []).append(pid)
-        tree = [main]
-        for pid in tree:
-            tree += children.pop(pid, ())
-        return [main, *sorted(tree[1:])]
+        if (main := self.pid) is not None:
+            with suppress(psutil.NoSuchProcess):
+                children = psutil.Process(main).children(recursive=True)
+                return [main, *sorted(child.pid for child in children)]
+        return []
 
     def terminate(self) -> None:
         """Asks the node to stop, once: a second SIGTERM would discard its last results."""
@@ -175,25 +163,18 @@ class NodeProcess:
             self._child.stdin.close()
 
     def _find_unrecorded_process(self) -> int | None:
-        """Finds a process that release 0.2 started, or whose parent died before recording it.
+        """Finds a process whose parent died before recording it.
 
         The working directory alone proves nothing: an administrator's shell may have it too.
         """
         own_folder = os.path.realpath(self.folder)
-        for pid, stat in _processes().items():
-            with suppress(OSError):
-                if stat.session == pid and os.readlink(f"/proc/{pid}/cwd") == own_folder:
-                    arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-                    if arguments[1:5] in _JOB_COMMANDS or arguments[1:6] in _JOB_COMMANDS:
-                        return pid
+        for process in psutil.process_iter():
+            with suppress(OSError, psutil.Error):
+                if os.getsid(process.pid) == process.pid and process.cwd() == own_folder:
+                    arguments = process.cmdline()[1:]
+                    if any(arguments[: len(command)] == command for command in _JOB_COMMANDS):
+                        return int(process.pid)
         return None
-
-
-_JOB_COMMANDS = [
-    [b"-m", module, *arguments]
-    for module in (b"edgesdk", b"edgesdk.cli.entry")
-    for arguments in ((b"run", b"--config", b"node.toml"), (b"manage", b"plan.toml"))
-]
 
 
 def stop_all(processes: Iterable[NodeProcess], within_s: float) -> None:
@@ -211,20 +192,15 @@ def stop_all(processes: Iterable[NodeProcess], within_s: float) -> None:
         process._release()
 
 
-def _stat(pid: int) -> _Stat | None:
-    """Reads fields 4, 6 and 22 of proc_pid_stat(5); None if the process has exited."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return None
-    if not fields or fields[0] in (b"Z", b"X"):
-        return None
-    return _Stat(int(fields[1]), int(fields[3]), int(fields[19]))
-
-
-def _processes() -> dict[int, _Stat]:
-    pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
-    return {pid: stat for pid in pids if (stat := _stat(pid))}
+def _identity_of(pid: int) -> _Identity | None:
+    """Returns None if the process has exited."""
+    with suppress(psutil.Error, ValueError):
+        booted_at = psutil.boot_time()
+        process = psutil.Process(pid)
+        if process.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+            ticks = round((process.create_time() - booted_at) * os.sysconf("SC_CLK_TCK"))
+            return _Identity(pid, ticks, _boot())
+    return None
 
 
 def _boot() -> str:

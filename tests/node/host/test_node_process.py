@@ -36,6 +36,14 @@ def test_a_bystander_in_the_folder_is_not_the_job(tmp_path: Path, bystander) -> 
     assert bystander.poll() is None
 
 
+def test_the_stored_start_time_is_in_the_kernels_ticks(tmp_path: Path, bystander) -> None:
+    started = int(Path(f"/proc/{bystander.pid}/stat").read_text().split()[21])
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    identity = {"pid": bystander.pid, "started": started, "boot": boot}
+    (tmp_path / "process.json").write_text(json.dumps(identity))
+    assert NodeProcess(tmp_path).pids() == [bystander.pid]
+
+
 @pytest.mark.slow
 def test_a_node_is_adopted_with_its_address_and_stopped(tmp_path: Path, bystander) -> None:
     first = NodeProcess(tmp_path)
@@ -55,16 +63,16 @@ def test_a_node_is_adopted_with_its_address_and_stopped(tmp_path: Path, bystande
 
 
 @pytest.mark.slow
-def test_a_job_of_an_earlier_release_is_adopted(tmp_path: Path, bystander) -> None:
+def test_a_job_that_its_parent_did_not_record_is_adopted(tmp_path: Path, bystander) -> None:
     (tmp_path / "node.toml").write_text(
         'node.state = "s"\nweb.listen = "127.0.0.1:0"\nserve.frigate = []\n'
     )
-    command = [sys.executable, "-m", "edgesdk.cli.entry", "run", "--config", "node.toml"]
+    command = [sys.executable, "-m", "edgesdk", "run", "--config", "node.toml"]
     with (tmp_path / "log.txt").open("wb") as log:
         old = subprocess.Popen(command, cwd=tmp_path, stderr=log, start_new_session=True)
     try:
         job = JobProcess(tmp_path)
-        wait_for(job.page)
+        wait_for(lambda: b"previews: " in (tmp_path / "log.txt").read_bytes())
         assert job.pids()[0] == old.pid
         job.stop()
         assert (old.wait(PATIENCE), job.running(), bystander.poll()) == (0, False, None)
