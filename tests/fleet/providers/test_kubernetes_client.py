@@ -20,6 +20,11 @@ import pytest
 from edgesdk.fleet.providers.kubernetes.api import KubernetesApi, KubernetesError
 
 JOB = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "job"}}
+REPLY = """
+def reply(status):
+    request = json.loads(os.environ["KUBERNETES_EXEC_INFO"])
+    print(json.dumps(request | {"status": status}))
+"""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -106,7 +111,7 @@ def connect(folder, cluster, user=None):
 
 
 def plugin(folder, program, **keys):
-    (folder / "plugin").write_text(f"#!{sys.executable}\nimport json, os, sys\n{program}")
+    (folder / "plugin").write_text(f"#!{sys.executable}\nimport json, os, sys\n{REPLY}\n{program}")
     (folder / "plugin").chmod(0o700)
     version = "client.authentication.k8s.io/v1"
     return {"exec": {"apiVersion": version, "command": "./plugin", "env": None} | keys}
@@ -143,7 +148,7 @@ def test_client_certificates_come_from_files_data_or_a_plugin(tls_server, tmp_pa
             "client-certificate-data": base64.encodebytes(certificate).decode(),
             "client-key-data": base64.b64encode(key).decode(),
         },
-        plugin(tmp_path, f"print(json.dumps({{'status': {status!r}}}))"),
+        plugin(tmp_path, f"reply({status!r})"),
     ):
         with connect(tmp_path, tls_server.entry, user) as api:
             api.get("Job", "job")
@@ -156,7 +161,7 @@ def test_a_plugin_gets_the_cluster_and_runs_again_when_its_token_is_refused(serv
     program = """
 spec = json.loads(os.environ["KUBERNETES_EXEC_INFO"])["spec"]
 token = f"{spec['cluster']['server']},{spec['interactive']},{os.environ['A']},{os.getpid()}"
-print(json.dumps({"status": {"token": token}}))
+reply({"token": token})
 """
     user = plugin(tmp_path, program, provideClusterInfo=True, env=[{"name": "A", "value": "b"}])
     server.failures = [(401, "Unauthorized")]
@@ -170,16 +175,34 @@ print(json.dumps({"status": {"token": token}}))
 @pytest.mark.parametrize(
     ("program", "keys", "message"),
     [
-        ("sys.exit('sign in first')", {}, "exited with code 1: sign in first"),
-        ("print('s3cret')", {}, "printed no ExecCredential"),
-        ("", {"command": "absent-plugin", "installHint": "get it here"}, "get it here"),
-        ("", {"interactiveMode": "Always"}, "interactiveMode: Always"),
-        ("", {"apiVersion": "v9"}, "unsupported apiVersion v9"),
+        ("sys.exit('sign in first')", {}, "returned 1. sign in first"),
+        ("print('s3cret')", {}, "failed to decode"),
+        ("", {"command": "absent-plugin"}, "No such file"),
     ],
 )
-def test_a_plugin_that_fails_is_named(tmp_path, program, keys, message):
-    with pytest.raises(KubernetesError, match=f"credential plugin .*{message}") as raised:
+def test_a_plugin_that_fails_is_named(tmp_path, caplog, program, keys, message):
+    with pytest.raises(KubernetesError, match=r"credential plugin \S+ has failed") as raised:
         connect(tmp_path, {"server": "http://127.0.0.1:1"}, plugin(tmp_path, program, **keys))
+    assert message in caplog.text
+    assert "s3cret" not in f"{raised.value} {caplog.text}"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "users: [{name: u, user: {token: s3cret}",
+        "- s3cret",
+        "current-context: x\ncontexts: [{name: x, token: s3cret}]",
+        "current-context: x\ncontexts: [{name: x, context: {cluster: c, user: u}}]\n"
+        "clusters: [{name: c, cluster: {server: a}}]\nusers: [{name: u, token: s3cret}]",
+        "users: [{token: s3cret}, {token: s3cret}]",
+        "",
+    ],
+)
+def test_a_damaged_file_is_not_quoted(tmp_path, text):
+    (tmp_path / "kubeconfig").write_text(text)
+    with pytest.raises(KubernetesError, match="cannot use") as raised:
+        KubernetesApi(str(tmp_path / "kubeconfig"))
     assert "s3cret" not in str(raised.value)
 
 
@@ -188,8 +211,8 @@ def test_a_plugin_that_fails_is_named(tmp_path, program, keys, message):
     [
         ({}, {"token": "s3cret", "as": "viewer"}, "as in the user 'test' is not supported"),
         ({}, {"auth-provider": {"name": "oidc"}}, "auth-provider in the user"),
-        ({}, {"client-key-data": "s3cret!"}, "client-key-data"),
-        ({"proxy-url": "ftp://me:s3cret@proxy"}, None, "proxy-url has the scheme ftp"),
+        ({}, {"client-key-data": "s3cret!"}, "padding"),
+        ({"proxy-url": "ftp://me:s3cret@proxy"}, None, "scheme for proxy URL"),
         ({"certificate-authority": "absent.crt"}, None, r"absent\.crt"),
     ],
 )

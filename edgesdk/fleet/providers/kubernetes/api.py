@@ -22,8 +22,7 @@ from lightkube.resources.core_v1 import Event, Pod, Secret, Service
 from lightkube.types import CascadeType, PatchType
 
 from edgesdk.errors import ProviderError, UsageError
-from edgesdk.fleet.providers.kubernetes.client import open_client
-from edgesdk.fleet.providers.kubernetes.kubeconfig import current_context, kubeconfig_files
+from edgesdk.fleet.providers.kubernetes.client import kubeconfig_files, open_client
 from edgesdk.fleet.providers.kubernetes.objects import Document
 from edgesdk.fleet.providers.kubernetes.pods import printable
 from edgesdk.support.background import BackgroundLoop, loop_time
@@ -136,7 +135,7 @@ class KubernetesApi:
         """Returns a new client with the current credentials, which the caller closes."""
         files = kubeconfig_files(self._kubeconfig)
         try:
-            return open_client(current_context(files), self._namespace, self._timeout_s)
+            return open_client(files, self._namespace, self._timeout_s)
         except (*_FAILURES, httpx2.InvalidURL) as error:
             remedy = "set KUBECONFIG to a file with which kubectl reaches the cluster"
             if isinstance(error, PermissionError):  # as k3s installs its file

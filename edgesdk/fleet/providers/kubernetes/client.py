@@ -1,45 +1,34 @@
-"""Opens a lightkube client for a kubeconfig's context, with kubectl's TLS rules, proxies and
-credential plugins. Importing this module needs the ``kubernetes`` extra.
+"""Opens a lightkube client with the settings that the official client reads from a kubeconfig.
+
+Importing this module needs the ``kubernetes`` extra.
 """
 
 from __future__ import annotations
 
 import os
 import ssl
-import subprocess
+import tempfile
 import urllib.request
-from importlib.util import find_spec
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 import httpx2
-import msgspec
+import yaml
+from kubernetes.client import Configuration
+from kubernetes.config import ConfigException, load_incluster_config
+from kubernetes.config.kube_config import KubeConfigLoader, KubeConfigMerger
 from lightkube import Client, KubeConfig
 from lightkube.config.models import Cluster, User
 
-from edgesdk.fleet.providers.kubernetes.kubeconfig import (
-    ClusterEntry,
-    CredentialPlugin,
-    KubeconfigError,
-    KubeContext,
-    UserEntry,
-)
-from edgesdk.support.files import in_memory
-
-_PLUGIN_API = "client.authentication.k8s.io"
-_PLUGIN_VERSIONS = [f"{_PLUGIN_API}/{version}" for version in ("v1", "v1beta1", "v1alpha1")]
-_PLUGIN_TIMEOUT_S = 120.0  # it may wait for a sign-in in a browser
+_SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+# The loader ignores impersonation, so requests would have other rights than kubectl's.
+_UNSUPPORTED_KEYS = ("auth-provider", "as", "as-uid", "as-groups", "as-user-extra")
 
 
-class _PluginStatus(msgspec.Struct, rename="camel"):
-    token: str = ""
-    client_certificate_data: str = ""  # PEM, unlike the base64 of a kubeconfig
-    client_key_data: str = ""
-
-
-class _ExecCredential(msgspec.Struct):
-    status: _PluginStatus
+class KubeconfigError(ValueError):
+    """A kubeconfig cannot be used. The message never quotes a credential."""
 
 
 class _NamedContext(ssl.SSLContext):
@@ -58,129 +47,93 @@ class _NamedContext(ssl.SSLContext):
         return options | {"server_hostname": self.server_name} if self.server_name else options
 
 
-def open_client(context: KubeContext, namespace: str | None, timeout_s: float) -> Client:
-    """Returns a client, which the caller closes. It runs the user's credential plugin, if any, and
-    keeps those credentials. Raises OSError, and ValueError such as KubeconfigError.
+def kubeconfig_files(file: str | None) -> list[str]:
+    """Returns *file*, or else the files in ``$KUBECONFIG``; nothing if neither names one."""
+    if file:
+        return [file]
+    return [path for path in os.environ.get("KUBECONFIG", "").split(os.pathsep) if path]
+
+
+def open_client(files: Sequence[str], namespace: str | None, timeout_s: float) -> Client:
+    """Returns a client for the current context of *files*, which the caller closes. Without any,
+    that is the pod's service account, or else the context of ``~/.kube/config``.
+
+    It runs the user's credential plugin, if any, and keeps those credentials. Raises OSError, and
+    ValueError such as KubeconfigError.
     """
-    cluster = context.cluster
-    user = context.user
-    has_login = user.token or user.token_file or user.username
-    has_certificate = user.client_certificate or user.client_certificate_data
-    if user.plugin and not (has_login or has_certificate):
-        user = _run_plugin(user.plugin, cluster)
+    settings = Configuration()
+    try:
+        if not files and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT.is_dir():
+            load_incluster_config(settings)
+            own_namespace = (_SERVICE_ACCOUNT / "namespace").read_text().strip()
+            tls_context = _tls_context(settings)
+        else:
+            with tempfile.TemporaryDirectory() as key_folder:  # for the keys within the files
+                own_namespace = _load(files or ["~/.kube/config"], settings, key_folder)
+                tls_context = _tls_context(settings)
+    except ConfigException as error:
+        # The loader names an entry by all of its content, which includes credentials.
+        raise KubeconfigError(str(error).partition("{")[0]) from None
+    except (yaml.YAMLError, TypeError, AttributeError, RecursionError):  # they may quote the file
+        raise KubeconfigError("it is not a valid kubeconfig") from None
 
-    transport = httpx2.HTTPTransport(verify=_tls_context(cluster, user), proxy=_proxy(cluster))
-    credentials = User(
-        token=user.token or None,
-        token_file=user.token_file or None,
-        username=user.username or None,
-        password=user.password or None,
+    scheme, _, token = settings.api_key.get("BearerToken", "").partition(" ")
+    if scheme == "Basic":
+        raise KubeconfigError("username and password are not supported")
+    server = settings.host if "://" in settings.host else f"https://{settings.host}"
+    user = User(token=token.strip() or None)
+    config = KubeConfig.from_one(cluster=Cluster(server=server), user=user)
+    transport = httpx2.HTTPTransport(verify=tls_context, proxy=_proxy(settings))
+    return Client(
+        config, namespace or own_namespace, httpx2.Timeout(timeout_s), transport=transport
     )
-    server = cluster.server if "://" in cluster.server else f"https://{cluster.server}"
-    config = KubeConfig.from_one(cluster=Cluster(server=server), user=credentials)
-    timeout = httpx2.Timeout(timeout_s)
-    return Client(config, namespace or context.namespace, timeout, transport=transport)
 
 
-def _tls_context(cluster: ClusterEntry, user: UserEntry) -> ssl.SSLContext:
+def _load(files: Sequence[str], settings: Configuration, key_folder: str) -> str:
+    """Fills *settings* from the merged *files*, and returns the context's namespace."""
+    merger = KubeConfigMerger(os.pathsep.join(files))
+    if merger.config is None:
+        raise KubeconfigError("file not found")
+    # kubectl takes the first file's current context, but the loader the last one's.
+    names = (document.get("current-context") for document in merger.config_files.values())
+    name = next(filter(None, names), None)
+    loader = KubeConfigLoader(merger.config, name, config_base_path=None, temp_file_path=key_folder)
+
+    context = loader.current_context["context"]
+    entry = merger.config["users"].get_with_name(context.get("user"), safe=True)
+    user = (entry and entry.value.get("user")) or {}
+    for key in _UNSUPPORTED_KEYS:
+        if user.get(key):
+            raise KubeconfigError(f"{key} in the user {context['user']!r} is not supported")
+
+    loader.load_and_set(settings)
+    if user.get("exec") and not (settings.api_key or settings.cert_file):  # it has logged why
+        raise KubeconfigError(f"the credential plugin {user['exec'].get('command')} has failed")
+    return str(context.get("namespace") or "default")
+
+
+def _tls_context(settings: Configuration) -> ssl.SSLContext:
     # Not create_default_context(): from Python 3.13 it rejects a CA without a key usage extension.
     context = _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.server_name = cluster.tls_server_name
+    context.server_name = settings.tls_server_name or ""
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate one
-    if authority := _authority(cluster):
-        context.load_verify_locations(cadata=authority.decode("ascii", "ignore"))
-    elif cluster.insecure_skip_tls_verify:
+    if settings.ssl_ca_cert:
+        context.load_verify_locations(settings.ssl_ca_cert)
+    elif settings.verify_ssl:
+        context.load_default_certs()
+    else:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    else:
-        context.load_default_certs()
 
-    if certificate := _content(user.client_certificate_data, user.client_certificate):
-        key = _content(user.client_key_data, user.client_key)
-        with in_memory(certificate + b"\n" + key) as path:
-            context.load_cert_chain(path)
+    if settings.cert_file:
+        context.load_cert_chain(settings.cert_file, settings.key_file)
     return context
 
 
-def _authority(cluster: ClusterEntry) -> bytes:
-    return _content(cluster.certificate_authority_data, cluster.certificate_authority)
-
-
-def _content(data: bytes, file: str) -> bytes:
-    return data or (Path(file).read_bytes() if file else b"")
-
-
-def _proxy(cluster: ClusterEntry) -> str | None:
-    """Returns ``proxy-url``, or else the environment's proxy for the server."""
-    url = cluster.proxy_url
-    server = urlsplit(cluster.server)
-    if not url and not urllib.request.proxy_bypass(server.netloc):
-        proxies = urllib.request.getproxies()
-        url = proxies.get(server.scheme) or proxies.get("all", "")
-    if not url:
+def _proxy(settings: Configuration) -> str | None:
+    """Returns ``proxy-url``, or else the environment's proxy unless it excepts the server."""
+    url: str | None = settings.proxy
+    is_from_environment = url in urllib.request.getproxies().values()
+    if is_from_environment and urllib.request.proxy_bypass(urlsplit(settings.host).netloc):
         return None
-
-    url = url if "://" in url else f"http://{url}"
-    scheme = url.partition("://")[0]
-    if scheme not in ("http", "https", "socks5"):
-        raise KubeconfigError(f"proxy-url has the scheme {scheme}; expected http, https or socks5")
-    if scheme == "socks5" and find_spec("socksio") is None:
-        raise KubeconfigError("a socks5 proxy-url needs a package: pip install socksio")
-    return url
-
-
-def _run_plugin(plugin: CredentialPlugin, cluster: ClusterEntry) -> UserEntry:
-    """Follows "client-go credential plugins" in Kubernetes' manual on authentication."""
-    name = f"the credential plugin {plugin.command}"
-    if plugin.api_version not in _PLUGIN_VERSIONS:
-        raise KubeconfigError(f"{name} has the unsupported apiVersion {plugin.api_version}")
-    if plugin.interactive_mode == "Always":
-        raise KubeconfigError(f"{name} has interactiveMode: Always, but gets no terminal here")
-
-    spec: dict[str, Any] = {"interactive": False}
-    if plugin.provide_cluster_info:
-        spec["cluster"] = _cluster_info(cluster)
-    request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec}
-    environment = os.environ | {item["name"]: item.get("value", "") for item in plugin.env or ()}
-
-    try:
-        process = subprocess.run(
-            [plugin.command, *(plugin.args or ())],
-            env=environment | {"KUBERNETES_EXEC_INFO": msgspec.json.encode(request).decode()},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=_PLUGIN_TIMEOUT_S,
-        )
-    except OSError as error:
-        hint = plugin.install_hint or "install it"
-        raise KubeconfigError(f"{name} cannot be run: {error.strerror}; {hint}") from None
-    except subprocess.TimeoutExpired:
-        raise KubeconfigError(f"{name} did not finish within {_PLUGIN_TIMEOUT_S:g} s") from None
-    if process.returncode:
-        output = process.stderr[-300:].decode(errors="replace")
-        raise KubeconfigError(f"{name} exited with code {process.returncode}: {output}")
-
-    try:
-        status = msgspec.json.decode(process.stdout, type=_ExecCredential).status
-    except ValueError:
-        status = _PluginStatus()
-    if not (status.token or status.client_certificate_data):
-        raise KubeconfigError(f"{name} printed no ExecCredential with a token or a certificate")
-    return UserEntry(
-        token=status.token,
-        client_certificate_data=status.client_certificate_data.encode(),
-        client_key_data=status.client_key_data.encode(),
-    )
-
-
-def _cluster_info(cluster: ClusterEntry) -> dict[str, Any]:
-    extensions = {item.get("name"): item.get("extension") for item in cluster.extensions}
-    fields = {
-        "server": cluster.server,
-        "tls-server-name": cluster.tls_server_name,
-        "insecure-skip-tls-verify": cluster.insecure_skip_tls_verify,
-        "certificate-authority-data": _authority(cluster),
-        "proxy-url": cluster.proxy_url,
-        "config": extensions.get(f"{_PLUGIN_API}/exec"),
-    }
-    return {key: value for key, value in fields.items() if value}
+    return url if not url or "://" in url else f"http://{url}"
