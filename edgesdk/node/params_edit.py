@@ -48,7 +48,7 @@ class ParamsEdit:
     def written(self, reconfigurer: Reconfigurer, account: str) -> Iterator[None]:
         """Writes the edit to the file on disk, and takes it out again if the block raises.
 
-        The caller holds the lock of *reconfigurer* when it enters. Raises EdgeError.
+        Enter it between the attempts of *reconfigurer*. Raises EdgeError.
         """
         latest = reconfigurer.latest().file
         file, _ = _file_of(latest)
@@ -62,14 +62,14 @@ class ParamsEdit:
         try:
             yield
         except BaseException as error:
-            self._undo(reconfigurer)
+            reconfigurer.between_attempts(partial(self._undo, reconfigurer))
             if not isinstance(error, EdgeError):
                 raise
             log.warning("the edit of %s was undone, because it cannot run: %s", account, error)
             raise EdgeError(f"the node cannot run it, so {file} was restored: {error}") from None
 
     def _undo(self, reconfigurer: Reconfigurer) -> None:
-        with reconfigurer.lock, suppress(ConfigError):
+        with suppress(ConfigError):
             without_edit = reconfigurer.latest()
             file, content = _file_of(without_edit.file)
             # An attempt is long enough for the owner to change the file.

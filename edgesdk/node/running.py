@@ -206,7 +206,7 @@ class RunningNode:
         origin = None if config is None else origin_of(config)
         if self._stopping.is_set():
             raise UsageError("the node is closed; start a new one with start_node")
-        return self.agent.reconfigurer.wait(self.agent.submit_file(origin))
+        return self.agent.reconfigurer.wait(self.agent.reconfigurer.submit_file(origin))
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`close`."""

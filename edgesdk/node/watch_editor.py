@@ -28,6 +28,7 @@ from edgesdk.node.config_source import ConfigSource, content_of
 from edgesdk.node.params_edit import ParamsEdit
 from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.management.inputs import Change
+from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld
@@ -218,27 +219,16 @@ class WatchEditor(NodeService):
     def _save(self, camera: str, edit: WatchEdit, account: str, caller: str = "") -> WatchSettings:
         reconfigurer = self._agent.reconfigurer
         with ExitStack() as undoing:
-            with reconfigurer.lock:
-                settings = self._own_settings(camera)
-                if settings.refusal:
-                    raise EdgeError(settings.refusal)
-                if settings.revision != edit.revision:
-                    raise EdgeError("the camera's settings have changed since you opened them")
-
-                entry = self._agent.node.config.apps[settings.app]
-                before = dict(entry.params or {})
-                after = edited_params(before, edit.params)
-                params_edit = ParamsEdit(settings.app, before, after)
-                if not params_edit.keys:
-                    return settings
-                load_application(entry.app).with_params(**after).build()
-
-                undoing.enter_context(params_edit.written(reconfigurer, account))
-                change = Change(edit=params_edit.applied_to, recomposes=True, amends_file=True)
-                submitted = reconfigurer.submit(change)
+            settings, params_edit, submitted = reconfigurer.between_attempts(
+                lambda: self._submit(camera, edit, account, undoing)
+            )
+            if submitted is None:
+                return settings
             reconfigurer.wait(submitted)
         log.info("%s edited camera %s: %s", account, camera, ", ".join(params_edit.keys))
 
+        before = params_edit.before
+        after = params_edit.after
         places = self._places()
         wanted = {} if places is None else places.counters_by_peer()
         wanted.pop(caller, None)  # it names its places itself
@@ -246,6 +236,29 @@ class WatchEditor(NodeService):
         warnings = self._orphaned_rules(camera, before, after)
         warnings += self._orphaned_places(camera, before, replace(settings, params=after), wanted)
         return replace(self._own_settings(camera), warnings=warnings)
+
+    def _submit(
+        self, camera: str, edit: WatchEdit, account: str, undoing: ExitStack
+    ) -> tuple[WatchSettings, ParamsEdit, SubmittedChange | None]:
+        """Writes *edit* to the file and submits it, unless it changes nothing. Also returns the
+        settings before it. An error within *undoing* restores the file. Raises EdgeError."""
+        settings = self._own_settings(camera)
+        if settings.refusal:
+            raise EdgeError(settings.refusal)
+        if settings.revision != edit.revision:
+            raise EdgeError("the camera's settings have changed since you opened them")
+
+        entry = self._agent.node.config.apps[settings.app]
+        before = dict(entry.params or {})
+        params_edit = ParamsEdit(settings.app, before, edited_params(before, edit.params))
+        if not params_edit.keys:
+            return settings, params_edit, None
+        load_application(entry.app).with_params(**params_edit.after).build()
+
+        reconfigurer = self._agent.reconfigurer
+        undoing.enter_context(params_edit.written(reconfigurer, account))
+        change = Change(edit=params_edit.applied_to, recomposes=True, amends_file=True)
+        return settings, params_edit, reconfigurer.submit(change)
 
     def _orphaned_rules(
         self, camera: str, before: Mapping[str, Any], after: Mapping[str, Any]

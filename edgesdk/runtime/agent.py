@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,7 +27,7 @@ from edgesdk.runtime.management.assignment import (
     recall,
     remember,
 )
-from edgesdk.runtime.management.inputs import FILE, Change, ConfigSupply, Inputs
+from edgesdk.runtime.management.inputs import Change, ConfigSupply, Inputs
 from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
@@ -57,6 +58,16 @@ class _Streams(msgspec.Struct, frozen=True):
 class _Results(msgspec.Struct, frozen=True):
     job: str
     offset: int = 0
+
+
+@contextmanager
+def _logging_failed_restore() -> Iterator[None]:
+    try:
+        yield
+    except Cancelled:
+        raise
+    except EdgeError as error:
+        log.error("the streams assigned to this node cannot run: %s", error)
 
 
 def _assigning(assignment: NodeAssignment) -> Change:
@@ -135,8 +146,7 @@ class Agent:
                 frame_history.close()
             raise
         self.reconfigurer = self.node.reconfigurer
-        self.reconfigurer.supply = supply
-        self.reconfigurer.applied = inputs
+        self.reconfigurer.use_supply(supply, inputs)
 
     def verbs(self) -> dict[str, Verb]:
         """Returns the requests by which administrators change what this node runs."""
@@ -157,50 +167,30 @@ class Agent:
         If the assignment can no longer run, that is only logged: the configuration file has
         priority.
         """
-        # A request that arrives meanwhile waits for the start.
-        with self._assigning, self.reconfigurer.lock:
-            self.node.start(progress, cancel)
-            if not self._restores:
-                return
-            try:
-                assignment = recall(self._state, self._folder, self._programs)
-                if assignment is not None:
-                    self._keep_results(assignment)
-                    change = replace(_assigning(assignment), progress=progress, cancel=cancel)
-                    self.reconfigurer.change(change)
-                    self.is_managed = True
-            except Cancelled:
-                raise
-            except EdgeError as error:
-                log.error("the streams assigned to this node cannot run: %s", error)
 
-    def reload(
-        self, *, keep_quarantine: bool = False, may_postpone: bool = False, resumes: bool = False
-    ) -> Changes:
+        def start_and_restore() -> SubmittedChange | None:
+            self.node.start(progress, cancel)
+            with _logging_failed_restore():
+                if self._restores and (saved := recall(self._state, self._folder, self._programs)):
+                    self._keep_results(saved)
+                    change = replace(_assigning(saved), progress=progress, cancel=cancel)
+                    return self.reconfigurer.submit(change)
+            return None
+
+        with self._assigning:  # a request that arrives meanwhile waits for the start
+            if submitted := self.reconfigurer.between_attempts(start_and_restore):
+                with _logging_failed_restore():
+                    self.reconfigurer.wait(submitted)
+                    self.is_managed = True
+
+    def reload(self, *, keep_quarantine: bool = False, may_postpone: bool = False) -> Changes:
         """Applies the current configuration file. Unchanged streams keep running.
 
         Raises the errors of :meth:`Node.apply`, including a ConfigError that lists every error. The
         node is then unchanged.
         """
-        submitted = self.reconfigurer.pending(FILE) if resumes else None
-        submitted = submitted or self.submit_file(keep_quarantine=keep_quarantine)
+        submitted = self.reconfigurer.submit_file(keep_quarantine=keep_quarantine)
         return self.reconfigurer.wait(submitted, may_postpone=may_postpone)
-
-    def submit_file(
-        self, origin: Path | Config | None = None, *, keep_quarantine: bool = False
-    ) -> SubmittedChange:
-        """Reads *origin*, by default the current file, and submits it. No other change reads it."""
-        reconfigurer = self.reconfigurer
-        with reconfigurer.lock:
-            file = reconfigurer.supply.read(origin or reconfigurer.latest().file.origin)
-            change = Change(
-                FILE,
-                lambda inputs: replace(inputs, file=file),
-                recomposes=True,
-                rereads=None,
-                lifts_quarantine=not keep_quarantine,
-            )
-            return reconfigurer.submit(change)
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
         """Replaces the assignment with *document* (see :class:`NodeAssignment`); None clears it.
@@ -356,8 +346,11 @@ class Agent:
         """
         bundle = read_body(document, StateBundle, ConfigError, "malformed request")
         received = states_of(bundle, time.monotonic_ns())
-        with self._assigning, self.reconfigurer.lock:
-            started = import_states(received, bundle.cameras, self.node.feeds, self.node.dispatcher)
+        with self._assigning:
+            node = self.node
+            started = self.reconfigurer.between_attempts(
+                lambda: import_states(received, bundle.cameras, node.feeds, node.dispatcher)
+            )
             pending = {key: state for key, state in received.items() if key[0] not in started}
             # States that name no camera are sent ahead of an assignment, in several parts.
             self._states = pending if bundle.cameras else self._states | pending

@@ -266,7 +266,9 @@ class Node(DeprecatedNodeMembers):
             stopping=self._stopping,
         )
         self._takeover = DeviceTakeover(
-            self.model_manager, self.reconfigurer.lock, self._reloader.replace_interim_models
+            self.model_manager,
+            self.reconfigurer.between_attempts,
+            self._reloader.replace_interim_models,
         )
 
     def _resolve(self, config: Config, loaded: LoadedApplications) -> NodeSpec:

@@ -41,6 +41,11 @@ def app(camera):
 """
 
 
+def resume(agent):
+    """Waits for the postponed version of the file."""
+    agent.reconfigurer.wait(agent.reconfigurer.pending(FILE))
+
+
 class Owner:
     """Edits the file of one node, whose camera ``door`` is watched and ``yard`` never changes."""
 
@@ -188,7 +193,7 @@ def test_a_time_zone_is_used_only_from_the_commit_on(owner, compiler):
         assert time.localtime().tm_gmtoff == 0
 
         compiler.may_finish.set()
-        owner.agent.reload(resumes=True)
+        resume(owner.agent)
         assert time.localtime().tm_gmtoff == 9 * 3600
         records = (record for record in owner.running.results() if record["app"] == "own")
         outputs = next(record["outputs"] for record in records if record["state"] == "ok")
@@ -260,7 +265,7 @@ class Model:
         self.compiler.failure = self.rng.choice(["", "", "too little memory"])
         self.compiler.may_finish.set()
         try:
-            self.owner.agent.reload(resumes=True)
+            resume(self.owner.agent)
             assert not self.compiler.failure
             self.applied = self.pending
         except EdgeError:

@@ -28,7 +28,8 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.service import NodeHost
 
 log = logging.getLogger("edgesdk.runtime.agent")
+
+T = TypeVar("T")
 
 
 @dataclass(eq=False)
@@ -93,11 +96,9 @@ class Reconfigurer:
         check: Raises unless the node can be reconfigured now.
 
     Attributes:
-        lock: Is held during an attempt. Hold it to make a change from what is applied or on disk.
         applied: The inputs that the node runs.
         own: Their configuration, without assignments, deployments and the extra cameras.
         reads: How many committed changes have read the applications' code again.
-        supply: An agent sets it, *applied* and *own* before the start.
     """
 
     def __init__(
@@ -113,11 +114,11 @@ class Reconfigurer:
         check: Callable[[], None],
         stopping: threading.Event,
     ) -> None:
-        self.lock = threading.RLock()
+        self._lock = threading.RLock()
         self.applied = Inputs(FileVersion(config))
         self.own = config
         self.reads = 0
-        self.supply = ConfigSupply(lambda: config)
+        self._supply = ConfigSupply(lambda: config)
         self._pending: Sequence[SubmittedChange] = ()  # replaced, never mutated
         self._cameras = cameras
         self._reloader = reloader
@@ -128,6 +129,19 @@ class Reconfigurer:
         self._check = check
         self._stopping = stopping
 
+    def use_supply(self, supply: ConfigSupply, inputs: Inputs) -> None:
+        """Notes, before the start, that the node's configuration is from *inputs* of *supply*."""
+        self._supply = supply
+        self.applied = inputs
+
+    def between_attempts(self, action: Callable[[], T]) -> T:
+        """Calls *action* while nothing else changes the node or its file, and returns its result.
+
+        *action* may :meth:`submit` a change, but must not :meth:`wait` for it.
+        """
+        with self._lock:
+            return action()
+
     def change(self, change: Change) -> Changes:
         """Calls :meth:`submit` and :meth:`wait`."""
         return self.wait(self.submit(change))
@@ -135,20 +149,35 @@ class Reconfigurer:
     def submit(self, change: Change) -> SubmittedChange:
         """Attempts *change*. Raises EdgeError if it is refused. Follow it with :meth:`wait`."""
         submitted = SubmittedChange(change, [change.edit])
-        with self.lock:
+        with self._lock:
             self._check()
             self._attempt(submitted)
         return submitted
 
+    def submit_file(
+        self, origin: Path | Config | None = None, *, keep_quarantine: bool = False
+    ) -> SubmittedChange:
+        """Reads *origin*, by default the current file, and submits it. No other change reads it."""
+        with self._lock:
+            file = self._supply.read(origin or self.latest().file.origin)
+            change = Change(
+                FILE,
+                lambda inputs: dataclasses.replace(inputs, file=file),
+                recomposes=True,
+                rereads=None,
+                lifts_quarantine=not keep_quarantine,
+            )
+            return self.submit(change)
+
     def wait(self, submitted: SubmittedChange, *, may_postpone: bool = False) -> Changes:
-        """Returns once *submitted* is committed, and the services know. Call it without the lock.
+        """Returns once *submitted* is committed, and the services know.
 
         Raises EdgeError if it is refused. If it *may_postpone*, it raises StillBuilding instead of
         waiting for a long build, and the change stays pending for a later call.
         """
         limit_s = wait_limits.START_WAIT_S if may_postpone else math.inf
         while True:
-            with self.lock:
+            with self._lock:
                 while submitted.successor is not None:
                     submitted = submitted.successor
                 if submitted.outcome is None and not self.awaits_build(submitted):
@@ -174,7 +203,7 @@ class Reconfigurer:
 
     def withdraw(self, submitted: SubmittedChange) -> None:
         """Refuses *submitted* if it is pending, which ends the builds that only it needs."""
-        with self.lock:
+        with self._lock:
             if submitted in self._pending:
                 held_before = self._held()
                 submitted.outcome = "the change was withdrawn"
@@ -202,12 +231,12 @@ class Reconfigurer:
 
     def replan(self) -> None:
         """Compiles the running applications again, because the choice of models has changed."""
-        with self.lock:
+        with self._lock:
             self._reloader.reload(self._reloader.spec, Change(), self._stopping, self._held())
         self._host.work_changed()
 
     def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
-        with self.lock:
+        with self._lock:
             self._reloader.switch_cameras(opening, closing)
 
     def _attempt(self, submitted: SubmittedChange) -> None:
@@ -243,7 +272,7 @@ class Reconfigurer:
         inputs = submitted.edited(self.applied)
         composition = Composition(self.own)
         if change.recomposes:
-            composition = self.supply.compose(inputs, self.applied)
+            composition = self._supply.compose(inputs, self.applied)
         config = change.config
         if config is None:
             own = self.with_cameras(composition.config)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -23,7 +22,7 @@ _RETRY_S = 300.0
 class DeviceTakeover:
     """Replaces the interim models of *manager*. Its thread starts only if there is a build.
 
-    applying: the lock that excludes reloads.
+    between_reloads: calls its argument while no reload runs.
     switch: makes the pipelines use the manager's current models, as a reload would. Their
         operators, and so their tracks, continue.
 
@@ -32,10 +31,13 @@ class DeviceTakeover:
     """
 
     def __init__(
-        self, manager: ModelManager, applying: threading.RLock, switch: Callable[[], None]
+        self,
+        manager: ModelManager,
+        between_reloads: Callable[[Callable[[], bool]], bool],
+        switch: Callable[[], None],
     ) -> None:
         self._manager = manager
-        self._applying = applying
+        self._between_reloads = between_reloads
         self._switch = switch
         self._retry_at_s: dict[str, float] = {}  # by the digest of a model that nothing runs
         self._essential: set[str] = set()  # the digests of the models that the start went without
@@ -62,16 +64,22 @@ class DeviceTakeover:
         return _INTERVAL_S if self._has_work_left else None
 
     def _step(self) -> None:
-        with self._applying, suppress(Cancelled):
+        are_rebuilds_started = self._between_reloads(self._take_over)
+        are_released = self._manager.release_predecessors()
+        is_done = are_rebuilds_started and are_released and not self._manager.interim_cards()
+        self._has_work_left = not is_done
+
+    def _take_over(self) -> bool:
+        """Returns whether all models that need another build have one."""
+        are_rebuilds_started = False
+        with suppress(Cancelled):
             self._manager.withdraw_wrong_instances()
             are_rebuilds_started = self._manager.rebuild_overflowing()
             self._essential.intersection_update(self._manager.remote)
             for card in self._manager.interim_cards():
                 self._advance(card)
             self._switch()
-        are_released = self._manager.release_predecessors()
-        is_done = are_rebuilds_started and are_released and not self._manager.interim_cards()
-        self._has_work_left = not is_done
+        return are_rebuilds_started
 
     def _advance(self, card: ModelCard) -> None:
         """Adopts the ended builds of *card*, or repeats them a while after all have failed."""
