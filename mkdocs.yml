@@ -97,7 +97,6 @@ nav:
       - operation/web-ui.md
       - operation/monitoring.md
       - operation/upgrade.md
-      - operation/upgrade-exposed-keys.md
       - operation/troubleshooting.md
       - repository/SECURITY.md
   - Fleets:
@@ -144,7 +143,6 @@ nav:
       - reference/c-client.md
       - reference/peer-protocol.md
       - reference/stable-interfaces.md
-      - reference/deprecated-names.md
       - reference/stores.md
       - reference/mixed-releases.md
   - Project:

@@ -21,10 +21,11 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from edgesdk.sim.baselines import BASELINES
+from baseline_policies import BASELINES
+
 from edgesdk.sim.fluid_bound import pooled
-from edgesdk.sim.report import Figures, run_named, run_omniscient
-from edgesdk.sim.workload import CASES, case, draw
+from edgesdk.sim.report import Figures, run_balancer, run_omniscient, run_policy
+from edgesdk.sim.workload import CASES, Workload, case, draw
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "build" / "cluster_figures.jsonl"
@@ -109,9 +110,19 @@ def digest_of_sources() -> str:
     found = hashlib.sha256()
     files = [*(ROOT / "edgesdk/balance").glob("*.py"), *(ROOT / "native/src").glob("sched*")]
     files += (ROOT / "edgesdk/sim").glob("*.py")
+    files.append(ROOT / "benchmarks/baseline_policies.py")
     for file in sorted(files):
         found.update(file.read_bytes())
     return found.hexdigest()[:8]
+
+
+def run_named(workload: Workload, name: str) -> Figures:
+    """Runs the balancer, the central dispatcher or a baseline."""
+    if name == "omniscient":
+        return run_omniscient(workload)[0]
+    if name in BASELINES:
+        return run_policy(workload, name, BASELINES[name])
+    return run_balancer(workload)
 
 
 def run(work: Work, sources: str, old: GroupRow | None = None) -> GroupRow:

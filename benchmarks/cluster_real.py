@@ -32,10 +32,10 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from workload_trace import write_trace
 
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.sim.report import run_balancer
-from edgesdk.sim.trace import write_trace
 from edgesdk.sim.workload import Workload, case, draw
 from edgesdk.testing.lan import Lan
 from edgesdk.testing.models import onnx_file

@@ -13,7 +13,7 @@ import argparse
 import sys
 import time
 
-from edgesdk.sim.fleet_day_policies import DayPolicy, day_report
+from fleet_day.policies import DayPolicy, day_report
 
 ZONES = (0.0, 6.0, 12.0, 18.0)
 HEADS = ("below static", "below paper", "over bound", "eta", "over 90 %", "moves", "flaps")

@@ -21,12 +21,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.support import aliases as _aliases
-
 __version__: str
 """The installed version, as ``MAJOR.MINOR.PATCH``."""
-
-_aliases.install()
 
 if TYPE_CHECKING:
     from edgesdk.errors import EdgeError, GraphError
@@ -66,8 +62,6 @@ if TYPE_CHECKING:
         RawOutputs,
     )
 
-    Plan = ExecutionPlan
-
 __all__ = [
     "Analyser",
     "Application",
@@ -88,7 +82,6 @@ __all__ = [
     "Measurement",
     "MeasurementStream",
     "Picture",
-    "Plan",
     "RawOutputs",
     "RawStream",
     "Run",
@@ -130,13 +123,8 @@ def _load(name: str) -> Any:
     if name == "__version__":
         version = globals()[name] = importlib.import_module("importlib.metadata").version("edgesdk")
         return version
-    if _aliases.new_paths(f"edgesdk.{name}"):
-        return importlib.import_module(f"edgesdk.{name}")
-    if name not in __all__ or name == "Plan":
-        # Not `from edgesdk import`, which would ask this function.
-        return importlib.import_module("edgesdk.support.deprecated").module_attribute(
-            __name__, name
-        )
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = getattr(importlib.import_module(_HOME_OF.get(name, "edgesdk.graph")), name)
     globals()[name] = value
     return value

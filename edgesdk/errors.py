@@ -7,14 +7,13 @@ base. docs/reference/exit-codes-and-json.md lists the exit codes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import Literal, TypeVar
 
 __all__ = [
     "AdmissionRefused",
     "BackendError",
     "BackendUnavailable",
     "BundleError",
-    "CacheInvalid",  # noqa: F822  # deprecated: see __getattr__
     "Cancelled",
     "CaptureError",
     "CardError",
@@ -382,12 +381,6 @@ class ProviderError(EdgeError):
     exit_code = 9
 
 
-class _CacheInvalid(BackendError):
-    """Deprecated, and never raised by edgesdk: a damaged cache entry is rebuilt."""
-
-    retryable = True
-
-
 def without_traceback(error: _ErrorT) -> _ErrorT:
     """Returns *error* without its traceback and causes, for an error that is kept.
 
@@ -396,17 +389,3 @@ def without_traceback(error: _ErrorT) -> _ErrorT:
     error.__context__ = None
     error.__cause__ = None
     return error.with_traceback(None)
-
-
-if not TYPE_CHECKING:  # a type checker would accept any name
-
-    def __getattr__(name: str) -> object:
-        if name == "__path__":  # requested by each ``from edgesdk.errors import``
-            raise AttributeError(name)
-        from edgesdk.support import deprecated  # imported late, to keep every command's start fast
-
-        if name != "CacheInvalid":
-            return deprecated.module_attribute(__name__, name)
-        # Not its replacement: `except CacheInvalid` would then catch every backend error.
-        deprecated.warn("edgesdk.errors.CacheInvalid")
-        return _CacheInvalid

@@ -341,13 +341,13 @@ def test_a_byte_order_mark_and_windows_line_ends_are_accepted(tmp_path):
         load_config(path)
 
 
-def test_the_deprecated_data_port_is_accepted_with_a_warning(
+def test_the_unused_data_port_is_accepted_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     config = parse_config('[cluster]\nbundle = "a.bundle"\ndata = "0.0.0.0:7441"\n')
     assert config.cluster is not None
     assert config.cluster.data == "0.0.0.0:7441"
-    assert "[cluster] data is deprecated" in caplog.text
+    assert "[cluster] data is ignored" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_the_readme_is_short():
 def test_only_the_upgrade_pages_describe_earlier_releases():
     # The changelog and the contributors' guide are about releases, and the protocol spans them.
     exempt = ("upgrade", "CHANGELOG", "CONTRIBUTING", "peer-protocol")
-    exempt += ("stores", "deprecated-names", "mixed-releases")
+    exempt += ("stores", "mixed-releases")
     remark = re.compile(
         r"releases?\s+(before\s+|up\s+to\s+)?0\.\d(?![.\d]\d)|earlier\s+release", re.I
     )

@@ -78,6 +78,8 @@ HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", 
 NAMED_ON_PURPOSE = {
     # Recognises a script by the module that it imports.
     "graph.loading": {"camera"},
+    # Keeps the former paths of moved names in operator ids.
+    "graph.source_digest": {"inference", "node"},
     # Plug-ins: the built-in backends are loaded by name, like those of other packages.
     "inference.discovery": {"backends"},
     # Names of loggers, not imports.
@@ -209,11 +211,10 @@ def test_modules_named_in_strings_point_downwards() -> None:
         for module in modules_of(layer):
             if layers := layers_named_by(module) - allowed - {layer}:
                 forbidden[module] = layers
-    del forbidden["support.deprecated"]  # its table names every replacement
     assert forbidden == NAMED_ON_PURPOSE
 
 
-def test_nothing_imports_a_former_path() -> None:
+def test_every_imported_module_exists() -> None:
     for module in FILES:
         assert imports_of(module) - FILES.keys() <= {"core._native"}, module
 

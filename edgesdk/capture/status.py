@@ -9,7 +9,6 @@ import msgspec
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.policies.raw_rate import RawRate
 from edgesdk.capture.source import Source
-from edgesdk.support import deprecated
 
 __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 
@@ -31,7 +30,7 @@ class CameraState(str, Enum):
     ENDED = "ended"
 
 
-class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecated.RenamedFields):
+class CameraStatus(msgspec.Struct, frozen=True, kw_only=True):
     """An immutable snapshot of a camera's status. Workers send it as a line of JSON."""
 
     state: CameraState = CameraState.CONNECTING
@@ -97,8 +96,6 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """What the owner should check although frames arrive, with the remedies."""
     stream_problem: str = ""
     """For a ring beside encoded video: why only one of the two arrives."""
-
-    decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 
 
 class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):

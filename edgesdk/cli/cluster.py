@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -25,7 +24,6 @@ from edgesdk.cluster.administration import (
     status_collector,
 )
 from edgesdk.errors import ClusterError, UsageError
-from edgesdk.support import deprecated
 from edgesdk.support.records import print_line
 
 if TYPE_CHECKING:
@@ -432,26 +430,3 @@ def status(
         if member.node in cluster_status.expiring:
             line += f": renew it soon (edgesdk cluster rotate {member.node})"
         console.print(line)
-
-
-@app.command()
-def top(
-    bundle: Bundle = None,
-    peer: Peers = None,
-    duration: Annotated[float | None, duration_option(help="Exit after this time.")] = None,
-    as_json: Json = False,
-    config: ConfigFile = None,
-) -> None:
-    """Deprecated: use edgesdk top --bundle FILE.
-
-    \b
-    Example:
-      edgesdk top --bundle site/operator.bundle
-    """
-    from edgesdk.cli import top as replacement
-    from edgesdk.cluster.pki.authority import default_folder
-
-    deprecated.warn_on_command_line("edgesdk cluster top")
-    # Without these, `edgesdk top` would show this machine's pool, and only once in a pipe.
-    bundle = administrator_bundle(bundle, config) or default_folder() / "operator.bundle"
-    replacement.top(bundle, peer, math.inf if duration is None else duration, as_json)

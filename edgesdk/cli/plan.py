@@ -12,7 +12,7 @@ from typer import Argument, Exit, Option
 
 from edgesdk.cli.display import console
 from edgesdk.cli.options import Json, duration_option
-from edgesdk.cli.plan_output import draw_what_if, show_paper, show_plan, show_what_if
+from edgesdk.cli.plan_output import draw_what_if, show_plan, show_what_if
 from edgesdk.errors import EdgeError, PlanError, UsageError
 from edgesdk.fleet.control.plan_input import (
     current_prices,
@@ -25,13 +25,10 @@ from edgesdk.fleet.control.plan_input import (
     restrict_problem,
 )
 from edgesdk.planner import Plan, Problem, replan, solve
-from edgesdk.planner.cam2 import builtin_scenarios, read_scenarios
 from edgesdk.planner.documents import earlier_plan, plan_document, refusal_document
-from edgesdk.planner.paper_tables import paper_document
 from edgesdk.planner.plan_file import PlanInput
 from edgesdk.planner.prices import prices_document
 from edgesdk.planner.what_if import answer_what_if
-from edgesdk.support import deprecated
 from edgesdk.support.records import print_line
 
 __all__ = ["problem_and_input"]
@@ -110,9 +107,6 @@ def plan(
     refresh: Annotated[
         bool, Option("--refresh", help="With --prices: download current prices first.")
     ] = False,
-    paper: Annotated[
-        bool, Option("--paper", help="Deprecated. Compare with the CAM2 paper's tables.")
-    ] = False,
     as_json: Json = False,
 ) -> None:
     """Assign streams to machines at the lowest cost.
@@ -130,9 +124,6 @@ def plan(
         if not prices or file is not None:
             raise UsageError("--prices [--refresh] only shows prices: leave FILE out")
         _show_prices(refresh=refresh, as_json=as_json)
-        return
-    if paper:
-        _compare_with_paper(file, scenario, as_json=as_json)
         return
 
     if file is None:
@@ -174,22 +165,6 @@ def plan(
         print_line(plan_document(problem, plan_result, scenario=scenario, replanned=replanned))
     else:
         show_plan(problem, plan_result, replanned)
-
-
-def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: bool) -> None:
-    deprecated.warn_on_command_line("edgesdk plan --paper")
-    if scenario is not None:
-        raise UsageError("--paper shows every scenario: leave --scenario out")
-    scenarios = (
-        builtin_scenarios()
-        if file is None
-        else read_scenarios(plan_file_text(file), file=str(file))
-    )
-    document = paper_document(scenarios, clock=time.monotonic)
-    if as_json:
-        print_line(document)
-    else:
-        show_paper(document)
 
 
 def _search_with_progress(problem: Problem, seconds: float, gap: float) -> Plan:

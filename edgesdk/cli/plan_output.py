@@ -15,12 +15,11 @@ from edgesdk.errors import UsageError
 from edgesdk.planner.documents import needs_sources, price_sources
 
 if TYPE_CHECKING:
-    from edgesdk.planner.paper_tables import PaperDocument
     from edgesdk.planner.problem import Plan, Problem
     from edgesdk.planner.replanner import Replan
     from edgesdk.planner.what_if import CostPoint, WhatIfDocument
 
-__all__ = ["draw_what_if", "load_pyplot", "save_figure", "show_paper", "show_plan", "show_what_if"]
+__all__ = ["draw_what_if", "load_pyplot", "save_figure", "show_plan", "show_what_if"]
 
 _MAX_ROWS = 40
 
@@ -108,19 +107,6 @@ def show_what_if(document: WhatIfDocument) -> None:
             print(f"  {upgrade.type}: makes a plan possible, ${upgrade.usd_per_hour:.3f} per hour")
         else:
             print(f"  {upgrade.type}: saves ${upgrade.saves_usd_per_hour:.3f} per hour")
-
-
-def show_paper(document: PaperDocument) -> None:
-    """Prints each published row beside ours, then the optima."""
-    for row in document.rows:
-        print(
-            f"table {row.table:2} {row.scenario} {row.strategy:9} ${row.published_usd:6.2f} "
-            f"{'=' if row.reproduced else '≠'} ours ${row.ours_usd:6.3f}, {row.rule}: {row.ours}"
-        )
-    print(f"{document.reproduced} of {len(document.rows)} rows reproduced")
-    for best in document.optima:
-        types = "all types" if best.types == "all" else "paper's types"
-        print(f"{best.scenario} {types:13} ${best.usd_per_hour:.3f} {best.status} {best.instances}")
 
 
 def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> list[Path]:

@@ -10,12 +10,10 @@ from rich.console import Console
 from rich.table import Table
 from typer import Option
 
-from edgesdk.cli import sim_deprecated
 from edgesdk.cli.display import progress_display
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import UsageError
-from edgesdk.sim.report import SimDocument, chosen_policies, report
-from edgesdk.sim.trace import write_trace
+from edgesdk.sim.report import SimDocument, report
 from edgesdk.sim.workload import SimulationParameters, draw
 from edgesdk.sim.workload import case as parameters_of_case
 from edgesdk.support.durations import format_count, format_seconds
@@ -161,13 +159,6 @@ def sim(
         Option(metavar="X", help="Allow graceful degradation down to this accuracy, such as 0.8."),
     ] = None,
     as_json: Json = False,
-    policy: sim_deprecated.Policies = None,
-    trace: sim_deprecated.Trace = None,
-    record: sim_deprecated.WriteTrace = None,
-    plot: sim_deprecated.Plot = None,
-    day: sim_deprecated.FleetDay = False,
-    zones: sim_deprecated.Zones = sim_deprecated.ZONES,
-    timing: sim_deprecated.Timing = False,
 ) -> None:
     """Simulate a cluster in virtual time with the real balancer and scheduler.
 
@@ -200,37 +191,14 @@ def sim(
         raise UsageError(f"--accuracy is {accuracy:g}; it must be above 0 and at most 1")
 
     changes = {name: value for name, value in overrides.items() if value is not None}
-    sim_deprecated.warn_of(
-        policy=policy, trace=trace, write_trace=record, plot=plot, day=day, timing=timing,
-        zones=zones != sim_deprecated.ZONES,
-    )  # fmt: skip
-    names = chosen_policies(policy or "balancer")
-    if day:
-        return sim_deprecated.show_day(changes, zones, as_json=as_json)
-    if plot is not None:
-        return sim_deprecated.draw_sweeps(plot, case, changes)
-
-    if trace is None:
-        workload = draw(parameters_of_case(case, **changes))
-    else:
-        workload = sim_deprecated.recorded_workload(trace, case, changes)
-        case = "trace"
+    workload = draw(parameters_of_case(case, **changes))
     for warning in _ineffective_settings(workload.parameters):
         print(f"note: {warning}", file=sys.stderr)
-    if record is not None:
-        write_trace(record, workload)
-        if not as_json:
-            print(
-                f"{record}: {format_count(len(workload.arrivals), 'group')} of "
-                f"{format_count(len(workload.nodes), 'node')}"
-            )
-            return
 
     with progress_display(quiet=as_json) as show_progress:
         document = report(
-            workload, case=case, oracle=oracle, accuracy=accuracy, names=names, timing=timing,
-            progress=show_progress,
-        )  # fmt: skip
+            workload, case=case, oracle=oracle, accuracy=accuracy, progress=show_progress
+        )
     if as_json:
         print_line(document)
     else:
@@ -283,8 +251,6 @@ def _show(document: SimDocument) -> None:
         )
 
     console.print(table)
-    if document.decision_us is not None:
-        console.print(f"the balancer's median decision time: {document.decision_us:.0f} us")
     console.print(
         "goodput: fraction of frames that met their deadline; p10: goodput of the "
         "10th-percentile camera; worst: goodput of the worst-served model; B/s: control traffic "

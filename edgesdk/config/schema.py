@@ -387,7 +387,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         bundle: Path of the node's bundle, from ``edgesdk cluster add``.
         listen: IPv4 address and TCP port for all traffic between nodes.
-        data: Deprecated and ignored.
+        data: Ignored, and can be left out.
         seeds: ``HOST:PORT`` of peers to connect to first, where multicast does not reach.
         site: The node's location label. A camera with ``frames = "site"`` sends frames only to
             nodes with the same label.

@@ -42,7 +42,7 @@ def config_warnings(config: Config) -> Iterator[str]:
 
     if config.cluster is not None and config.cluster.data is not None:
         yield (
-            "[cluster] data is deprecated and ignored, and can be left out: "
+            "[cluster] data is ignored, and can be left out: "
             "frame groups use the port of [cluster] listen"
         )
 

@@ -16,7 +16,6 @@ from typing import Any
 
 from edgesdk.core._native import ffi, lib
 from edgesdk.errors import AdmissionRefused, EdgeError, UsageError
-from edgesdk.support import deprecated
 
 __all__ = ["Batch", "Reservation", "Scheduler", "SchedulerFull"]
 
@@ -257,15 +256,6 @@ class Scheduler:
             return None
         _check(code, "max_reservations")
         return Reservation(int(reservation.id), int(self._out_ns[0]))
-
-    def offer(
-        self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
-    ) -> Reservation | None:
-        """Deprecated: use :meth:`reserve`."""
-        deprecated.warn("Scheduler.offer")
-        return self.reserve(
-            model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
-        )
 
     def quote(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int

@@ -8,8 +8,6 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.support import aliases
-
 if TYPE_CHECKING:
     from edgesdk.graph.application import Application, BuiltApplication, app
     from edgesdk.graph.compiler import compile_applications, execution_id, operator_id
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
         Stream,
         TrackStream,
     )
-    from edgesdk.runtime.loader import load_application
 
 __all__ = [
     "Application",
@@ -53,7 +50,6 @@ __all__ = [
     "compile_applications",
     "execution_id",
     "ground_plane",
-    "load_application",
     "operator",
     "operator_id",
 ]
@@ -69,7 +65,7 @@ def _load(name: str) -> Any:
             namespace = vars(importlib.import_module(f"{__name__}.{submodule}"))
             if name in namespace:
                 return namespace[name]
-    return aliases.find_moved_name(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 if not TYPE_CHECKING:  # or a type checker would accept any name

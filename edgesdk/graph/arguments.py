@@ -79,12 +79,12 @@ def copy_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return copies
 
 
-def with_tuples(value: Any) -> Any:
+def _with_tuples(value: Any) -> Any:
     """Returns *value* with a tuple in place of each list in it."""
     if type(value) in (list, tuple):
-        return tuple(with_tuples(item) for item in value)
+        return tuple(_with_tuples(item) for item in value)
     if type(value) is dict:
-        return {key: with_tuples(item) for key, item in value.items()}
+        return {key: _with_tuples(item) for key, item in value.items()}
     return value
 
 
@@ -118,7 +118,7 @@ def _has_usual_form(value: Any, parameter: inspect.Parameter) -> bool:
     # The default is the usual form of its own plain form, whichever sequence types it has.
     default = parameter.default
     is_container = type(value) in (list, tuple, dict)
-    if is_container and repr(with_tuples(value)) == repr(with_tuples(default)):
+    if is_container and repr(_with_tuples(value)) == repr(_with_tuples(default)):
         is_default = repr(value) == repr(default)
         return is_default and _is_usual(value, outer=(list, tuple), inner=(list, tuple))
     return _is_usual(value, outer=(list,), inner=(tuple,))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
 import re
 import threading
 import typing
@@ -27,7 +26,7 @@ import numpy as np
 
 from edgesdk.errors import Cancelled, EdgeError, GraphError
 from edgesdk.graph import parameters as check
-from edgesdk.graph.arguments import BoundCall, bind_call, copy_arguments, with_tuples
+from edgesdk.graph.arguments import BoundCall, bind_call, copy_arguments
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
 from edgesdk.graph.source_digest import NotHashable as NotHashable
@@ -35,8 +34,6 @@ from edgesdk.graph.source_digest import SourceIdentity, identify_source
 from edgesdk.graph.source_digest import source_digest as source_digest
 from edgesdk.support.durations import format_count
 from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
-
-log = logging.getLogger(__name__)
 
 V = TypeVar("V")
 W = TypeVar("W")
@@ -62,12 +59,6 @@ _READ_ONLY = re.compile(r"(?:destination|array|operand|output)\b.* (?:is|marked 
 _COPY_FIRST = (
     "its input is read-only, because other operators and applications share the same memory; "
     "change or draw on a copy: frame = frame.copy()"
-)
-# How Python refuses a list as a key, for startswith, and in a sum with a tuple.
-_NEEDS_TUPLE = re.compile(r"unhashable type: 'list'|tuple.*not \"?list|list \(not \"tuple")
-_LISTS_AS_TUPLES = (
-    "%s: %s needs a tuple where it was given a list (%s), so its lists are converted. That is "
-    "deprecated: pass a tuple to apply"
 )
 
 
@@ -289,11 +280,10 @@ class CustomStep:
 
     def __init__(self, operator: Operator[Any, Any], arguments: Mapping[str, Any]) -> None:
         self._operator = operator
-        self._arguments = copy_arguments(arguments)
         # The object that holds the operator's state: see Operator.start.
         self._keeper: Any = None
         try:
-            self._run, self._keeper = self._call(operator.start, self._arguments)
+            self._run, self._keeper = operator.start(copy_arguments(arguments))
             self.closes = _has_close(self._keeper)
         except EdgeError:
             raise
@@ -309,7 +299,7 @@ class CustomStep:
         try:
             with self._lock:
                 self._require_open()
-                output = self._call(self._run, step_inputs, info)
+                output = self._run(step_inputs, info)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
@@ -368,33 +358,6 @@ class CustomStep:
             self._keeper[:] = state
         else:
             raise TypeError("it has no import_state(), and its state is not a dict")
-
-    def _call(self, function: Callable[..., V], *arguments: Any) -> V:
-        """Calls *function*, and once more with tuples if it fails on a list among the operator's
-        arguments."""
-        try:
-            return function(*arguments)
-        except TypeError as error:
-            if not _NEEDS_TUPLE.search(str(error)) or not self._replace_lists():
-                raise
-            log.warning(_LISTS_AS_TUPLES, self._operator.place, self._operator.name, error)
-        return function(*arguments)
-
-    def _replace_lists(self) -> bool:
-        """Turns the lists among the arguments into tuples, also where the instance keeps them, and
-        returns whether there were any. Programs for release 0.4, which did so, may rely on it."""
-        attributes = getattr(self._keeper, "__dict__", {})
-        has_replaced = False
-        for name, value in self._arguments.items():
-            replacement = with_tuples(value)
-            if repr(replacement) == repr(value):
-                continue
-            has_replaced = True
-            self._arguments[name] = replacement
-            for attribute, attribute_value in attributes.items():
-                if attribute_value is value:
-                    attributes[attribute] = replacement
-        return has_replaced
 
     def _require_open(self) -> None:
         if self._is_closed:

@@ -56,9 +56,18 @@ from edgesdk.graph.source_analysis import (
     names_in,
     writes_in,
 )
-from edgesdk.support.aliases import released_path
 
 _Code = FunctionType | type[Any]
+
+# Ids name a function or class by its module. These documented ones have moved, and keep the module
+# that stored ids have.
+_MODULES_IN_IDS = {
+    "edgesdk.inference.artifacts.default_cache": "edgesdk.models.registry",
+    "edgesdk.node.check.ConfigReport": "edgesdk.assembly.check",
+    "edgesdk.node.check.check_node": "edgesdk.assembly.check",
+    "edgesdk.node.running.RunningNode": "edgesdk.assembly.node",
+    "edgesdk.node.running.start_node": "edgesdk.assembly.node",
+}
 
 _MAX_DEFINITIONS = 1000
 _PLAIN_TYPES = (type(None), bool, int, float, str, bytes)
@@ -540,7 +549,7 @@ class _Walk:
 
     def _key_prefix(self, module: str | None) -> str:
         # The operator's own module is named after its path, which must not enter the id.
-        return "" if module == self._subject_module else f"{released_path(str(module))}:"
+        return "" if module == self._subject_module else f"{module}:"
 
 
 class _ArgumentWalk(_Walk):
@@ -645,7 +654,10 @@ def _library_name(value: object) -> str:
     module = getattr(value, "__module__", None)
     if not is_library(module):
         return ""
-    return f"{released_path(str(module))}.{getattr(value, '__qualname__', '')}"
+
+    name = getattr(value, "__qualname__", "")
+    definition = f"{module}.{name.partition('.')[0]}"
+    return f"{_MODULES_IN_IDS.get(definition, module)}.{name}"
 
 
 def _method_function(member: object) -> FunctionType | None:

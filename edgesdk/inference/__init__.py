@@ -7,8 +7,6 @@ A *backend* adapts one runtime. It implements ``Backend`` and is registered in t
 This package imports no runtime.
 """
 
-from typing import TYPE_CHECKING
-
 from edgesdk.inference.backend import (
     API,
     Artifact,
@@ -32,11 +30,9 @@ from edgesdk.inference.discovery import BackendEntry, discover, get_backend, reg
 from edgesdk.inference.model_file import ModelFile
 from edgesdk.inference.quantisation import Quantisation
 from edgesdk.inference.session import CheckedSession
-from edgesdk.support import deprecated
 
 __all__ = [
     "API",
-    "ArtefactStore",
     "Artifact",
     "ArtifactStore",
     "Backend",
@@ -61,9 +57,3 @@ __all__ = [
     "open_session",
     "register_backend",
 ]
-
-
-if not TYPE_CHECKING:  # a type checker would accept any name
-
-    def __getattr__(name: str) -> object:
-        return deprecated.module_attribute(__name__, name)

@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from edgesdk.errors import BackendError, Cancelled, DeviceUnavailable, EdgeError, Reason
 from edgesdk.inference.model_file import ModelFile, check_file
 from edgesdk.inference.quantisation import Quantisation as Quantisation
-from edgesdk.support import deprecated
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +48,6 @@ class Caps:
         prepare_cost: How expensive ``prepare`` is.
         gil_free_load: Other threads can run during ``load``.
         deterministic: Equal inputs produce identical bytes on one machine.
-        async_native: Deprecated and ignored; ``submit`` works either way.
     """
 
     concurrent: bool = False
@@ -61,11 +59,6 @@ class Caps:
     prepare_cost: Literal["none", "seconds", "minutes"] = "none"
     gil_free_load: bool = True
     deterministic: bool = True
-    async_native: bool = field(default=False, kw_only=True)
-
-    def __post_init__(self) -> None:
-        if self.async_native:
-            deprecated.warn("Caps.async_native")
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.card_schema import Variant
 from edgesdk.models.registry import ModelRegistry, RegisteredModel, default_cache
-from edgesdk.support import deprecated
 
 if TYPE_CHECKING:
     from edgesdk.models.codec import Codec
@@ -19,7 +18,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Codec",
-    "Entry",
     "Geometry",
     "ModelCard",
     "ModelRegistry",
@@ -38,4 +36,4 @@ def __getattr__(name: str) -> Any:
         import importlib
 
         return getattr(importlib.import_module(_LATE[name]), name)
-    return deprecated.module_attribute(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -42,13 +42,9 @@ from edgesdk.models.card_schema import (
     YoloAnchors,
 )
 from edgesdk.models.labels import label_problem, parse_labels
-from edgesdk.support import deprecated
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import ErrorList, dotted, read_struct
-
-if TYPE_CHECKING:
-    from edgesdk.models.file_facts import FileFacts
 
 CATALOGUE = Path(__file__).parent / "catalogue"
 
@@ -64,7 +60,6 @@ class ModelCard:
             several heads.
         heads: For such a classifier, each head's labels by id.
         backbone: The model whose outputs it takes, resolved by the registry.
-        labels_said: Deprecated. False omits the labels from the digest.
     """
 
     document: CardDocument
@@ -74,15 +69,6 @@ class ModelCard:
     decode: Decode
     heads: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
     backbone: ModelCard | None = None
-    labels_said: bool = field(default=True, kw_only=True)
-
-    def __post_init__(self) -> None:
-        heads: object = self.heads
-        if isinstance(heads, bool):  # release 0.1 took labels_said in this position
-            object.__setattr__(self, "labels_said", heads)
-            object.__setattr__(self, "heads", {})
-        if isinstance(heads, bool) or not self.labels_said:
-            deprecated.warn("ModelCard.labels_said")
 
     @property
     def name(self) -> str:
@@ -125,18 +111,6 @@ class ModelCard:
     def inputs_of(self, variant: Variant) -> tuple[InputTensor, ...]:
         return variant.inputs if variant.inputs is not None else self.document.inputs
 
-    def said_inputs(self, variant: Variant) -> tuple[InputTensor, ...]:
-        """Deprecated: use :meth:`inputs_of`."""
-        deprecated.warn("ModelCard.said_inputs")
-        return self.inputs_of(variant)
-
-    def facts_of(self, variant: Variant) -> FileFacts:
-        """Deprecated: use ``Session.describe``. Loads the variant's file to describe it."""
-        from edgesdk.models.file_facts import read_file_facts
-
-        deprecated.warn("ModelCard.facts_of")
-        return read_file_facts(self.file_of(variant))
-
     def outputs_of(self, variant: Variant) -> dict[str, OutputTensor]:
         """Returns the card's outputs by role."""
         declared = variant.outputs if variant.outputs is not None else self.document.outputs
@@ -167,7 +141,7 @@ class ModelCard:
         anchors_digest = ""
         if isinstance(self.decode, SsdAnchors) and self.decode.anchors_file:
             anchors_digest = fingerprint(self.directory / self.decode.anchors_file)
-        labels: object = sorted(self.labels.items()) if self.labels_said else []
+        labels: object = sorted(self.labels.items())
         if self.heads:
             labels = [(name, sorted(table.items())) for name, table in sorted(self.heads.items())]
         hashed_fields = [doc.name, doc.task, variants, self.decode, labels, anchors_digest]

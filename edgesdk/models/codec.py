@@ -44,7 +44,6 @@ from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, not_finite, real_values
 from edgesdk.models.preprocess import Geometry, Image, ImageEncoder, ResizedImage, ResizedPlanes
 from edgesdk.models.signature import input_quantisation
-from edgesdk.support import deprecated
 from edgesdk.support.durations import format_count
 from edgesdk.values import Classification, Detections, Embedding, RawOutputs
 
@@ -227,13 +226,6 @@ class Codec:
                 detections = detections.with_attribute(RAW_SCORES, column)
             values.append(detections)
         return values
-
-    def bind(self, outputs: Mapping[str, Any]) -> Binding:
-        """Deprecated: pass the session's description to the constructor. Binds roles to *outputs*,
-        which are arrays or anything with shape and dtype, by name."""
-        deprecated.warn("Codec.bind")
-        self._binding = self._bind(outputs, {})
-        return self._binding
 
     def by_role(self, outputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
         """Returns the outputs by role, or all of them by name if there are no roles. Quantised

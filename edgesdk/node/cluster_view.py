@@ -57,7 +57,7 @@ _DIAGNOSIS = NodeRequest[_DiagnosisRequest, CameraDiagnosis](
 
 
 class ClusterOverview(NodeService):
-    """Implements :class:`~edgesdk.support.snapshot.ClusterView` for *node*. Thread-safe.
+    """Implements :class:`~edgesdk.support.web.views.ClusterView` for *node*. Thread-safe.
 
     *pool_latency* returns the detector pool's response times, if this node serves one.
     *free_bytes* returns the room on the node's disk.

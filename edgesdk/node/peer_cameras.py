@@ -96,7 +96,7 @@ _IMAGES = NodeRequest[_ImagesRequest, _Images](
 
 
 class PeerCameras(NodeService):
-    """Implements :class:`~edgesdk.support.snapshot.PeerCameraView` for *node*. Thread-safe."""
+    """Implements :class:`~edgesdk.support.web.views.PeerCameraView` for *node*. Thread-safe."""
 
     def __init__(self, node: Node, member: Member) -> None:
         self._node = node

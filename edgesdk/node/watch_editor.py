@@ -62,7 +62,7 @@ _SAVE_OWN = dataclasses.replace(_READ_OWN, timeout_s=LONG_REQUEST_S)
 
 
 class WatchEditor(NodeService):
-    """Implements :class:`~edgesdk.support.snapshot.WatchEditing` for *agent*. Thread-safe."""
+    """Implements :class:`~edgesdk.support.web.views.WatchEditing` for *agent*. Thread-safe."""
 
     def __init__(
         self,

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from edgesdk.errors import UsageError
-from edgesdk.support import deprecated
 
 PPM = 1_000_000
 """Parts per million: the unit of utilisation targets."""
@@ -121,8 +120,7 @@ class Problem:
 
     Machines are filled to *target_ppm* millionths of their capacity, and count as overloaded above
     *overload_ppm*. *loads* holds the requirements that streams on a machine share, such as a loaded
-    model. No two classes of a set in *apart* share a machine. *relief* is deprecated and has no
-    effect: the lower bound holds for the requirements as stated.
+    model. No two classes of a set in *apart* share a machine.
 
     Raises UsageError if the problem is inconsistent.
     """
@@ -135,12 +133,8 @@ class Problem:
     loads: Mapping[str, Vector] = field(default_factory=dict)
     apart: tuple[tuple[str, ...], ...] = ()
     together: tuple[Together, ...] = ()
-    relief: Vector = ()
 
     def __post_init__(self) -> None:
-        if self.relief:
-            deprecated.warn("Problem.relief")
-
         _check_unique("resource", [resource.name for resource in self.resources])
         _check_unique("class", [stream_class.name for stream_class in self.classes])
         _check_unique("machine type", [machine.name for machine in self.machines])

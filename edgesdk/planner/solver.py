@@ -19,7 +19,6 @@ from edgesdk.planner.mix_packing import cosine_fit, exchange, fit_cheapest_mix
 from edgesdk.planner.problem import Plan, Problem, make_plan
 from edgesdk.planner.shortages import min_machines, shortages, unplaced
 from edgesdk.planner.verifier import verify
-from edgesdk.support import deprecated
 
 Clock = Callable[[], float]
 
@@ -42,19 +41,16 @@ def solve(
     seconds: float = 30.0,
     gap: float = 0.0,
     progress: Callable[[Plan], None] | None = None,
-    seed: int = 1,
 ) -> Plan:
     """Returns the cheapest verified plan found within about *seconds* on *clock*.
 
     The search ends early if the plan is proven to be within *gap* (a fraction of its cost) of the
     optimum, or if it stops improving. *progress* is called with the first plan and then with better
-    ones, using at most a quarter of the time. *seed* is deprecated and has no effect.
+    ones, using at most a quarter of the time.
 
     Raises PlanInfeasible, naming the shortage, if no plan exists. Raises PlanError if none was
     found in time, and UsageError if a plan would have more than a million machines.
     """
-    if seed != 1:
-        deprecated.warn("solve(seed=)")
     return _Search(problem, clock, seconds, gap, progress).run()
 
 

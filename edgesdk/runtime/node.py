@@ -46,7 +46,6 @@ from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.models.model_lists import ModelLists
 from edgesdk.runtime.models.takeover import DeviceTakeover
 from edgesdk.runtime.models.thread_count import ThreadControl
-from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
     LoadedApplications,
@@ -91,7 +90,7 @@ _SINKS_MIN_S = 0.2
 _WHOLE_CONFIG = "configuration"  # the subject of apply
 
 
-class Node(DeprecatedNodeMembers):
+class Node:
     """Runs applications on cameras until the streams end or :meth:`stop` is called.
 
     This is the lower layer of :func:`edgesdk.start_node`. It does not apply ``[cluster]``,
@@ -117,10 +116,13 @@ class Node(DeprecatedNodeMembers):
         history: Stores recordings, model outputs and results (see :mod:`edgesdk.history`). It is
             closed with the node.
         assembled: The caller applies the rest of *config*, so no warning is logged.
-        placer: Deprecated.
-        device: Deprecated.
         host: Connects the node to the services that :func:`edgesdk.start_node` runs beside it.
     """
+
+    host: NodeHost
+    inference: InferenceService
+    restoring = False
+    """Always false: :func:`edgesdk.start_node` returns only after deployments are restored."""
 
     def __init__(
         self,
@@ -134,12 +136,9 @@ class Node(DeprecatedNodeMembers):
         member: ClusterMember | None = None,
         standing: bool = False,
         history: FrameHistory | None = None,
-        placer: ClusterMember | None = None,
-        device: EmulatedDevice | None = None,
         assembled: bool = False,
         host: NodeHost | None = None,
     ) -> None:
-        member = self._deprecated_arguments(member, placer, device)
         self._apps = tuple(apps)
         self._uris = dict(cameras or {})
         self._out = None if out is None else Path(out)
@@ -171,9 +170,7 @@ class Node(DeprecatedNodeMembers):
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, by their origin
 
         self.registry = ModelRegistry(cache_directory(config.node), backends=config.node.backends)
-        if device is None and config.emulated is not None:
-            device = EmulatedDevice(config.emulated)
-        self.emulated = device
+        self.emulated = None if config.emulated is None else EmulatedDevice(config.emulated)
         self.previews = Previews(self._keep_pixels, lambda: self.plan)
         self.ledger = Ledger()
         self.privacy = CameraPrivacy("" if config.cluster is None else config.cluster.site)
@@ -693,8 +690,8 @@ class Node(DeprecatedNodeMembers):
             self._joined = True
 
     def _exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
-        exchange = getattr(self.inference.member, "exchange_pressure", None)  # a placer has none
-        return () if exchange is None else exchange(pressure)
+        member = self.inference.member
+        return () if member is None else member.exchange_pressure(pressure)
 
     def _switch(self, diff: PipelineDiff, awaiting: Mapping[str, int]) -> None:
         """Applies *diff*. Runs on the dispatcher."""

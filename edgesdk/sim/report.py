@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
@@ -12,10 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk import __version__
-from edgesdk.balance import Balancer, FrameGroup
-from edgesdk.errors import UsageError
 from edgesdk.sim.balancer_policy import BalancerPolicy
-from edgesdk.sim.baselines import BASELINES
 from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.hardware import CLASSES
 from edgesdk.sim.ladder import LadderBalancerPolicy, with_ladders
@@ -80,7 +77,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The output of ``edgesdk sim --json``, deterministic except *seconds* and *decision_us*."""
+    """The output of ``edgesdk sim --json``, deterministic except *seconds*."""
 
     schema: Literal[1] = 1
     command: Literal["sim"] = "sim"
@@ -95,23 +92,18 @@ class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Goodput of the central dispatcher, the best of its rules; null with ``--no-oracle``."""
     oracle_rule: int | None
     policy: str
-    """The policy of the five keys that follow: the balancer, if it ran."""
+    """The policy of the five keys that follow: the balancer."""
     goodput: float
     p10_camera: float
     worst_model: float
     control_bytes_mean: float
     control_bytes_max: float
     policies: list[Figures]
-    decision_us: float | None
-    """With ``--timing``: the median wall time of a routing decision."""
     seconds: float
     """Wall time."""
 
 
 ShowProgress = Callable[[float], None]
-
-POLICIES = ("ours", *BASELINES, "omniscient")
-"""``ours`` is the balancer."""
 
 _TIMELINE_STEP_NS = 5_000_000_000
 _PERFECT_GOODPUT = 0.9999
@@ -247,74 +239,34 @@ def run_omniscient(
     return best
 
 
-def run_named(workload: Workload, name: str, progress: ShowProgress = lambda part: None) -> Figures:
-    """Runs one of :data:`POLICIES`."""
-    if name == "omniscient":
-        return run_omniscient(workload, progress)[0]
-    if name in BASELINES:
-        return run_policy(workload, name, BASELINES[name], progress)
-    return msgspec.structs.replace(run_balancer(workload, progress), policy=name)
-
-
-def chosen_policies(names: str) -> list[str]:
-    """Returns the policies that ``a,b`` or ``all`` names. Raises UsageError for an unknown one."""
-    chosen = POLICIES if names == "all" else [name.strip() for name in names.split(",")]
-    for name in chosen:
-        if name not in (*POLICIES, "balancer"):
-            raise UsageError(f"unknown policy {name!r}; available: {', '.join(POLICIES)}, all")
-    return list(dict.fromkeys(chosen))
-
-
-class _TimedBalancer(BalancerPolicy):
-    def __init__(self, simulation: Simulation, taken_ns: list[int]) -> None:
-        self._taken_ns = taken_ns
-        super().__init__(simulation)
-
-    def route(self, balancer: Balancer, group: FrameGroup) -> None:
-        start = time.perf_counter_ns()
-        super().route(balancer, group)
-        self._taken_ns.append(time.perf_counter_ns() - start)
-
-
-def decision_us(workload: Workload) -> float:
-    """Returns the median wall time of the balancer's routing decisions on this machine."""
-    taken_ns: list[int] = []
-    run_policy(gathered(workload), "timed", partial(_TimedBalancer, taken_ns=taken_ns))
-    return round(float(np.median(taken_ns)) / 1000, 1) if taken_ns else 0.0
-
-
 def report(
     workload: Workload,
     *,
     case: str,
     oracle: bool = True,
     accuracy: float | None = None,
-    names: Sequence[str] = ("balancer",),
-    timing: bool = False,
     progress: Callable[[str, float], None] = lambda policy, part: None,
 ) -> SimDocument:
-    """Runs the policies *names*, and the central dispatcher if *oracle*, on *workload*.
+    """Runs the balancer, and the central dispatcher if *oracle*, on *workload*.
 
     *accuracy* is the minimum that the applications accept; if given, the balancer is run again with
-    ladders. *timing* also measures :func:`decision_us`. *case* names the workload in the document.
+    ladders. *case* names the workload in the document.
     *progress* is called with the running policy and its completed fraction.
     """
     start = time.perf_counter()
-    policies = [run_named(workload, n, partial(progress, n)) for n in names if n != "omniscient"]
+    balancer_figures = run_balancer(workload, partial(progress, "balancer"))
+    policies = [balancer_figures]
     if accuracy is not None:
         policies.append(run_ladders(workload, accuracy, partial(progress, "ladders")))
     oracle_figures = None
     oracle_rule = None
 
-    if oracle or "omniscient" in names:
+    if oracle:
         oracle_figures, oracle_rule = run_omniscient(
             workload, partial(progress, "central dispatcher")
         )
         policies.append(oracle_figures)
 
-    balancer_figures = next(
-        (policy for policy in policies if policy.policy in ("ours", "balancer")), policies[0]
-    )
     return SimDocument(
         edgesdk=__version__,
         case=case,
@@ -330,6 +282,5 @@ def report(
         control_bytes_mean=balancer_figures.control_bytes_mean,
         control_bytes_max=balancer_figures.control_bytes_max,
         policies=policies,
-        decision_us=decision_us(workload) if timing else None,
         seconds=round(time.perf_counter() - start, 2),
     )

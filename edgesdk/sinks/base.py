@@ -23,7 +23,6 @@ from typing import Any
 from edgesdk.errors import EdgeError, SinkError, UsageError
 from edgesdk.sinks.outbox import DiskOutbox, Outbox, OutboxCounts, OutboxEntry, OutboxLimits
 from edgesdk.sinks.silence import Silence
-from edgesdk.support import deprecated
 from edgesdk.support.background import BackgroundLoop
 from edgesdk.support.backoff import backoff_delay
 from edgesdk.support.records import ResultRecord, SinkState, SinkStats, encode, record_id
@@ -122,14 +121,11 @@ class Sink:
     if it is on disk.
     """
 
-    @deprecated.keyword("Sink(receiver=)", "receiver", "writer")
     def __init__(self, name: str, writer: RecordWriter, outbox: Outbox) -> None:
         self.name = name
         self.kind = writer.kind
         self.target = writer.target
-        # Writers built for release 0.1 have neither attribute.
-        self.writes_file: bool = getattr(writer, "writes_file", False)
-        self._encode = getattr(writer, "encode", encode)
+        self.writes_file = writer.writes_file
         self._writer = writer
         self.outbox = outbox
         self.is_durable = self.writes_file or isinstance(outbox, DiskOutbox)
@@ -167,7 +163,7 @@ class Sink:
         """Queues a record for delivery. Thread-safe; never blocks or raises."""
         try:
             writer = self._writer
-            self.outbox.put(record_id(record), writer.route(record), self._encode(record))
+            self.outbox.put(record_id(record), writer.route(record), self._writer.encode(record))
         except Exception as error:
             with self._lock:
                 self._unwritable += 1

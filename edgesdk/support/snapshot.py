@@ -63,14 +63,9 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     dropped_full: int = 0
     unrecorded: int = 0
     watch: tuple[str, dict[str, Any]] | None = None
-    decode_errors: int = 0
-    """Deprecated: equal to *damaged*."""
     nodes: tuple[str, ...] = ()
     owner: str = ""
     place: str = ""
-
-    def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "decode_errors", self.damaged)
 
 
 class SharedCameraView(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pytest
@@ -55,24 +55,14 @@ from edgesdk.inference import (
 )
 from edgesdk.inference.host import resident_bytes
 from edgesdk.inference.session import close, samples
-from edgesdk.support import deprecated
 from edgesdk.testing import models as small_models
 
 __all__ = [
     "BackendConformance",
     "ConformanceModels",
-    "Subject",  # noqa: F822
     "onnx_models",
-    "onnx_subject",  # noqa: F822
     "tflite_models",
-    "tflite_subject",  # noqa: F822
 ]
-
-if not TYPE_CHECKING:  # a type checker would accept any name
-
-    def __getattr__(name: str) -> object:
-        return deprecated.module_attribute(__name__, name)
-
 
 Answer = Callable[[NDArray[Any]], Tensors]
 
@@ -139,11 +129,6 @@ def _live_bytes() -> int:
     return resident_bytes()
 
 
-def _overrides(suite: type[BackendConformance], name: str) -> bool:
-    """Returns whether *suite* defines *name* itself, or inherits it from a custom class."""
-    return next(base for base in suite.__mro__ if name in vars(base)) is not BackendConformance
-
-
 class BackendConformance:
     """Conformance tests for a backend. Subclass it as ``Test...`` and define ``make_backend``.
 
@@ -160,37 +145,12 @@ class BackendConformance:
     inferences = 2000
     growth_limit = 12 << 20
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Gives the tests the models of a subclass that overrides the fixture ``subject``."""
-        super().__init_subclass__(**kwargs)
-        if _overrides(cls, "subject") and not _overrides(cls, "models"):
-            deprecated.warn("BackendConformance.subject")
-
-            def models(cls: type, subject: ConformanceModels) -> ConformanceModels:
-                return subject
-
-            fixture: Any = classmethod(models)
-            cls.models = pytest.fixture(scope="class")(fixture)  # type: ignore[method-assign]
-
     def make_backend(self) -> Backend:
         """Returns the backend under test."""
         raise NotImplementedError("return the backend under test")
 
     def make_models(self, directory: Path) -> ConformanceModels:
         """Writes the test models to *directory* and returns them."""
-        if _overrides(type(self), "make_subject"):
-            deprecated.warn("BackendConformance.make_subject")
-            return self.make_subject(directory)
-        return self._generate_models(directory)
-
-    def make_subject(self, directory: Path) -> ConformanceModels:
-        """Deprecated: use ``make_models``."""
-        deprecated.warn("BackendConformance.make_subject")
-        if _overrides(type(self), "make_subject"):  # called through super()
-            return self._generate_models(directory)
-        return self.make_models(directory)
-
-    def _generate_models(self, directory: Path) -> ConformanceModels:
         pytest.importorskip("onnx" if self.format == "onnx" else "ai_edge_litert")
         make = {"onnx": onnx_models, "tflite": tflite_models}[self.format]
         return make(directory)
@@ -215,13 +175,6 @@ class BackendConformance:
         cls, backend: Backend, tmp_path_factory: pytest.TempPathFactory
     ) -> ConformanceModels:
         return cls().make_models(tmp_path_factory.mktemp("models"))
-
-    @pytest.fixture(scope="class")
-    @classmethod
-    def subject(cls, models: ConformanceModels) -> ConformanceModels:
-        """Deprecated: use ``models``."""
-        deprecated.warn("BackendConformance.subject")
-        return models
 
     @pytest.fixture(scope="class")
     @classmethod

@@ -41,8 +41,7 @@ def test_the_examples_parse_as_printed(
     for example in examples:
         program, *words = shlex.split(example)
         assert program == "edgesdk"
-        # A deprecated command shows its replacement.
-        assert tuple(words[: len(path)]) == path or "Deprecated: use" in text
+        assert tuple(words[: len(path)]) == path
         command = ROOT
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]

@@ -3,8 +3,9 @@
 To pin a release, install it with the ``test`` extra and run this with its Python, outside the
 checkout, and with an empty ``XDG_CACHE_HOME``, since a chosen model changes operator ids::
 
-    VENV/bin/python tests/compatibility/interface.py [PART...] > interfaces/RELEASE.json
+    VENV/bin/python CHECKOUT/tests/compatibility/interface.py > interface.json
 
+Of Python names and environment variables, it describes those that the checkout's manual documents.
 A description maps each part to its facts, and each fact's name to a JSON value. It has no prose,
 so rewording a docstring or a help text changes nothing.
 """
@@ -22,82 +23,64 @@ import json
 import re
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest import mock
 
 Facts = dict[str, Any]
 
-CLIENT = Path(__file__).resolve().parents[2] / "native" / "client"
-
-MODULES = (
-    "edgesdk",
-    "edgesdk.assembly",
-    "edgesdk.balance",
-    "edgesdk.camera",
-    "edgesdk.capture",
-    "edgesdk.config",
-    "edgesdk.core.images",
-    "edgesdk.core.packets",
-    "edgesdk.core.results",
-    "edgesdk.core.ring",
-    "edgesdk.core.sched",
-    "edgesdk.deployment",
-    "edgesdk.errors",
-    "edgesdk.fleet.profiling",
-    "edgesdk.graph",
-    "edgesdk.graph.operators",
-    "edgesdk.graph.regions",
-    "edgesdk.graph.streams",
-    "edgesdk.inference",
-    "edgesdk.inference.adapter",
-    "edgesdk.inference.model_file",
-    "edgesdk.inference.selftest",
-    "edgesdk.inference.session",
-    "edgesdk.models",
-    "edgesdk.node",
-    "edgesdk.node.web",
-    "edgesdk.planner",
-    "edgesdk.programs",
-    "edgesdk.runtime",
-    "edgesdk.sim.fleet_day_policies",
-    "edgesdk.sim.trace",
-    "edgesdk.sinks",
-    "edgesdk.sinks.base",
-    "edgesdk.sinks.callback",
-    "edgesdk.sinks.jsonl",
-    "edgesdk.sinks.mqtt",
-    "edgesdk.sinks.webhook",
-    "edgesdk.support.toml",
-    "edgesdk.testing",
-    "edgesdk.testing.conformance",
-    "edgesdk.testing.devices",
-    "edgesdk.testing.lan",
-    "edgesdk.values",
-)
+ROOT = Path(__file__).resolve().parents[2]
+CLIENT = ROOT / "native" / "client"
 
 
-def python(pinned: Iterable[str] = ()) -> Facts:
-    """Names, signatures, base classes, enum values and exit codes.
+def manual_pages() -> list[str]:
+    """Returns the text of each page and example of the manual."""
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py")]
+    return [file.read_text("utf-8") for file in files]
 
-    The *pinned* names are looked up too: a deprecated alias works without being in ``__all__``.
-    """
-    facts: Facts = {}
-    asked = [name.partition(":") for name in pinned]
-    for path in MODULES:
-        try:
-            module = importlib.import_module(path)
-        except ModuleNotFoundError as error:
-            if f"{path}.".startswith(f"{error.name}."):  # this release does not have the module
-                continue
+
+def documented_names(page: str) -> set[str]:
+    """Returns ``module:name`` for each name on *page* of a module that the page mentions."""
+    words = set(re.findall(r"\w+", page))
+    paths = set(re.findall(r"\bedgesdk(?:\.\w+)*", page))
+    for package, imported in re.findall(r"from (edgesdk[\w.]*) import (\([^)]*|.*)", page):
+        paths |= {f"{package}.{name}" for name in re.findall(r"\w+", imported)}
+
+    names = set()
+    for dotted in paths:
+        module = _module_of(dotted)
+        names |= {f"{module.__name__}:{name}" for name in _exports(module) if name in words}
+    return names
+
+
+def _module_of(dotted: str) -> ModuleType:
+    """Imports the longest prefix of *dotted* that is a module."""
+    try:
+        return importlib.import_module(dotted)
+    except ModuleNotFoundError as error:
+        if not f"{dotted}.".startswith(f"{error.name}."):
             raise  # a dependency is missing, and the description would be incomplete
-        aliases = {re.split(r"[. ]", name)[0] for home, _, name in asked if home == path}
-        for name in {*_exports(module), *aliases}:
-            if hasattr(module, name):
-                facts |= _describe(f"{path}:{name}", getattr(module, name))
+        return _module_of(dotted.rpartition(".")[0])
+
+
+def python(names: Iterable[str]) -> Facts:
+    """Members, signatures, base classes, enum values and exit codes of *names*, each
+    ``module:name``, and the paths by which operator ids know them."""
+    from edgesdk.graph.source_digest import _library_name
+
+    facts: Facts = {}
+    for name in names:
+        path, _, attribute = name.partition(":")
+        module = _module_of(path)
+        if module.__name__ != path or not hasattr(module, attribute):
+            continue
+
+        value = getattr(module, attribute)
+        facts |= _describe(name, value)
+        if (path_in_ids := _library_name(value)).startswith("edgesdk"):
+            facts[f"{name} in operator ids"] = path_in_ids
     return facts
 
 
@@ -107,7 +90,8 @@ def _exports(module: Any) -> list[str]:
     return [
         name
         for name, value in vars(module).items()
-        if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
+        if not name.startswith("_")
+        and (name.isupper() or getattr(value, "__module__", "") == module.__name__)
     ]
 
 
@@ -362,8 +346,8 @@ def sharing_protocol() -> Facts:
     from edgesdk.history.operations import NodeEvents
     from edgesdk.integrations.clients import relay
     from edgesdk.node import integration_services, peer_cameras, watch_editor
-    from edgesdk.node.sharing import claims, handover, head_exchange
-    from edgesdk.node.site import edits, entries
+    from edgesdk.site.edits import edits, entries
+    from edgesdk.site.sharing import claims, handover, head_exchange
 
     facts: Facts = {f"ClaimState.{state.name}": state.value for state in claims.ClaimState}
     (message,) = claims.pack_announcement(claims.Announcement(), itertools.count())
@@ -495,17 +479,30 @@ def environment() -> Facts:
 PARTS: dict[str, Callable[[], Facts]] = {
     part.__name__: part
     for part in (
-        *(python, commands, routes, metrics, mqtt, home_assistant, c, c_client, client_protocol),
+        *(commands, routes, metrics, mqtt, home_assistant, c, c_client, client_protocol),
         *(sharing_protocol, parameters, operators, documents, environment),
     )
 }
 
 
-def describe(part: str, pinned: Iterable[str] = ()) -> Facts:
-    """Returns the facts of one of :data:`PARTS`; *pinned*: the names of an earlier description."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        return python(pinned) if part == "python" else PARTS[part]()
+def describe(part: str, pinned: Iterable[str]) -> Facts:
+    """Returns the present facts of *part*. Python names are those among the *pinned* facts."""
+    if part == "python":
+        return python({re.match(r"[\w.]+:\w+", fact)[0] for fact in pinned})
+    return PARTS[part]()
+
+
+def describe_documented() -> dict[str, Facts]:
+    """Returns the facts of all parts, without Python names and variables that the manual omits."""
+    pages = manual_pages()
+    words = set(re.findall(r"\w+", "\n".join(pages)))
+    parts = {"python": python(set().union(*map(documented_names, pages)))}
+    parts |= {name: part() for name, part in PARTS.items()}
+
+    for name in ("python", "environment"):
+        facts = parts[name].items()
+        parts[name] = {fact: value for fact, value in facts if re.split(r"\W", fact)[-1] in words}
+    return parts
 
 
 def breaks(released: Facts, now: Facts) -> list[str]:
@@ -552,15 +549,15 @@ def _refused_calls(was: Facts, now: Facts) -> Iterator[str]:
         yield f"{flag} is required"
 
 
-def main(parts: list[str]) -> None:
+def main() -> None:
     """Prints the description with one fact a line, which keeps diffs readable."""
     sections = []
-    for part in parts or PARTS:
-        facts = sorted(describe(part).items())
+    for part, described in describe_documented().items():
+        facts = sorted(described.items())
         lines = ",\n".join(f"  {json.dumps(name)}: {json.dumps(value)}" for name, value in facts)
         sections.append(f'"{part}": {{\n{lines}\n}}')
     print("{\n" + ",\n".join(sections) + "\n}")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()

@@ -24,6 +24,7 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from edgesdk import load_application
 from edgesdk.capture.readers.geometry import recorded_rotation
 from edgesdk.capture.recording.mounts import MountGuard
 from edgesdk.cluster.pki.authority import Authority
@@ -36,7 +37,7 @@ from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import compile_applications
 from edgesdk.history.corrections.marks import event_id, mark_id, marks_of
 from edgesdk.history.corrections.report import read_report
 from edgesdk.history.corrections.updates import confirm_update, undo_update

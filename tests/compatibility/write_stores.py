@@ -35,7 +35,7 @@ import httpx
 import msgspec
 import numpy as np
 
-from edgesdk import start_node
+from edgesdk import load_application, start_node
 from edgesdk.capture.recording.mounts import MountedFolder, MountGuard
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
@@ -57,7 +57,7 @@ from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.handovers import HandoverJournal
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import compile_applications
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
 from edgesdk.history.corrections.marks import event_id, mark_id, marks_of

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from edgesdk import load_application
 from edgesdk.errors import ModelNotFound
 from edgesdk.graph import (
     Application,
     ExecutionPlan,
     FrameInfo,
     compile_applications,
-    load_application,
 )
 from edgesdk.values import Detections
 

@@ -3,8 +3,6 @@
 import collections
 import dataclasses
 import enum
-import functools
-import logging
 import math
 import pathlib
 import random
@@ -145,45 +143,14 @@ def test_streams_share_neither_arguments_nor_defaults_with_each_other_or_the_cal
     assert [planned.start().step(FRAME, INFO) for _ in range(2)] == [(2, 1), (2, 1)]
 
 
-@functools.cache
-def corner_count(polygon):
-    return len(polygon)
+def test_a_list_stays_a_list_where_an_operator_needs_a_tuple(applied):
+    @edge.operator(version=1)
+    def prefixed(frame, prefixes):
+        return "person".startswith(prefixes)
 
-
-@edge.operator(version=1)
-def cached(frame, zone):
-    return corner_count(zone)
-
-
-@edge.operator(version=1)
-def prefixed(frame, zone):
-    return 2 * "person".startswith(zone)
-
-
-@edge.operator(version=1, stateful=True)
-class KeyedByZone:
-    def __init__(self, zone):
-        self.zone = zone
-
-    def step(self, frame):
-        return {self.zone: 2}[self.zone]
-
-
-@edge.operator(version=1, stateful=True)
-class Extended:
-    def __init__(self, zone):
-        self.count = len(zone + ())  # noqa: RUF005
-
-    def step(self, frame):
-        return self.count
-
-
-@pytest.mark.parametrize("operator", [cached, prefixed, KeyedByZone, Extended], ids=repr)
-def test_an_operator_that_needs_its_list_as_a_tuple_keeps_working(applied, operator, caplog):
-    with caplog.at_level(logging.WARNING):
-        step = applied(operator, zone=["per", "car"]).start()
-        assert [step.step(FRAME, INFO) for _ in range(2)] == [2, 2]
-    assert caplog.text.count("pass a tuple to apply") == 1
+    assert applied(prefixed, prefixes=("per", "car")).start().step(FRAME, INFO)
+    with pytest.raises(edge.GraphError, match=r"prefixed: TypeError: .*tuple.*not list"):
+        applied(prefixed, prefixes=["per", "car"]).start().step(FRAME, INFO)
 
 
 @pytest.mark.parametrize("empty", [[], {}, set(), np.zeros(0)], ids=repr)

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 import edgesdk as edge
+from edgesdk import load_application
 from edgesdk.errors import EdgeError, GraphError, ModelNotFound, UnknownModel, UsageError
-from edgesdk.graph import ExecutionPlan, load_application
+from edgesdk.graph import ExecutionPlan
 from edgesdk.models import ModelRegistry
 
 MISTAKES = {

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import edgesdk as edge
+from edgesdk import load_application
 from edgesdk.graph import (
     ExecutionPlan,
     compile_applications,
     execution_id,
-    load_application,
     operator_id,
 )
 from tests.graph.conftest import CARDS
@@ -70,7 +70,7 @@ def test_ids_are_the_same_in_another_process_and_from_another_file(
     plan = compiled(load_application(write(GOLDEN)))
     other = write("\n\n# moved\n" + GOLDEN, "other.py")
     code = (
-        "from edgesdk.graph import compile_applications, load_application\n"
+        "from edgesdk import compile_applications, load_application\n"
         "from types import SimpleNamespace as Card\n"
         "card = Card(name='x', task='detect', digest='a1' * 32, labels={1: 'person'})\n"
         "card.backbone = None\n"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import edgesdk as edge
+from edgesdk import load_application
 from edgesdk.errors import GraphError
-from edgesdk.graph import load_application
 
 ONE = "import edgesdk as edge\n@edge.app\ndef people(camera):\n    return camera.detect('x')\n"
 TWO = (
@@ -94,7 +94,6 @@ def test_nonsense(write: Write) -> None:
     assert message(":people") == "':people': expected FILE.py:NAME, such as people.py:people"
 
 
-@pytest.mark.filterwarnings("ignore:edgesdk.Plan is deprecated")
 def test_every_public_name_can_be_had_from_edgesdk() -> None:
     assert sorted(edge.__all__) == dir(edge)
     for name in edge.__all__:

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from edgesdk.graph import ExecutionPlan, load_application
+from edgesdk import load_application
+from edgesdk.graph import ExecutionPlan
 from edgesdk.graph.plan_drawing import as_document, as_mermaid, as_text
 
 Command = Callable[..., tuple[int, str, str]]

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from edgesdk.graph import load_application
+from edgesdk import load_application
 from edgesdk.graph.plan_drawing import as_text
 
 IMPORTS = """\

@@ -6,8 +6,8 @@ import time
 
 import pytest
 
+from benchmarks.paper_tables import paper_rows
 from edgesdk.planner.cam2 import builtin_scenarios
-from edgesdk.planner.paper_tables import paper_rows
 
 
 @pytest.mark.slow

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from benchmarks.fleet_day.day import Day, StreamKind, clairvoyant_usd, fluid_usd, run_day
+from benchmarks.fleet_day.policies import PaperRules, StaticFleet, ffod_fleet, planned_fleet
 from edgesdk.planner.autoscaler import Autoscaler, AutoscalerSettings, LaunchableType
-from edgesdk.sim.fleet_day import Day, StreamKind, clairvoyant_usd, fluid_usd, run_day
-from edgesdk.sim.fleet_day_policies import PaperRules, StaticFleet, ffod_fleet, planned_fleet
 
 KINDS = (LaunchableType("m", (4.0, 16.0), 0.239), LaunchableType("c", (4.0, 7.5), 0.209))
 STREAMS = (

@@ -2,8 +2,8 @@
 
 import pytest
 
+from benchmarks.baseline_policies import BASELINES
 from edgesdk.sim.balancer_policy import BalancerPolicy
-from edgesdk.sim.baselines import BASELINES
 from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.omniscient import Omniscient
 from edgesdk.sim.report import Figures, figures, run_balancer, run_omniscient, run_policy

@@ -4,13 +4,13 @@ from collections import Counter
 
 import pytest
 
+from benchmarks.workload_trace import read_trace, write_trace
 from edgesdk.balance.admission import AdmissionControl
 from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.errors import UsageError
 from edgesdk.sim.balancer_policy import BalancerPolicy
 from edgesdk.sim.report import figures
 from edgesdk.sim.simulation import OK, Simulation
-from edgesdk.sim.trace import read_trace, write_trace
 from edgesdk.sim.workload import case, draw
 
 
@@ -147,3 +147,15 @@ def test_an_impossible_site_is_refused(changes, message):
 def test_two_overloaded_senders_share_their_helpers(seed):
     site = Site(nodes=4, senders=2, cameras=3, device_ms=25, deadline_ms=1000, load=1.3, seed=seed)
     assert site.figures.p10_camera >= 0.85 * site.figures.goodput
+
+
+@pytest.mark.parametrize(
+    "line",
+    [b"{", b"\xff", b'{"at_ns":1}', b'{"at_ns":1,"crash":9}', b'{"at_ns":1,"captures":[2]}'],
+)
+def test_a_damaged_trace_is_refused_with_its_line(tmp_path, line):
+    file = tmp_path / "t.jsonl"
+    write_trace(file, draw(case("reference", nodes=2, duration_s=1, warm_up_s=0)))
+    file.write_bytes(file.read_bytes().partition(b"\n")[0] + b"\n" + line)
+    with pytest.raises(UsageError, match="line 2"):
+        read_trace(file)

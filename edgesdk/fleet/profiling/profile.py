@@ -21,7 +21,6 @@ from edgesdk.fleet.profiling.estimation import (
     interpolate,
     published_fit,
 )
-from edgesdk.support import deprecated
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.structs import ErrorList, read_struct
 
@@ -53,7 +52,6 @@ class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
         return cls(width=size[0], height=size[1], source_fps=source_fps, runs=runs, fit=fit)
 
     @staticmethod
-    @deprecated.keyword("ResolutionProfile.together(found=)", "found", "resolutions")
     def together(resolutions: Sequence[ResolutionProfile]) -> tuple[ResolutionProfile, ...]:
         """Fits all resolutions of one application jointly; see ``estimation.fit_together``."""
         fits = fit_together([resolution.runs for resolution in resolutions])

@@ -26,7 +26,6 @@ from edgesdk.fleet.profiling.profiler_node import ApplicationWithoutSinks, Ready
 from edgesdk.graph import compile_applications
 from edgesdk.inference.host import cores, processor
 from edgesdk.models import ModelRegistry
-from edgesdk.support import deprecated
 from edgesdk.support.child import Child, ChildFailure
 from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import redact
@@ -36,10 +35,6 @@ _MIN_FRAMES = 50  # a run is extended to analyse this many,
 _MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
 _METHOD = 4  # increment when the measurement method changes, to invalidate the cache
 _DEFAULT_MAX_CAMERAS = 4
-
-
-def _ignore_progress(text: str) -> None:
-    pass
 
 
 @dataclass(frozen=True)
@@ -54,32 +49,23 @@ class Profiler:
     fresh: measure again even if a profile is cached.
     on_progress: receives progress messages.
     params: values for the applications' parameters.
-    most, told: the deprecated names of *max_cameras* and *on_progress*.
     """
 
     apps: Sequence[str]
     cameras: Mapping[str, str]
     fps: Sequence[float]
     seconds: int = 6
-    most: int = _DEFAULT_MAX_CAMERAS
+    max_cameras: int | None = None
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    told: Callable[[str], None] = _ignore_progress
-    params: Mapping[str, Any] = field(default_factory=dict)
-    max_cameras: int | None = None
     on_progress: Callable[[str], None] | None = None
-
-    def __post_init__(self) -> None:
-        if self.most != _DEFAULT_MAX_CAMERAS:
-            deprecated.warn("Profiler(most=)")
-        if self.told is not _ignore_progress:
-            deprecated.warn("Profiler(told=)")
+    params: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def camera_limit(self) -> int:
-        """The value of ``max_cameras``, under either of its names."""
-        return self.most if self.max_cameras is None else self.max_cameras
+        """The value of ``max_cameras``, or its default."""
+        return _DEFAULT_MAX_CAMERAS if self.max_cameras is None else self.max_cameras
 
     def measure(self) -> Profile:
         """Runs the test, which takes minutes.
@@ -110,8 +96,8 @@ class Profiler:
         )
 
     def _report_progress(self, text: str) -> None:
-        report = self.told if self.on_progress is None else self.on_progress
-        report(text)
+        if self.on_progress is not None:
+            self.on_progress(text)
 
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Returns the ids of all operators, and the names of those that serve several

@@ -10,7 +10,6 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
 Box = tuple[int, int, int, int]
@@ -203,11 +202,6 @@ class Layout:
         """Marks where *scales* suit the boxes *objects* ``[..., 4]``; they are broadcast."""
         suitable_scales = np.maximum(self.tile_scale, object_sizes(objects) / MIN_OBJECT_SIZE)
         return np.asarray(scales <= SCALE_TOLERANCE * suitable_scales)
-
-    def fits(self, box: Sequence[float]) -> bool:
-        """Deprecated. Returns whether *box* is no larger than a tile."""
-        deprecated.warn("Layout.fits")
-        return box[2] - box[0] <= self.tile[0] and box[3] - box[1] <= self.tile[1]
 
     def padded(self, box: Sequence[float]) -> Box:
         """Returns *box* with a margin for movement and for parts that did not move, clipped to

@@ -25,7 +25,6 @@ from edgesdk.graph.regions.layout import (
     Region,
     object_sizes,
 )
-from edgesdk.support import deprecated
 from edgesdk.values import Detections
 
 Array = NDArray[Any]
@@ -40,8 +39,6 @@ _CREDIBLE_SHARE = 0.5
 _MAX_DETECTIONS = 500
 
 
-@deprecated.keyword("merge(found=)", "found", "region_detections")
-@deprecated.keyword("merge(area=)", "area", "layout")
 def merge(
     region_detections: Sequence[Detections],
     regions: Sequence[Region],

@@ -38,7 +38,6 @@ from edgesdk.graph.regions.motion import MotionLocator, MotionMap
 from edgesdk.graph.regions.patches import PatchRecord, mosaic_share, mosaics_for
 from edgesdk.graph.regions.search import MotionSearch
 from edgesdk.graph.regions.sweep import Sweep
-from edgesdk.support import deprecated
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
@@ -225,7 +224,6 @@ class RegionPlanner:
         other = other._replace(moving=plan.moving, motion=plan.motion, min_scale=plan.min_scale)
         return other._replace(stream_layout=plan.layout)
 
-    @deprecated.keyword("RegionPlanner.finish(found=)", "found", "region_detections")
     def finish(self, plan: FramePlan, region_detections: Sequence[Detections]) -> Detections:
         """Returns the detections of a frame, given those of each region of its *plan*."""
         layout = plan.layout

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 W = TypeVar("W")
 
-_WRITER_METHODS = ("deliver", "open", "route", "abort", "close")
+_WRITER_METHODS = ("deliver", "open", "route", "encode", "abort", "close")
 # How to get from one kind of stream to another, for error messages.
 _CONVERSION_HINTS = {
     ("frames", "detections"): "call .detect(MODEL) first",
@@ -309,7 +309,7 @@ class Stream(Generic[V]):
             >>> counts = tracks.count().to_sink(Console())
         """
         has_methods = all(callable(getattr(writer, method, None)) for method in _WRITER_METHODS)
-        if isinstance(writer, type) or not has_methods:
+        if isinstance(writer, type) or not has_methods or not hasattr(writer, "writes_file"):
             raise check.wrong(
                 "to_sink",
                 "writer",

@@ -225,7 +225,6 @@ def _cameras(snapshot: NodeSnapshot) -> Iterator[Metric]:
         ("restarts", "restarts", "Restarts of the camera's capture worker."),
         ("incarnations", "incarnations", "Times the stream started or restarted."),
         ("damaged", "damaged", "Corrupt or truncated frames."),
-        ("decode_errors", "damaged", "Deprecated: use edgesdk_camera_damaged_total."),
         ("ring_full", "dropped_full", "Frames dropped because readers held all ring buffer slots."),
         ("unrecorded", "unrecorded", "Frames that could not be recorded."),
     ):

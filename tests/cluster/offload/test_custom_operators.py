@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from edgesdk import load_application
 from edgesdk.cluster.transport.group_format import DEFAULT_CODEC
-from edgesdk.graph import load_application
 from edgesdk.runtime import Node
 from tests.cluster.agents import Agent, Cluster, ledger_closes
 from tests.waiting import PATIENCE, wait_for

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from edgesdk import load_application
 from edgesdk.cluster.transport.group_format import DEFAULT_CODEC, jpeg_library
-from edgesdk.graph import load_application
 from edgesdk.runtime import Node
 from tests.cluster.agents import Cluster
 from tests.waiting import PATIENCE, wait_for

@@ -12,9 +12,10 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
+from edgesdk import load_application
 from edgesdk.config import parse_config
 from edgesdk.errors import CardError, EdgeError, ModelInvalid, ModelNotFound
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import compile_applications
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.drafting import card_draft, direct
 from edgesdk.support.model_references import is_address, is_path, states_requirements

@@ -14,10 +14,11 @@ import numpy as np
 import psutil
 import pytest
 
+from edgesdk import load_application
 from edgesdk.config import ApplicationConfig, Config, parse_config
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import GraphError
-from edgesdk.graph import FrameInfo, FrameView, compile_applications, load_application
+from edgesdk.graph import FrameInfo, FrameView, compile_applications
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.isolation.applications import ApplicationWorkers

@@ -24,7 +24,8 @@ from edgesdk.planner.heuristics import RULES, first_fit, in_order
 from edgesdk.planner.items import Bools, Floats, Ints, make_items
 from edgesdk.planner.problem import Machine, MachineType, Problem, Resource, StreamClass
 from edgesdk.planner.solver import Clock, solve
-from edgesdk.sim.fleet_day import Day, DayResult, DaySettings, StreamKind, clairvoyant_usd, run_day
+
+from .day import Day, DayResult, DaySettings, StreamKind, clairvoyant_usd, run_day
 
 InitialFleet = list[tuple[int, Ints]]
 """For each machine the index of its kind and the streams on it."""

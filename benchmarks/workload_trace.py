@@ -1,7 +1,7 @@
 """Saves and loads a simulated workload, so that real processes can replay it.
 
 The format is JSON lines. The first line describes the nodes. Each following line is a group or a
-crash, ordered by ``at_ns``. Times are nanoseconds since the start; docs/project/simulator.md
+crash, ordered by ``at_ns``. Times are nanoseconds since the start; benchmarks/README.md
 lists the fields.
 """
 
