@@ -127,8 +127,10 @@ def test_a_ring_that_its_writer_ended_is_ended_and_left_where_it_is(
 def test_a_new_ring_is_announced_without_a_poll(
     cameras: Cameras, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.capture.ring_monitor.RingMonitor.hurry", lambda self: None)
-    monkeypatch.setattr("edgesdk.capture.ring_monitor.POLL_SECONDS", 1e6)
+    monkeypatch.setattr(
+        "edgesdk.capture.firmware.ring_monitor.RingMonitor.hurry", lambda self: None
+    )
+    monkeypatch.setattr("edgesdk.capture.firmware.ring_monitor.POLL_SECONDS", 1e6)
     ring, announced = f"test-{os.getpid()}-announced", threading.Event()
     name = cameras.add(f"ring:{ring}?timeout=3600s")
     cameras.wait(name, lambda status: status.reason is not None)

@@ -15,9 +15,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from edgesdk.capture import CaptureSupervisor, parse_source, supervisor
+from edgesdk.capture import CaptureSupervisor, parse_source
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.readers.synthetic import read_index
+from edgesdk.capture.supervised import worker_camera
 from edgesdk.core.ring import Frame, RingMissing, RingReader, RingWriter
 from edgesdk.errors import UsageError
 from tests.waiting import PATIENCE, wait_for, worker_pid
@@ -119,7 +120,7 @@ def test_a_worker_that_hangs_is_killed_and_replaced(
 ) -> None:
     name = cameras.add("synthetic:?fps=50")
     cameras.read(name, count=3)
-    monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
+    monkeypatch.setattr(worker_camera, "SILENT_WORKER_SECONDS", 1.5)
     frozen = time.monotonic()
     os.kill(worker_pid(cameras.supervisor, name), signal.SIGSTOP)
     status = cameras.wait_state(name, "reconnecting", since=frozen)
@@ -330,7 +331,7 @@ def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
     """As after SIGSTOP, or a laptop's sleep: first of all it has to listen again."""
     name = cameras.add("synthetic:?fps=50")
     cameras.read(name, count=3)
-    monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
+    monkeypatch.setattr(worker_camera, "SILENT_WORKER_SECONDS", 1.5)
     pid = worker_pid(cameras.supervisor, name)
     away = threading.Event()
 

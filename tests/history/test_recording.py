@@ -21,7 +21,7 @@ from edgesdk.capture import CameraState, CameraStatus, parse_source
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.recording.writer import RecordingWriter
-from edgesdk.capture.supervisor import _Camera, _log_recording_problem
+from edgesdk.capture.supervised.camera import StatusLog
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.store import values
 from edgesdk.history.store.hour_files import hour_files
@@ -224,10 +224,10 @@ def test_the_reader_records_a_stream_that_changes_its_size(tmp_path: Path, copy:
 def test_lost_video_is_logged_when_it_begins_and_with_its_count_when_it_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    camera = _Camera("door", parse_source("synthetic:"), "ring", 4, {}, None)
+    log = StatusLog("door")
     for now, (error, lost) in enumerate([(None, 0), ("hangs", 0), ("hangs", 9), (None, 12)]):
-        camera.status = CameraStatus(state=CameraState.STREAMING, disk_error=error, unrecorded=lost)
-        _log_recording_problem(camera, now)
+        status = CameraStatus(state=CameraState.STREAMING, disk_error=error, unrecorded=lost)
+        log.note_recording(status, now)
     assert caplog.messages == [
         "camera door: hangs; 0 frames were lost so far",
         "camera door: recording resumed; 12 frames were lost so far",

@@ -94,7 +94,7 @@ def test_a_late_ring_and_its_end_wake_all_waiters(
         raise OSError("too many instances")
 
     if not has_inotify:
-        monkeypatch.setattr("edgesdk.capture.supervisor.RingWatch", refuse)
+        monkeypatch.setattr("edgesdk.capture.firmware.ring_camera.RingWatch", refuse)
     ring = f"test.idle.{os.getpid()}"
     with (
         ThreadPoolExecutor() as pool,

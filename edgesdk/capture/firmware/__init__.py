@@ -1,1 +1,1 @@
-"""Reads the encoded video that firmware hands over beside its small frames."""
+"""Monitors the rings that firmware writes, and reads the encoded video beside them."""

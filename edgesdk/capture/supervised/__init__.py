@@ -1,0 +1,1 @@
+"""Holds the supervisor's state of each camera: its status, its log and its worker."""
