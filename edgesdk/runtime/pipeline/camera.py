@@ -8,6 +8,8 @@ each frame carries the camera's own sequence number. A frame that never reaches 
 - *shed* if the worker needed it, but had no CPU time to decode it, or
 - *lost* if the ring had no room for it, or overwrote it before it was read.
 
+A :class:`FrameProducer` holds what depends on the kind of writer.
+
 An *incarnation* is one run of the camera's stream. It is the ring's *epoch* plus an offset.
 """
 
@@ -18,9 +20,8 @@ import logging
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -30,15 +31,17 @@ import numpy as np
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
 from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
 from edgesdk.capture.firmware.main_stream_images import MainStreamImages
-from edgesdk.capture.firmware.writer_pause import WriterPause
-from edgesdk.capture.policies.capture_times import CaptureTimeEstimator, CaptureTimes
-from edgesdk.capture.readers.ring_images import padding_advice
+from edgesdk.capture.policies.capture_times import CaptureTimes
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
-from edgesdk.core.ring import Bell, Frame, FrameProperties, RingMissing, RingReader
+from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
+from edgesdk.runtime.pipeline.feed.firmware import FirmwareProducer
+from edgesdk.runtime.pipeline.feed.incarnations import IncarnationNumbers
+from edgesdk.runtime.pipeline.feed.producer import FrameProducer
+from edgesdk.runtime.pipeline.feed.recording import FeedRecording, VerdictCounts
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.runtime.pipeline.services import LOSSLESS_HELD, LOSSLESS_OPEN
 from edgesdk.runtime.pipeline.stages import StageGraph
@@ -69,8 +72,6 @@ _LONG_MISSING_NS = 10 * SECOND
 _CONTINUING_GRACE_NS = 4 * SECOND
 _RETRY_AFTER_ERROR_NS = SECOND
 _STATUS_INTERVAL_NS = 50 * MILLISECOND
-_MAX_FIRST_FRAME_AGE_NS = SECOND
-_REMEMBERED_JUMPS = 16
 _MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
 _WRITER_SLOTS = 4
@@ -100,13 +101,6 @@ class _RingPosition(NamedTuple):
 
     epoch: int
     sequence: int
-
-
-class _VerdictCounts(NamedTuple):
-    """Counts the frames that have passed the applications' selectors, and that gates have held."""
-
-    passed: int
-    held: int
 
 
 class CameraFeed:
@@ -185,11 +179,14 @@ class CameraFeed:
 
         self._source = source
         self._supervisor = supervisor
-        self._history = history
-        self._may_record = history is not None and (source.is_raw() or bool(source.main_stream))
-        self._incarnation_offset = incarnations_before
-        # The last incarnations that a jump of the clock has ended, within an epoch of the ring.
-        self._ended_by_jumps: deque[int] = deque(maxlen=_REMEMBERED_JUMPS)
+        is_firmware = source.kind is Kind.RING
+        self._producer = (
+            FirmwareProducer(name, source, supervisor) if is_firmware else FrameProducer()
+        )
+        self._recording: FeedRecording | None = None
+        if history is not None and (source.is_raw() or source.main_stream):
+            self._recording = FeedRecording(name, source, supervisor, history)
+        self._incarnation_numbers = IncarnationNumbers(incarnations_before)
         self._frame_limit = frames
         self._on_incarnation = on_incarnation
         self._on_replaced = on_replaced
@@ -204,7 +201,7 @@ class CameraFeed:
         self._is_paused = False
 
         # The newest frame from the ring. Without a position, the frames before it are not counted.
-        joins_running_stream = source.kind == "ring" or waits_until_ns > 0
+        joins_running_stream = not self._producer.starts_with_feed or waits_until_ns > 0
         self._ring_position = None if joins_running_stream else _RingPosition(0, 0)
         self._last_capture_ns = 0
         self._processed_ns = 0  # the time that samplers saw last, which may be estimated
@@ -220,7 +217,6 @@ class CameraFeed:
         self._decode_limit: DecodeLimit | None = None
         self._demand_lock = threading.Lock()
         self._demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
-        self._pause = WriterPause(source.timeout)
 
         # Polling.
         self._is_tagged = False
@@ -233,13 +229,6 @@ class CameraFeed:
 
         # Capture times.
         self._origin_ns: int | None = None
-        self._time_estimator = CaptureTimeEstimator(
-            derives_utc=source.main_stream is not None,
-            has_packets=source.main_stream is not None and source.main_stream.kind is Kind.PACKETS,
-        )
-        self._ring_empty_ns = 0  # when it last had no unread frame
-        self._advice: tuple[str, ...] = ()  # about another program's frames
-        self._logged_advice: set[str] = set()
         self._recorded_frames: RecordedFrames | None = None
         if source.kind is Kind.RECORDING:
             from edgesdk.capture.readers.recordings import RecordedFrames
@@ -263,9 +252,7 @@ class CameraFeed:
         if self._source.lossless or self._frame_limit is not None or self._held_frames.room() <= 0:
             return BUSY_POLL_NS
 
-        is_external = self._source.kind is Kind.RING
-        is_silent = is_external and self.status.state is not CameraState.STREAMING
-        return HEARTBEAT_NS if is_silent else IDLE_POLL_NS
+        return HEARTBEAT_NS if self._producer.is_silent(self.status) else IDLE_POLL_NS
 
     @property
     def ended(self) -> bool:
@@ -304,8 +291,7 @@ class CameraFeed:
 
     def epoch_of(self, incarnation: int) -> int:
         """Returns the ring epoch that corresponds to *incarnation* in results."""
-        later_jumps = sum(ended >= incarnation for ended in self._ended_by_jumps)
-        return incarnation - self._incarnation_offset + later_jumps
+        return self._incarnation_numbers.epoch_of(incarnation)
 
     def poll(self, now_ns: int, bell: Bell, wake: Callable[[], object]) -> None:
         """Reads available frames and handles expired deadlines.
@@ -461,8 +447,8 @@ class CameraFeed:
     def _read_status(self) -> CameraStatus:
         with contextlib.suppress(UsageError):  # the supervisor is closing
             status = self._supervisor.status(self.name)
-            if self._advice:
-                status = msgspec.structs.replace(status, advice=status.advice + self._advice)
+            if advice := self._producer.advice:
+                status = msgspec.structs.replace(status, advice=status.advice + advice)
             self.status = status
         return self.status
 
@@ -527,21 +513,19 @@ class CameraFeed:
 
     def _on_ring_missing(self, now_ns: int) -> None:
         self._ring_missing_since_ns = self._ring_missing_since_ns or now_ns
-        self._ring_empty_ns = now_ns
+        self._producer.ring_empty_ns = now_ns
         self._check_status(now_ns, is_ring_empty=True)
 
     def _missing_ring_interval_ns(self) -> int:
         """Returns how soon to look again for a ring that is not open."""
-        is_external = self._source.kind is Kind.RING
-        if is_external and self._supervisor.announces_rings:
+        if self._producer.is_ring_announced:
             return _RETRY_AFTER_ERROR_NS if self._retry_at_ns else HEARTBEAT_NS
 
         since_ns = self._ring_missing_since_ns
         is_long_missing = since_ns > 0 and time.monotonic_ns() - since_ns > _LONG_MISSING_NS
         if not is_long_missing:
             return _NEWLY_MISSING_POLL_NS
-        # A worker reports its first frame, but other processes do not.
-        return _LONG_MISSING_POLL_NS if is_external else IDLE_POLL_NS
+        return IDLE_POLL_NS if self._producer.reports_first_frame else _LONG_MISSING_POLL_NS
 
     def _is_ring_orphaned(self, status: CameraStatus) -> bool:
         """Returns whether the worker has moved to a new ring, and the open one is exhausted.
@@ -559,20 +543,20 @@ class CameraFeed:
 
     def _read_frames(self, now_ns: int) -> None:
         """Passes as many frames from the ring to the pipeline as that has room for."""
-        assert self.reader is not None
+        reader = self.reader
+        assert reader is not None
         is_suspended = self._is_suspended(now_ns)
         if self.pipeline.graph.has_custom_operators and not self.pipeline.lossless:
             self._held_frames.is_shared_with_code = True
 
-        if self._source.kind is Kind.RING:
-            self._pause.end_if_outdated(self.reader, self._demand, now_ns)
-            self._skip(self.reader.skip_paused(), is_counted=not is_suspended)
+        if paused_frames := self._producer.skip_paused(reader, self._demand, now_ns):
+            self._skip(paused_frames, is_counted=not is_suspended)
 
         room = self._room_for_frames(is_suspended)
         frames: list[Frame] = []
         if room > 0:
             try:
-                frames = self.reader.take(room)
+                frames = reader.take(room)
             except RingStale:
                 self._reopen_ring(now_ns)
                 return
@@ -585,12 +569,12 @@ class CameraFeed:
             entered_ns = time.monotonic_ns()  # the node may have been frozen since now_ns
             if is_suspended or was_reported_elsewhere or entered_ns >= self.lease.until_ns:
                 self._advance_to(frame, self._tag_of(frame))
-            elif self._pause.covers(capture_ns) and self._follows_directly(frame):
+            elif self._producer.is_paused_at(capture_ns) and self._follows_directly(frame):
                 self._skip(1)  # the library of older firmware signals every frame
             else:
-                self._process(frame, entered_ns)
+                self._process(reader, frame, entered_ns)
         if len(frames) < room:
-            self._ring_empty_ns = now_ns
+            self._producer.ring_empty_ns = now_ns
 
         is_pipeline_full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
         self._has_more_frames = room > 0 and len(frames) == room and not is_pipeline_full
@@ -642,14 +626,12 @@ class CameraFeed:
             epoch=frame.epoch,
         )
 
-    def _process(self, frame: Frame, now_ns: int) -> None:
+    def _process(self, reader: RingReader, frame: Frame, now_ns: int) -> None:
         """Counts *frame* and the gap before it, and passes it to the pipeline."""
         tag = self._tag_of(frame)
-        times = self._capture_times(frame, now_ns)
-        if self._time_estimator.has_jumped:
-            # No rate, dwell time or track spans two incarnations.
-            self._ended_by_jumps.append(self.incarnation)
-            self._incarnation_offset += 1
+        times = self._producer.capture_times(reader, frame, now_ns)
+        if self._producer.has_jumped:
+            self._incarnation_numbers.end_by_jump(self.incarnation)
             self._processed_ns = 0
         self._count_gap(frame, tag, times.mono_ns)
         self._advance_to(frame, tag)
@@ -662,14 +644,10 @@ class CameraFeed:
         self._processed_ns = times.mono_ns
         info = self._frame_info(frame, tag, times)
         delay_ns = tag.delay_ns + times.local_ns - times.mono_ns
-        may_record = self._may_record
-        if self._source.kind is Kind.RING:
-            self._pause_writer(info, now_ns)
-            self._note_advice(frame)
-            # An old frame from before the start may be on another clock, and so at a wrong time.
-            is_old = now_ns - times.local_ns > _MAX_FIRST_FRAME_AGE_NS
-            if is_old and not self._ring_empty_ns and not frame.properties.capture_utc_ns:
-                may_record = False
+        self._producer.on_frame(reader, frame, info, self._demand, now_ns)
+        recording = self._recording
+        if recording is not None and self._producer.may_be_misdated(frame, times, now_ns):
+            recording = None
 
         is_from_substream = bool(tag.full_width)
         lease = self._held_frames.keep(frame, copy=is_from_substream)
@@ -680,76 +658,23 @@ class CameraFeed:
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
-            verdicts_before = self._verdict_counts() if may_record else None
-            self.pipeline.frame(info, view, now_ns, lease, delay_ns)
-            if verdicts_before is not None:
-                self._record(info, view, frame.properties, verdicts_before)
+            if recording is None:
+                self.pipeline.frame(info, view, now_ns, lease, delay_ns)
+            else:
+                verdicts_before = VerdictCounts.of(self.pipeline)
+                self.pipeline.frame(info, view, now_ns, lease, delay_ns)
+                recording.record(self.pipeline, info, view, frame.properties, verdicts_before)
         finally:
             lease.release()
-
-    @property
-    def _pauses_writer(self) -> bool:
-        return self._source.kind is Kind.RING and self._time_estimator.is_on_node_clock
-
-    def _pause_writer(self, info: FrameInfo, now_ns: int) -> None:
-        assert self.reader is not None
-        if self._pauses_writer:
-            capture_ns = info.capture_mono_ns
-            self._pause.begin(self.reader, self._demand, capture_ns, info.frame_rate, now_ns)
-        else:  # its clock says nothing about the frames that samplers will pick
-            self._pause.end(self.reader)
 
     def _skip(self, frames: int, *, is_counted: bool = True) -> None:
         """Passes over the next *frames* of another program's ring, which no sampler picks."""
         position = self._ring_position
-        if frames and position is not None:
+        if position is not None:
             self._ring_position = position._replace(sequence=position.sequence + frames)
             self._counted_sequence += frames
             if is_counted:
                 self._count_unpublished(frames, 0, 0)
-
-    def _note_advice(self, frame: Frame) -> None:
-        """Notes what firmware should correct about *frame*, and logs each text once."""
-        self._advice = tuple(filter(None, (self._time_estimator.advice, padding_advice(frame))))
-        for advice in self._advice:
-            if advice not in self._logged_advice:
-                self._logged_advice.add(advice)
-                log.warning("camera %s: %s", self.name, advice)
-
-    def _verdict_counts(self) -> _VerdictCounts:
-        all_counts = [stream.channel.counts for stream in self.pipeline.result_streams.values()]
-        passed = sum(counts.passed for counts in all_counts)
-        held = sum(counts.held for counts in all_counts)
-        return _VerdictCounts(passed, held)
-
-    def _record(
-        self, info: FrameInfo, view: FrameView, properties: FrameProperties, before: _VerdictCounts
-    ) -> None:
-        """Records a raw camera's frame, if the pipeline has passed or held it since *before*. Of a
-        frame beside encoded video, it stores only the identity."""
-        verdicts = self._verdict_counts()
-        if verdicts == before or self._history is None:
-            return
-        if self._source.main_stream is not None:
-            self._history.keep_frame(self.name, info)
-
-        recorder = self._supervisor.raw_recorder(self.name)
-        if recorder is None:
-            return
-
-        is_still = verdicts.passed == before.passed
-        properties = replace(
-            properties, capture_mono_ns=info.capture_mono_ns, capture_utc_ns=info.capture_utc_ns
-        )
-        frame_id = info.incarnation, info.sequence
-        if not recorder.add(view.source, *frame_id, properties, is_still=is_still):
-            return
-
-        # In reprocessing, a sampler that skipped this frame may pick it in place of a held one that
-        # was left out, so its gate must hold it too. A gate's own decision is not overwritten.
-        for stage in self.pipeline.graph.stages.values():
-            if stage.planned.kind == "gate":
-                self._history.keep_gate(self.name, stage.planned.id, info, False)
 
     def _frame_info(self, frame: Frame, tag: FrameTag, times: CaptureTimes) -> FrameInfo:
         properties = frame.properties
@@ -766,19 +691,6 @@ class CameraFeed:
             properties.frame_rate,
             tag.origin_ns,
             tag.keyframe_interval_ns,
-        )
-
-    def _capture_times(self, frame: Frame, now_ns: int) -> CaptureTimes:
-        """Returns the capture times, estimated if firmware has left them out or got them wrong."""
-        properties = frame.properties
-        mono_ns = properties.capture_mono_ns
-        if self._source.kind is not Kind.RING or self.reader is None:
-            return CaptureTimes(mono_ns, properties.capture_utc_ns, mono_ns)
-
-        newer_frames = max(0, self.reader.sequence - frame.sequence)
-        now_utc_ns = now_ns + time.time_ns() - time.monotonic_ns()
-        return self._time_estimator.times_of(
-            properties, newer_frames, now_ns, now_utc_ns, self._ring_empty_ns
         )
 
     def _reduced_view(self, small_view: FrameView, tag: FrameTag) -> FrameView:
@@ -807,13 +719,11 @@ class CameraFeed:
             return
 
         lost_frames = frame.sequence - position.sequence - 1
-        if lost_frames < 0:
-            # The sequence restarted at one, so this is a new ring. A worker has allowed for that in
-            # its tags and its recording, but another program has not.
-            self._incarnation_offset += max(0, position.epoch - tag.epoch + 1)
+        if lost_frames < 0:  # the sequence restarted at one, so this is a new ring
+            self._incarnation_numbers.follow_new_ring(position.epoch, tag.epoch)
             lost_frames = frame.sequence - 1
             self._counted_sequence = 0
-        if lost_frames and self._pauses_writer and self._processed_ns:
+        if lost_frames and self._producer.pauses_between_samples and self._processed_ns:
             # A pause ends while the node is held up, so the ring then carries every frame.
             self.frames += lost_frames
             self.pipeline.count_missed(lost_frames, self._processed_ns, capture_ns, "overrun")
@@ -831,7 +741,7 @@ class CameraFeed:
         self._last_shed_count = tag.shed
 
     def _update_incarnation(self, epoch: int) -> None:
-        incarnation = self._incarnation_offset + epoch
+        incarnation = self._incarnation_numbers.offset + epoch
         if incarnation != self.incarnation:
             self.incarnation = incarnation
             self.incarnations += 1
