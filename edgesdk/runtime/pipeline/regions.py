@@ -96,15 +96,77 @@ class RegionFrame:
     """Whether a search has tiles left, so that stationary objects may still be missing."""
 
 
-class RegionControl:
-    """Holds the state of one ``detect`` with regions on one camera. Owned by the dispatcher.
+class CongestionWindow:
+    """Holds the *size* of one detector's window on one camera, in images. Pure."""
+
+    def __init__(self) -> None:
+        self.size = _MAX_WINDOW
+        self._size_after_pause = _MAX_WINDOW
+        self._last_frame_ns = 0
+
+    def note_frame(self, capture_ns: int) -> None:
+        """Restores the size if the frame of *capture_ns* follows a pause."""
+        if capture_ns - self._last_frame_ns > _PAUSE_NS:
+            self.size = max(self.size, self._size_after_pause)
+        self._last_frame_ns = capture_ns
+
+    def grow(self) -> None:
+        """Records a frame that has finished in time."""
+        self.size = min(_MAX_WINDOW, self.size * _GROWTH_FACTOR + _GROWTH_INCREMENT)
+
+    def shrink(self, image_count: int, load: int) -> None:
+        """Records a late frame of *image_count* images, which began with *load* in flight."""
+        self.size = max(1.0, min(self.size, _SHRINK_FACTOR * load))
+        if image_count > 1:
+            self._size_after_pause = self.size
+
+
+class MotionVerdict:
+    """Judges whether the objects of one detector in mode ``auto`` move. Pure.
 
     Attributes:
-        in_flight: The number of images that were submitted and have no outcome yet.
         has_moving_objects: Whether the last finished frame had detections that move.
+    """
+
+    def __init__(self) -> None:
+        self.has_moving_objects = False
+        self._last_boxes: list[list[float]] = []
+
+    def update(self, plan: FramePlan, detections: Detections) -> None:
+        """Judges the merged *detections* of the frame of *plan*."""
+        if plan.layout.is_small:  # the planner locates no motion
+            boxes = _followed_boxes(detections)
+            self.has_moving_objects = _has_any_moved(self._last_boxes, boxes)
+            self._last_boxes = boxes
+        else:
+            self.has_moving_objects = _has_moving_objects(plan, detections)
+
+
+class ImagesInFlight:
+    """Counts the images of one detector that have no outcome yet. Owned by the dispatcher.
+
+    Attributes:
         waiting: The calls that start further frames of a lossless source, such as a file. These
             frames run one at a time, so that their regions do not depend on the machine's speed.
     """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.waiting: deque[Callable[[], None]] = deque()
+
+    def on_group_done(
+        self, image_count: int, done: Callable[[Outcome], None], outcome: Outcome
+    ) -> None:
+        """Passes the *outcome* of a group of images to *done*, and starts waiting frames."""
+        self.count -= image_count
+        done(outcome)
+        while self.waiting and not self.count:
+            start_frame = self.waiting.popleft()
+            start_frame()
+
+
+class RegionControl:
+    """Plans the frames of one ``detect`` with regions on one camera. Owned by the dispatcher."""
 
     def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
         assert planned.model is not None
@@ -117,21 +179,18 @@ class RegionControl:
             packs=True,
             stretches=getattr(planned.model, "stretches_images", False),
         )
-        self.in_flight = 0
-        self.has_moving_objects = False
-        self._last_boxes: list[list[float]] = []
-        self.waiting: deque[Callable[[], None]] = deque()
+        self.in_flight = ImagesInFlight()
+        self.motion = MotionVerdict()
+        self._window = CongestionWindow()
         self._planned = planned
-        self._window = _MAX_WINDOW
-        self._window_after_pause = _MAX_WINDOW
-        self._last_frame_ns = 0
         self._last_image_count = 0  # of the previous frame
         self._has_warned = False
 
     @property
     def has_room(self) -> bool:
         """Returns whether another live frame is likely to finish before its deadline."""
-        return not self.in_flight or self.in_flight + self._last_image_count <= self._window
+        in_flight = self.in_flight.count
+        return not in_flight or in_flight + self._last_image_count <= self._window.size
 
     def begin(self, view: FrameView, info: FrameInfo, port: Port, *, exact: bool) -> RegionFrame:
         """Chooses the regions of a frame, which will be submitted through *port*.
@@ -139,12 +198,9 @@ class RegionControl:
         Unless *exact*, the modes ``motion`` and ``auto`` use fewer and larger regions if the window
         is too small for one frame.
         """
-        if info.capture_mono_ns - self._last_frame_ns > _PAUSE_NS:
-            self._window = max(self._window, self._window_after_pause)
-        self._last_frame_ns = info.capture_mono_ns
-
+        self._window.note_frame(info.capture_mono_ns)
         ignores_window = exact or self.planner.mode == "tiles"
-        max_images = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window))
+        max_images = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window.size))
 
         plan = self.planner.plan(view, info, max_images, _spare_tiles(port))
         if port.search_budget is not None:
@@ -152,7 +208,7 @@ class RegionControl:
             port.search_budget.spend(tile_count * port.cost_ns, time.monotonic_ns())
 
         self._last_image_count = plan.image_count
-        return RegionFrame(plan, self.in_flight + plan.image_count, self.planner.is_searching)
+        return RegionFrame(plan, self.in_flight.count + plan.image_count, self.planner.is_searching)
 
     def for_model(self, frame: RegionFrame, planned: PlannedOperator) -> RegionFrame:
         """Returns *frame* with regions that suit the better model of *planned*."""
@@ -164,16 +220,6 @@ class RegionControl:
     def has_search_turn(self, port: Port) -> bool:
         """Returns whether the next frame would continue a search."""
         return self.planner.is_searching and _spare_tiles(port) > 0
-
-    def on_group_done(
-        self, image_count: int, done: Callable[[Outcome], None], outcome: Outcome
-    ) -> None:
-        """Passes the *outcome* of a group of images to *done*, and starts waiting frames."""
-        self.in_flight -= image_count
-        done(outcome)
-        while self.waiting and not self.in_flight:
-            start_frame = self.waiting.popleft()
-            start_frame()
 
     def finish(
         self,
@@ -191,27 +237,21 @@ class RegionControl:
         if not in_time:
             self.record_miss(frame)
         elif frame.plan.regions:
-            self._window = min(_MAX_WINDOW, self._window * _GROWTH_FACTOR + _GROWTH_INCREMENT)
+            self._window.grow()
 
         per_region = frame.plan.by_region(per_image)
         if correct is not None:
             per_region = list(map(correct, per_region))
         detections = self.planner.finish(frame.plan, per_region)
-        if self.planner.mode == "auto" and frame.plan.layout.is_small:  # it locates no motion
-            boxes = _followed_boxes(detections)
-            self.has_moving_objects = _has_any_moved(self._last_boxes, boxes)
-            self._last_boxes = boxes
-        elif self.planner.mode == "auto":
-            self.has_moving_objects = _has_moving_objects(frame.plan, detections)
+        if self.planner.mode == "auto":
+            self.motion.update(frame.plan, detections)
         return [detections, as_detections(frame.plan.regions)]
 
     def record_miss(self, frame: RegionFrame) -> None:
         """Shrinks the window because *frame* missed its deadline."""
-        self._window = max(1.0, min(self._window, _SHRINK_FACTOR * frame.load))
-
         image_count = frame.plan.image_count
-        if image_count > 1:
-            self._window_after_pause = self._window
+        self._window.shrink(image_count, frame.load)
+
         was_alone = frame.load == image_count
         if was_alone and image_count > 1 and not self._has_warned:
             self._has_warned = True

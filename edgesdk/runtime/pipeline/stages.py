@@ -401,7 +401,7 @@ class StageGraph:
     def expect_motion(self, now_ns: int) -> None:
         """Lets the gates whose detectors follow moving objects assume motion in the next frame."""
         for gate, regions in self._gated_detectors:
-            if regions.has_moving_objects and isinstance(gate.step, Gate):
+            if regions.motion.has_moving_objects and isinstance(gate.step, Gate):
                 gate.step.expect_motion(now_ns)
 
     @property

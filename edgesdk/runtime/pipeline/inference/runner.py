@@ -143,8 +143,9 @@ class InferenceRunner:
         is_own_model = inference.executing_stage is stage
         if twin is not None and is_own_model and self._equals_twin(task, stage, twin):
             inference.twin = twin
-        elif stage.regions is not None and self._owner.lossless and stage.regions.in_flight:
-            stage.regions.waiting.append(partial(self._start_deferred, task, inference, inputs))
+        elif stage.regions is not None and self._owner.lossless and stage.regions.in_flight.count:
+            start = partial(self._start_deferred, task, inference, inputs)
+            stage.regions.in_flight.waiting.append(start)
         else:
             task.values[stage.index] = self._guarded(self._reuse_or_submit, task, inference, inputs)
 
@@ -370,8 +371,8 @@ class InferenceRunner:
         on_done = partial(self._on_group_done, self._owner.settle, task, inference, attempt, start)
         # The window is the last model's. A lossless source counts all, to run one frame at a time.
         if stage.regions is not None and (attempt.fallback_inputs is None or self._owner.lossless):
-            stage.regions.in_flight += len(images)
-            on_done = partial(stage.regions.on_group_done, len(images), on_done)
+            stage.regions.in_flight.count += len(images)
+            on_done = partial(stage.regions.in_flight.on_group_done, len(images), on_done)
         self._services.infer(port, images, due_ns, on_done, task.started_ns, holds_frame)
 
     # Collecting an attempt's outcomes.
