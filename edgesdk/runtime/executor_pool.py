@@ -29,7 +29,7 @@ from edgesdk.runtime.execution.spare_time import WAITING_FRAMES, SpareTime
 from edgesdk.runtime.models.loaded_model import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.models.smaller_inputs import HEIGHT_SHARES
 from edgesdk.runtime.node_spec import NodeSpec
-from edgesdk.runtime.pipeline.regions import SearchBudget
+from edgesdk.runtime.pipeline.regions import SweepBudget
 from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.privacy import CameraPrivacy
@@ -77,7 +77,7 @@ class ExecutorPool:
         # The digests and deadlines that were accepted before a build had ended.
         self._unchecked_deadlines: set[tuple[str, int]] = set()
         self._leaving: set[Runnable] = set()
-        self._search_budget = SearchBudget(self._is_idle)
+        self._sweep_budget = SweepBudget(self._is_idle)
 
     @property
     def executor(self) -> Executor:
@@ -232,7 +232,7 @@ class ExecutorPool:
         camera = spec.cameras[graph.camera]
         registry = None if lossless else self._operator_registry
         if len(spec.cameras) > 1:
-            self._search_budget.expect_start()
+            self._sweep_budget.expect_start()
 
         ports: dict[int, Port] = {}
         try:
@@ -264,7 +264,7 @@ class ExecutorPool:
                     port = replace(
                         port,
                         smaller_queues=tuple(replace(queue) for _ in HEIGHT_SHARES),
-                        search_budget=None if lossless else self._search_budget,
+                        sweep_budget=None if lossless else self._sweep_budget,
                     )
                 ports[stage.index] = port
             for stage in graph.optional_inferences:

@@ -70,7 +70,7 @@ class MockNode:
         }
         ports = {
             stage.index: Port(
-                0, 8, stage.planned.model, exact=stage.planned.exact, search_budget=budget
+                0, 8, stage.planned.model, exact=stage.planned.exact, sweep_budget=budget
             )
             for stage in (*graph.inferences, *graph.optional_inferences)
         }

@@ -17,7 +17,7 @@ from edgesdk.history.replay.stored_camera import StoredCamera
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.values import StoredValue, ValueWriter
 from edgesdk.runtime.pipeline.services import Replay, Start
-from edgesdk.runtime.pipeline.tracking import MODEL_RANK_KEY, SEARCHING_KEY
+from edgesdk.runtime.pipeline.tracking import MODEL_RANK_KEY, SWEEPING_KEY
 from edgesdk.support.durations import format_time
 from edgesdk.support.records import PeerShare
 
@@ -65,7 +65,7 @@ class ReplayHistory(BlankHistory, Replay):
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
         """Returns whether a gate passed a frame; None if that is not stored."""
-        describes_detections = operator.startswith((SEARCHING_KEY, MODEL_RANK_KEY))
+        describes_detections = operator.startswith((SWEEPING_KEY, MODEL_RANK_KEY))
         is_reused = describes_detections or operator in self.gates.get(camera, ())
         if not is_reused and not self.is_blank(camera, info):
             return None

@@ -165,7 +165,7 @@ class CameraPipeline:
         The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
         the time for which its source has buffered it on purpose; deadlines count from its end.
         """
-        self._open_gates_for_searches(info)
+        self._open_gates_for_sweeps(info)
         # A file is gated ahead of its detector, by a distance that depends on the machine's speed.
         if not self.lossless:
             self.graph.expect_motion(info.capture_mono_ns)
@@ -281,10 +281,10 @@ class CameraPipeline:
 
     # Starting tasks and stages.
 
-    def _open_gates_for_searches(self, info: FrameInfo) -> None:
-        """Lets a still camera's frame through if it is that camera's turn to search its tiles."""
+    def _open_gates_for_sweeps(self, info: FrameInfo) -> None:
+        """Lets a still camera's frame through if it is that camera's turn to sweep its tiles."""
         for stage in self.graph.inferences:
-            if stage.regions is not None and stage.regions.has_search_turn(self.ports[stage.index]):
+            if stage.regions is not None and stage.regions.has_sweep_turn(self.ports[stage.index]):
                 for gate in self.graph.gates_before(stage):
                     gate.open_briefly(info.capture_mono_ns)
 

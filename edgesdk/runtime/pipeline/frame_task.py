@@ -94,9 +94,9 @@ class FrameTask:
 
     @property
     def has_tiles_left(self) -> bool:
-        """Returns whether a detector's search goes on after this frame."""
+        """Returns whether a detector's sweep goes on after this frame."""
         for inference in self.inferences.values():
-            if inference.region_frame is not None and inference.region_frame.is_searching:
+            if inference.region_frame is not None and inference.region_frame.is_sweeping:
                 return True
         return False
 

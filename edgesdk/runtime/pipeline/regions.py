@@ -40,10 +40,10 @@ _GROWTH_INCREMENT = 0.05
 # the next event. Frames of one image waste no work by missing, so this pause forgives their misses.
 _PAUSE_NS = 3 * SECOND
 
-# A camera's turn in a search takes up to this much of a device's time. The turns of all cameras
+# A camera's turn in a sweep takes up to this much of a device's time. The turns of all cameras
 # together get a share of it.
 _TURN_NS = 300 * MILLISECOND
-_SEARCH_SHARE = 0.3
+_SWEEP_SHARE = 0.3
 _START_NS = 3 * SECOND  # for this long, cameras that start together keep the CPU busy
 
 _FOLLOWED_SCORE = 0.35  # motion in a weaker detection may well be a tree's
@@ -54,10 +54,10 @@ MAX_DOWNSCALE = 3.0
 """A detector that scales frames down by more than this factor misses small objects."""
 
 
-class SearchBudget:
-    """Spreads the searches of all of a node's cameras over time. Owned by the dispatcher.
+class SweepBudget:
+    """Spreads the sweeps of all of a node's cameras over time. Owned by the dispatcher.
 
-    A search takes all tiles of a frame, and a start or a light makes every camera begin one at the
+    A sweep takes all tiles of a frame, and a start or a light makes every camera begin one at the
     same moment. The frames with moving objects would have to wait for them all. The cameras take
     turns, rather than a tile each, because each turn may also have a main stream decoded.
     """
@@ -82,7 +82,7 @@ class SearchBudget:
 
     def spend(self, work_ns: int, now_ns: int) -> None:
         """Records tiles that take *work_ns* together."""
-        self._next_turn_ns = max(self._next_turn_ns, now_ns + int(work_ns / _SEARCH_SHARE))
+        self._next_turn_ns = max(self._next_turn_ns, now_ns + int(work_ns / _SWEEP_SHARE))
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +92,8 @@ class RegionFrame:
     plan: FramePlan
     load: int
     """The number of images in flight at that time, including this frame's."""
-    is_searching: bool
-    """Whether a search has tiles left, so that stationary objects may still be missing."""
+    is_sweeping: bool
+    """Whether a sweep has tiles left, so that stationary objects may still be missing."""
 
 
 class CongestionWindow:
@@ -203,9 +203,9 @@ class RegionControl:
         max_images = MAX_REGIONS if ignores_window else min(MAX_REGIONS, int(self._window.size))
 
         plan = self.planner.plan(view, info, max_images, _spare_tiles(port))
-        if port.search_budget is not None:
+        if port.sweep_budget is not None:
             tile_count = sum(crop.kind == "tile" for crop in plan.crops)
-            port.search_budget.spend(tile_count * port.cost_ns, time.monotonic_ns())
+            port.sweep_budget.spend(tile_count * port.cost_ns, time.monotonic_ns())
 
         self._last_image_count = plan.image_count
         return RegionFrame(plan, self.in_flight.count + plan.image_count, self.planner.is_searching)
@@ -217,8 +217,8 @@ class RegionControl:
         plan = self.planner.for_model(frame.plan, card.input_size, stretches=card.stretches_images)
         return replace(frame, plan=plan._replace(is_for_better_model=bool(plan.regions)))
 
-    def has_search_turn(self, port: Port) -> bool:
-        """Returns whether the next frame would continue a search."""
+    def has_sweep_turn(self, port: Port) -> bool:
+        """Returns whether the next frame would continue a sweep."""
         return self.planner.is_searching and _spare_tiles(port) > 0
 
     def finish(
@@ -300,9 +300,9 @@ def _has_any_moved(earlier_boxes: Sequence[list[float]], boxes: Sequence[list[fl
 
 
 def _spare_tiles(port: Port) -> int:
-    if port.search_budget is None:
+    if port.sweep_budget is None:
         return MAX_REGIONS
-    return port.search_budget.spare_tiles(port.cost_ns, time.monotonic_ns())
+    return port.sweep_budget.spare_tiles(port.cost_ns, time.monotonic_ns())
 
 
 def _ignored_polygons(plan: ExecutionPlan, planned: PlannedOperator) -> list[Points]:

@@ -16,7 +16,7 @@ from edgesdk.support.time_units import HOUR, MILLISECOND
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult
     from edgesdk.runtime.execution.request import LocalQueue, Outcome, Terms
-    from edgesdk.runtime.pipeline.regions import SearchBudget
+    from edgesdk.runtime.pipeline.regions import SweepBudget
     from edgesdk.runtime.pipeline.score_heads import ScoreHeads
     from edgesdk.runtime.pipeline.stages import Stage
 
@@ -159,8 +159,8 @@ class Port:
     """Describes where the requests of one stage of one camera enter a scheduler.
 
     *group* is the maximum number of images per request. *smaller_queues* has a queue for each
-    smaller input size at which its mosaics may run, the smallest first. *search_budget* is the
-    node's, if its searches may be spread over time. The other fields are those of each
+    smaller input size at which its mosaics may run, the smallest first. *sweep_budget* is the
+    node's, if its sweeps may be spread over time. The other fields are those of each
     :class:`~edgesdk.runtime.execution.request.Request`; *terms* is set if it can be offloaded.
     """
 
@@ -171,7 +171,7 @@ class Port:
     terms: Terms | None = None
     exact: bool = False
     smaller_queues: tuple[LocalQueue, ...] = ()
-    search_budget: SearchBudget | None = None
+    sweep_budget: SweepBudget | None = None
 
     @property
     def cost_ns(self) -> int:

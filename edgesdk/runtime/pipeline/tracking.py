@@ -32,8 +32,8 @@ VIEW_MOVES_KEY = "view moves"
 """Stored for each frame whose view moves. The value is whether that is a pan."""
 VIEW_SPEED_KEY = "view speed"
 """Begins the key that is stored for such a frame if its speed is known. The level follows."""
-SEARCHING_KEY = "searching"
-"""Stored for each frame after which a detector's search has tiles left."""
+SWEEPING_KEY = "searching"
+"""Stored for each frame after which a detector's sweep has tiles left. Histories have this text."""
 RESTART_KEY = "tracks begin anew"
 """Stored for each incarnation. It is false if only the source has reconnected."""
 NO_TOTALS_KEY = "no totals"
@@ -205,7 +205,7 @@ class Tracking:
         """Returns the context of the tracker in *stage*, which has just returned *tracks*."""
         assert isinstance(stage.step, ByteTrack)
         context = stage.step.context
-        if self._is_searching(frame):
+        if self._is_sweeping(frame):
             context = context._replace(is_searching=True)
 
         view_motion = self._view_motions.get(stage.index)
@@ -239,18 +239,18 @@ class Tracking:
                 return SPEED_LEVELS[level]
         return math.inf
 
-    def _is_searching(self, frame: TrackedFrame) -> bool:
-        """Returns whether *frame* is part of a search of the whole view."""
+    def _is_sweeping(self, frame: TrackedFrame) -> bool:
+        """Returns whether *frame* is part of a sweep of the whole view."""
         if frame.has_tiles_left:
-            self._keep(SEARCHING_KEY, frame.info, True)
+            self._keep(SWEEPING_KEY, frame.info, True)
             return True
         for index, regions in frame.regions.items():
             planned = self._graph.stages[index].planned
             if "tile" in regions.labels and planned.params.get("regions") != "tiles":
                 if planned.implies_regions:  # a recount does not get these regions
-                    self._keep(SEARCHING_KEY, frame.info, True)
+                    self._keep(SWEEPING_KEY, frame.info, True)
                 return True
-        return bool(self._stored(SEARCHING_KEY, frame.info))
+        return bool(self._stored(SWEEPING_KEY, frame.info))
 
     def _keep(self, key: str, info: FrameInfo, value: bool) -> None:
         if self._history is not None:

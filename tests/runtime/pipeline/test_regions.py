@@ -200,7 +200,7 @@ def test_the_whole_frame_stays_for_an_application_that_requires_it():
 
 
 @pytest.mark.parametrize(("others", "gates"), [([], 1), ([people(None)], 0)])
-def test_a_search_with_implied_regions_opens_only_a_gate_that_all_uses_share(others, gates):
+def test_a_sweep_with_implied_regions_opens_only_a_gate_that_all_uses_share(others, gates):
     @edge.app(deadline="600s")
     def gated(camera):
         return {"tracks": camera.sample(fps=5).gate().detect("mock").track()}

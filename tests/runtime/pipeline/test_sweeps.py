@@ -1,4 +1,4 @@
-"""After a start or a light, cameras search their tiles in turns, and moving objects go first."""
+"""After a start or a light, cameras sweep their tiles in turns, and moving objects go first."""
 
 from types import SimpleNamespace
 
@@ -9,7 +9,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.count import CountedBefore
 from edgesdk.graph.operators.track_context import Arrival, TrackContext
 from edgesdk.runtime.pipeline import regions
-from edgesdk.runtime.pipeline.regions import SearchBudget
+from edgesdk.runtime.pipeline.regions import SweepBudget
 from edgesdk.support.time_units import MILLISECOND, SECOND
 from tests.runtime.mock_node import MockNode
 
@@ -42,8 +42,8 @@ def last_boxes(node):
 
 
 @pytest.mark.slow
-def test_still_cameras_that_start_together_are_searched_one_after_the_other(clock):
-    budget = SearchBudget(lambda: True)
+def test_still_cameras_that_start_together_are_swept_one_after_the_other(clock):
+    budget = SweepBudget(lambda: True)
     budget.expect_start()
     nodes = [MockNode([people], budget=budget) for _ in range(3)]
     assert [analyse(node, [PARKED]) for node in nodes] == [1, 1, 1]
@@ -56,8 +56,8 @@ def test_still_cameras_that_start_together_are_searched_one_after_the_other(cloc
     assert [last_boxes(node) for node in nodes] == [[list(PARKED)]] * 3
 
 
-def test_a_moving_object_is_found_while_the_search_waits_for_the_device(clock):
-    node = MockNode([people], budget=SearchBudget(lambda: False))
+def test_a_moving_object_is_found_while_the_sweep_waits_for_the_device(clock):
+    node = MockNode([people], budget=SweepBudget(lambda: False))
     assert analyse(node, [PARKED]) == 1
     for number in range(4):
         walker = (500 + 8 * number, 400, 530 + 8 * number, 480)
