@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import heapq
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from edgesdk.core.limits import buffer_bytes
 
 if TYPE_CHECKING:
     from av import Packet
 
-__all__ = ["Backlog", "HeldPacket"]
+__all__ = ["Backlog", "DisplayOrder", "HeldPacket"]
+
+T = TypeVar("T")
 
 # These bound the memory, and the time to catch up, if a keyframe does not come.
 _MAX_PACKETS = 600
@@ -29,6 +31,31 @@ class HeldPacket:
     place: Any
 
 
+class DisplayOrder(Generic[T]):
+    """Puts frames from decoding order into display order, by holding *depth* of them back."""
+
+    def __init__(self, depth: int) -> None:
+        self.depth = depth
+        self._heap: list[tuple[int, int, T]] = []  # by timestamp and then by arrival
+        self._arrival_number = 0
+
+    def add(self, frame: T, pts: int | None) -> T | None:
+        """Adds a *frame*. Returns the one that is displayed next, if known."""
+        if not self.depth:
+            return frame
+
+        self._arrival_number += 1
+        heapq.heappush(self._heap, (pts or 0, self._arrival_number, frame))
+        if len(self._heap) <= self.depth:
+            return None
+        _, _, next_frame = heapq.heappop(self._heap)
+        return next_frame
+
+    def waiting(self) -> list[T]:
+        """Returns the frames that are still to be displayed, in that order."""
+        return [frame for _, _, frame in sorted(self._heap)]
+
+
 class Backlog:
     """Puts packets into display order, and keeps those needed to decode the frames still to come.
 
@@ -40,9 +67,7 @@ class Backlog:
         self.depth = depth
         self._packets: list[HeldPacket] = []  # in decoding order
         self._bytes = 0
-        # The packets that are still to be displayed, as a heap by timestamp and then by arrival.
-        self._display_heap: list[tuple[int, int, HeldPacket]] = []
-        self._arrival_number = 0
+        self._order: DisplayOrder[HeldPacket] = DisplayOrder(depth)
 
     @property
     def is_full(self) -> bool:
@@ -51,10 +76,7 @@ class Backlog:
     @property
     def next_displayed(self) -> HeldPacket | None:
         """The first packet in display order that :meth:`add` has not returned yet."""
-        if not self._display_heap:
-            return None
-        _, _, held_packet = self._display_heap[0]
-        return held_packet
+        return next(iter(self._order.waiting()), None)
 
     def keep(self, held_packet: HeldPacket) -> None:
         """Adds a packet whose frame is decoded anyway, because later frames may refer to it."""
@@ -73,21 +95,11 @@ class Backlog:
 
     def reorder(self, held_packet: HeldPacket) -> HeldPacket | None:
         """Like :meth:`add`, but does not keep the packet for decoding."""
-        if not self.depth:
-            return held_packet
-
-        self._arrival_number += 1
-        heapq.heappush(
-            self._display_heap, (held_packet.pts or 0, self._arrival_number, held_packet)
-        )
-        if len(self._display_heap) <= self.depth:
-            return None
-        _, _, next_packet = heapq.heappop(self._display_heap)
-        return next_packet
+        return self._order.add(held_packet, held_packet.pts)
 
     def undisplayed_packets(self) -> list[HeldPacket]:
         """Returns the packets that are still to be displayed, in that order."""
-        return [held_packet for _, _, held_packet in sorted(self._display_heap)]
+        return self._order.waiting()
 
     def packets(self) -> list[HeldPacket]:
         """Returns the packets since the last displayed keyframe, in decoding order.

@@ -1,16 +1,21 @@
-"""Reads a live stream through FFmpeg without decoding it, until a frame's pixels are needed."""
+"""Reads a live stream through FFmpeg without decoding it, until a frame's pixels are needed.
+
+A packet goes to the recorder and then to the PacketBuffer, which keeps it for decoding. Both write
+their own timestamps into it, since a copy of each packet would cost time. So the camera's times are
+read first, and go through the DisplayOrder in a _PendingFrame.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.frames import DecodedFrame, write_nothing
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.readers.backlog import Backlog, HeldPacket
+from edgesdk.capture.readers.backlog import DisplayOrder
 from edgesdk.capture.readers.decoder import configure_decoder
 from edgesdk.capture.readers.demuxer import nanoseconds, open_demuxer
 from edgesdk.capture.readers.ffmpeg_open import capture_error
@@ -18,7 +23,7 @@ from edgesdk.capture.readers.geometry import stated_pixel_aspect
 from edgesdk.capture.readers.packet_buffer import BufferedPacket, PacketBuffer
 from edgesdk.capture.recording.intra_refresh import refresh_frames
 from edgesdk.capture.recording.parameter_sets import ParameterSets
-from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
@@ -32,6 +37,15 @@ __all__ = ["BufferedReader"]
 _MAX_PACKETS_WITHOUT_FRAME = 600
 # How long packets collect in the socket while the scene is still.
 _BATCH_NS = SECOND // 2
+
+
+class _PendingFrame(NamedTuple):
+    """Describes a frame until it is displayed. *place* is None without a recorder."""
+
+    buffered: BufferedPacket
+    presentation_ns: int | None
+    is_key: bool
+    place: FramePlace | None
 
 
 class BufferedReader:
@@ -84,8 +98,8 @@ class BufferedReader:
         self._clock = self._demuxer.clock
         self.converter = FrameConverter(source.geometry)
         self._buffer = PacketBuffer(self._new_decoder(), self._new_decoder)
-        self._display_order = Backlog(getattr(context, "reorder_depth", 0))
-        self._undisplayed: dict[HeldPacket, BufferedPacket] = {}
+        reorder_depth = getattr(context, "reorder_depth", 0)
+        self._display_order: DisplayOrder[_PendingFrame] = DisplayOrder(reorder_depth)
         self._keyframe_pts: int | None = None
 
     @property
@@ -139,7 +153,7 @@ class BufferedReader:
         """Records and buffers a packet. Returns the frame that is displayed next, if known."""
         packet = received.data
         time_base = self._stream.time_base
-        pts = packet.pts  # the recorder and the buffer overwrite it
+        pts = packet.pts
         presentation_ns = nanoseconds(pts, time_base)
         if presentation_ns is not None:
             decoding_ns = nanoseconds(packet.dts, time_base)
@@ -147,13 +161,16 @@ class BufferedReader:
         if received.is_key:
             self._keyframe_pts = pts
             self._measure_size(packet)
-
+        is_leading = pts is not None and self._keyframe_pts is not None and pts < self._keyframe_pts
         refresh = refresh_frames(packet, self._stream)
-        place = self._record(received)
+
+        # From here on, the packet no longer has the camera's timestamps.
+        place = None
+        if self._recorder is not None:
+            age_ns = time.monotonic_ns() - received.arrived_ns
+            place = self._recorder.append(packet, self._stream, age_ns)
         if self._size == (0, 0):
             return None
-
-        is_leading = pts is not None and self._keyframe_pts is not None and pts < self._keyframe_pts
         buffered = self._buffer.add(
             packet,
             received.arrived_ns,
@@ -164,39 +181,24 @@ class BufferedReader:
         if buffered is None:
             return None
 
-        held_packet = HeldPacket(packet, pts, received.is_key, received.follows_loss, place)
-        self._undisplayed[held_packet] = buffered
         self._display_order.depth = max(self._display_order.depth, self._buffer.reorder_depth)
-        next_packet = self._display_order.reorder(held_packet)
-        return None if next_packet is None else self._frame_of(next_packet, received)
+        pending = _PendingFrame(buffered, presentation_ns, received.is_key, place)
+        due = self._display_order.add(pending, pts)
+        return None if due is None else self._frame_of(due, received)
 
-    def _record(self, received: ReceivedPacket[Packet[Any]]) -> Any:
-        """Passes a packet to the recorder. Returns its FramePlace, or None without a recorder."""
-        if self._recorder is None:
-            return None
-
-        packet = received.data
-        self._recorder.place(packet, self._stream, time.monotonic_ns() - received.arrived_ns)
-        place = packet.opaque
-        self._recorder.write(packet)
-        return place
-
-    def _frame_of(
-        self, held_packet: HeldPacket, newest: ReceivedPacket[Packet[Any]]
-    ) -> DecodedFrame:
-        """Returns the undecoded frame of *held_packet*, which is due now that *newest* has come."""
-        presentation_ns = nanoseconds(held_packet.pts, self._stream.time_base)
+    def _frame_of(self, due: _PendingFrame, newest: ReceivedPacket[Packet[Any]]) -> DecodedFrame:
+        """Returns the undecoded frame that is *due* now that the packet *newest* has come."""
         return DecodedFrame(
             *self._size,
             write_nothing,
-            taken_ns=self._clock.capture_time(presentation_ns, newest.arrived_ns),
+            taken_ns=self._clock.capture_time(due.presentation_ns, newest.arrived_ns),
             delay_ns=newest.delay_ns,
             is_skipped=newest.is_skipped,
             frame_rate=self._fps,
-            recorded=held_packet.place,
-            key=held_packet.is_key,
-            load=partial(self._load, self._undisplayed.pop(held_packet)),
-            packet_bytes=held_packet.packet.size,
+            recorded=due.place,
+            key=due.is_key,
+            load=partial(self._load, due.buffered),
+            packet_bytes=due.buffered.packet.size,
         )
 
     def _measure_size(self, keyframe: Packet[Any]) -> None:

@@ -87,7 +87,8 @@ class PacketBuffer:
         follows_loss: bool,
         refresh_frames: int = 0,
     ) -> BufferedPacket | None:
-        """Takes *packet* over. Returns None for one that precedes the first whole frame.
+        """Takes *packet* over, whose timestamps :meth:`decode` overwrites. Returns None for one
+        that precedes the first whole frame.
 
         A packet that *is_leading* is displayed before the last keyframe, and may need the GOP
         before it. A keyframe gives whole frames only *refresh_frames* later.

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -191,9 +191,7 @@ class RawRecorder:
 
         # The capture time names the file, so it lies beside the results even if that time is wrong.
         age_ns = time.time_ns() - entry.properties.capture_utc_ns
-        recorder.place(packet, (self._encoder.codec, *self._encoder.size), age_ns)
-        place = cast("FramePlace", packet.opaque)
-        recorder.write(packet)
+        place = recorder.append(packet, (self._encoder.codec, *self._encoder.size), age_ns)
 
         self._index_previous(recorder)
         self._previous = entry

@@ -184,6 +184,16 @@ class Recorder:
         """Lets frames wait up to half a second for the disk, which a killed process then loses."""
         self._writer.is_batching = enabled
 
+    def append(self, packet: Packet[Any], stream: _Format, age_ns: int = 0) -> FramePlace:
+        """Does :meth:`place` and :meth:`write` for a packet that is not decoded in between.
+
+        Returns its location, for :meth:`note`. The packet's timestamps are overwritten.
+        """
+        place = self._place(packet, stream, age_ns)
+        with self._muxer_lock:
+            self._mux(packet, place)
+        return place
+
     def place(self, packet: Packet[Any], stream: _Format, age_ns: int = 0) -> None:
         """Stores a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
 
@@ -191,12 +201,15 @@ class Recorder:
         stream, or the codec, width and height of a standalone image. *age_ns* is how long ago it
         arrived.
         """
+        packet.opaque = self._place(packet, stream, age_ns)
+
+    def _place(self, packet: Packet[Any], stream: _Format, age_ns: int) -> FramePlace:
         while self._wait is not None and self._writer.is_full:
             self._wait(_FULL_QUEUE_RETRY_S)
         with self._muxer_lock:
-            self._place(packet, stream, time.time_ns() - age_ns)
+            return self._next_place(packet, stream, time.time_ns() - age_ns)
 
-    def _place(self, packet: Packet[Any], stream: _Format, arrival_ns: int) -> None:
+    def _next_place(self, packet: Packet[Any], stream: _Format, arrival_ns: int) -> FramePlace:
         self._follow_input(packet, stream)
 
         if self._writer.is_full:
@@ -209,7 +222,7 @@ class Recorder:
                 self._begin_file(packet, stream, arrival_ns)
 
         file_us = 0 if self._file is None else self._advance_time(self._file, packet, arrival_ns)
-        packet.opaque = FramePlace(self._file, file_us, packet.is_keyframe)
+        return FramePlace(self._file, file_us, packet.is_keyframe)
 
     def write(self, packet: Packet[Any]) -> None:
         """Appends *packet*, the last one placed, to the current file. Never raises.
@@ -217,12 +230,11 @@ class Recorder:
         The packet's timestamps are overwritten.
         """
         with self._muxer_lock:
-            self._mux(packet)
+            self._mux(packet, cast("FramePlace", packet.opaque))
 
-    def _mux(self, packet: Packet[Any]) -> None:
+    def _mux(self, packet: Packet[Any], place: FramePlace) -> None:
         import av
 
-        place = cast("FramePlace", packet.opaque)
         file = self._file
         if file is None or self._container is None:
             if self.error is not None:  # frames before the first keyframe do not count as lost
@@ -264,10 +276,7 @@ class Recorder:
 
         packet = av.Packet(data)
         packet.is_keyframe = True
-        self.place(packet, (codec, *size), age_ns)
-        place = cast("FramePlace", packet.opaque)
-        self.write(packet)
-        return place
+        return self.append(packet, (codec, *size), age_ns)
 
     def taken_ns(self, place: FramePlace) -> int:
         """Returns the UTC time of the frame at *place* according to its file."""
@@ -285,7 +294,7 @@ class Recorder:
     ) -> None:
         """Appends the index row of a frame that was committed to the ring. Never raises.
 
-        *place* is its packet's ``opaque``, and *origin_ns* is as in FrameInfo.
+        *place* is that of its packet, and *origin_ns* is as in FrameInfo.
         """
         if place is None or place.file is None:
             return
