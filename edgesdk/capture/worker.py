@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import MediaTime
+from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, Reader, Silent
 from edgesdk.capture.on_demand.idle import IdleDecoding
 from edgesdk.capture.on_demand.stream_pair import StreamPair
@@ -61,7 +62,9 @@ def main() -> int:
         if config.source.live and config.resume and config.demand is not None:
             publisher.resume()
         if config.source.substream is not None and config.demand is not None:
-            connect = partial(open_reader, sleep=time.sleep, is_still=control.is_still)
+            connect = partial(
+                open_reader, sleep=time.sleep, is_still=control.is_still, positions={}
+            )
             StreamPair(config, control, publisher, connect).run()
         elif config.source.live:
             _reconnect_for_ever(config, control, publisher)
@@ -125,6 +128,7 @@ def open_reader(
     defer: Callable[[], bool] = lambda: False,
     is_still: Callable[[], bool] | None = None,
     on_keyframe_wait: Callable[[], None] = lambda: None,
+    positions: PacketPositions | None = None,
 ) -> Reader:
     """Opens a reader for *source*. *sleep* waits between snapshots, and for the frames of HLS.
 
@@ -132,7 +136,8 @@ def open_reader(
     With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
     :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`. With *is_still*, the frames of a network
     camera can be decoded later; for that and *on_keyframe_wait*, see
-    :class:`~edgesdk.capture.readers.buffered.BufferedReader`.
+    :class:`~edgesdk.capture.readers.buffered.BufferedReader`. A caller that reconnects passes the
+    same *positions* each time, so that firmware's packets continue without a gap.
 
     Raises:
         CaptureError: the source cannot be opened. CameraRefusal and Silent are more specific.
@@ -183,15 +188,19 @@ def open_reader(
         refuse_private(split_url(source.location).hostname)
     try:
         if is_still is not None:
-            return BufferedReader(source, recorder, sleep, is_still, on_keyframe_wait)
-        return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
+            return BufferedReader(source, recorder, sleep, is_still, on_keyframe_wait, positions)
+        return FFmpegReader(
+            source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep, positions=positions
+        )
     except CaptureError:
         if no_images_message:
             raise NotJpeg(no_images_message, cause=no_images_cause) from None
         raise
 
 
-def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Reader:
+def _connect(
+    config: WorkerConfig, control: WorkerControl, publisher: Publisher, positions: PacketPositions
+) -> Reader:
     is_still = control.is_still if _may_idle(config) else None
     if config.copy and config.demand is not None and not config.source.is_raw():
         is_still = publisher.only_records  # it is decoded only for a preview
@@ -204,6 +213,7 @@ def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher)
         qp=config.demand is None or config.source.qp,
         defer=publisher.defers_decoding,
         is_still=is_still,
+        positions=positions,
     )
 
 
@@ -242,10 +252,11 @@ def _publish_with_idling(
 def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> None:
     source = config.source
     delays = ReconnectionDelays(random.random, is_public=not source.private)
+    positions: PacketPositions = {}
     while True:
         frames_before = publisher.frames
         start_s = time.monotonic()
-        error = _connect_once(config, control, publisher)
+        error = _connect_once(config, control, publisher, positions)
 
         elapsed_s = time.monotonic() - start_s
         wait_s = delays.after(error, elapsed_s, has_delivered=publisher.frames > frames_before)
@@ -258,13 +269,15 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
         control.sleep(wait_s)
 
 
-def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Exception:
+def _connect_once(
+    config: WorkerConfig, control: WorkerControl, publisher: Publisher, positions: PacketPositions
+) -> Exception:
     """Publishes the frames of one connection, and returns why it ended."""
     reader: Reader | None = None
     damaged_before = control.status.damaged
     try:
         control.note_progress()
-        reader = _connect(config, control, publisher)
+        reader = _connect(config, control, publisher, positions)
         control.report_transport(reader)
         control.report_reader(reader, damaged_before)
         publish = _publish_with_idling if _may_idle(config) else _publish_all
@@ -306,7 +319,7 @@ def _play_rounds(
     earlier_rounds_ns = 0  # their total duration, which keeps the media time increasing
     while True:
         control.note_progress()
-        reader: Any = _connect(config, control, publisher)
+        reader: Any = _connect(config, control, publisher, positions={})
         damaged_before = control.status.damaged
         control.update_status(length=0 if source.loop else getattr(reader, "length", source.frames))
         control.report_reader(reader, damaged_before)

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from edgesdk.capture.clock import LocalClock
 from edgesdk.capture.firmware.frame_joiner import FrameJoiner
@@ -38,9 +38,9 @@ _TIMES_ADVICE = (
     "estimated, and boxes may be ahead of the video; correct them in the firmware"
 )
 
-# When the last packet that this process has used was published, by ring. A new connection continues
-# there, so a restart of the firmware loses nothing, and nothing is recorded twice.
-_used_until_ns: dict[str, int] = {}
+PacketPositions: TypeAlias = dict[str, int]
+"""When the last packet that was used was published, by ring, on CLOCK_MONOTONIC. A connection
+continues there, so a restart of the firmware loses nothing, and nothing is recorded twice."""
 
 
 class FirmwareDemuxer:
@@ -48,7 +48,7 @@ class FirmwareDemuxer:
     source. Its presentation times are the frames' capture times on CLOCK_MONOTONIC.
 
     It waits for the first keyframe, and raises CaptureError if none comes. *sleep* may raise to end
-    a wait.
+    a wait. It starts at its entry in *positions*, or else now, and keeps that entry up to date.
 
     Attributes:
         damaged: The number of packets that were lost or had invalid parameter sets.
@@ -58,7 +58,9 @@ class FirmwareDemuxer:
     is_udp_fallback = False
     clock = LocalClock()
 
-    def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
+    def __init__(
+        self, source: Source, sleep: Callable[[float], None], positions: PacketPositions
+    ) -> None:
         self.damaged = 0
         self._source = source
         self._sleep = sleep
@@ -67,7 +69,8 @@ class FirmwareDemuxer:
         self._joiner = FrameJoiner(source.max_pixels)
         self._has_unusable_data = False
         self._end_s = time.monotonic() + source.timeout  # of the wait for a packet
-        _used_until_ns.setdefault(source.location, time.monotonic_ns())
+        self._positions = positions
+        positions.setdefault(source.location, time.monotonic_ns())
 
         try:
             self._stream = self._first_stream()
@@ -159,7 +162,7 @@ class FirmwareDemuxer:
 
     def _use_frame(self) -> EncodedFrame:
         frame = self._frames.popleft()
-        _used_until_ns[self._source.location] = frame.published_mono_ns
+        self._positions[self._source.location] = frame.published_mono_ns
         return frame
 
     def _wrap(self, frame: EncodedFrame) -> ReceivedPacket[Packet[Any]]:
@@ -203,7 +206,7 @@ class FirmwareDemuxer:
         name = self._source.location
         try:
             self._reader = self._reader or PacketReader(
-                name, after_mono_ns=_used_until_ns[name], unfiltered=True
+                name, after_mono_ns=self._positions[name], unfiltered=True
             )
             lost_before = self._reader.lost + self._joiner.dropped
             self._join_packets(self._reader)
@@ -220,7 +223,7 @@ class FirmwareDemuxer:
         while packet := reader.take():
             self._frames += self._joiner.add(packet)
             if self._joiner.is_codec_wrong:
-                _used_until_ns[self._source.location] = now_ns  # the firmware may be corrected
+                self._positions[self._source.location] = now_ns  # the firmware may be corrected
                 [actual] = (name for codec, name in _CODEC_NAMES.items() if codec != packet.codec)
                 raise CaptureError(
                     f"{self._source.redacted}: the video is {actual}, but the firmware declares "

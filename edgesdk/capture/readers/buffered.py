@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from edgesdk.capture.colours.conversion import FrameConverter
+from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DecodedFrame, write_nothing
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import DisplayOrder
@@ -56,6 +57,7 @@ class BufferedReader:
 
     While the scene *is_still*, packets are handled and written in batches. Most of their cost is
     otherwise in waking threads. *on_keyframe_wait* is called for each packet that gives no frame.
+    Firmware's packets continue at their *positions*.
 
     Raises:
         CaptureError: the source cannot be opened or decoded, is not live, or fell silent.
@@ -68,12 +70,13 @@ class BufferedReader:
         sleep: Callable[[float], None],
         is_still: Callable[[], bool],
         on_keyframe_wait: Callable[[], None] = lambda: None,
+        positions: PacketPositions | None = None,
     ) -> None:
         self._on_keyframe_wait = on_keyframe_wait
         self._is_still = is_still
         self._source = source
         self._recorder = recorder
-        self._demuxer = open_demuxer(source, sleep)
+        self._demuxer = open_demuxer(source, sleep, positions)
         self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:
             if not self._demuxer.is_real_time:

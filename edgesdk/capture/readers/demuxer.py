@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from edgesdk.capture.clock import ArrivalClock
-from edgesdk.capture.firmware.demuxer import FirmwareDemuxer
+from edgesdk.capture.firmware.demuxer import FirmwareDemuxer, PacketPositions
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.network.trust import trust_of
 from edgesdk.capture.policies.arrivals import ReceivedPacket
@@ -42,10 +42,12 @@ _MAX_PLAUSIBLE_FPS = 1000.0
 _VARIABLE_RATE_LINE = re.compile(r"fixed_frame_rate_flag +0 = 0")
 
 
-def open_demuxer(source: Source, sleep: Callable[[float], None]) -> Demuxer | FirmwareDemuxer:
-    """Opens the packets of *source*. Raises CaptureError."""
+def open_demuxer(
+    source: Source, sleep: Callable[[float], None], positions: PacketPositions | None
+) -> Demuxer | FirmwareDemuxer:
+    """Opens the packets of *source*, and firmware's at their *positions*. Raises CaptureError."""
     if source.kind is Kind.PACKETS:
-        return FirmwareDemuxer(source, sleep)
+        return FirmwareDemuxer(source, sleep, {} if positions is None else positions)
     return Demuxer(source, sleep)
 
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, cast
 from edgesdk.capture.clock import PacketClock
 from edgesdk.capture.colours.conversion import FrameConverter
 from edgesdk.capture.colours.device import apply_device_colours
+from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
@@ -76,6 +77,7 @@ class FFmpegReader:
     A frame's media time is its presentation time. It is index / rate for raw streams, whose
     timestamps are unreliable, and if the user set ``fps``. A file behind an HTTP URL also uses
     media time; other live frames use their capture time. *sleep* waits for the frames of HLS.
+    Firmware's packets continue at their *positions*.
 
     A frame is damaged if the decoder reports lost or concealed data, and so are the frames that
     depend on it, up to the next keyframe. Damaged frames are counted and skipped.
@@ -109,6 +111,7 @@ class FFmpegReader:
         qp: bool = True,
         defer: Callable[[], bool] = lambda: False,
         sleep: Callable[[float], None] = time.sleep,
+        positions: PacketPositions | None = None,
     ) -> None:
         self.note: str | None = None
         """After the end of a file: a description of its missing or damaged frames, if any."""
@@ -157,7 +160,7 @@ class FFmpegReader:
         self._last_stamp: int | None = None
         self._last_step: int | None = None
 
-        self._demuxer = open_demuxer(source, sleep)
+        self._demuxer = open_demuxer(source, sleep, positions)
         self._clock = self._demuxer.clock
         self.is_udp_fallback = self._demuxer.is_udp_fallback
         try:

@@ -14,7 +14,6 @@ import pytest
 from msgspec.structs import replace
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.firmware import demuxer
 from edgesdk.capture.firmware.frame_joiner import FrameJoiner
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from edgesdk.capture.recording import recorder
@@ -38,11 +37,6 @@ pytestmark = pytest.mark.parametrize("codec", ["h264", "hevc"])
 
 class Drained(Exception):
     pass
-
-
-@pytest.fixture(autouse=True)
-def worker_runs_already(monkeypatch):
-    monkeypatch.setattr(demuxer, "_used_until_ns", {NAME: 0})
 
 
 @cache
@@ -102,7 +96,7 @@ def record(folder, codec, calls, **options):
             for buffer in buffers:
                 writer.publish(buffer, start_ns + number * FRAME_NS)
         with contextlib.suppress(Drained), contextlib.closing(video):
-            reader = open_reader(source, end_at_first_wait, video, **options)
+            reader = open_reader(source, end_at_first_wait, video, positions={NAME: 0}, **options)
             with contextlib.closing(reader):
                 frames.extend(reader)
     return frames

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from edgesdk.capture import parse_source
-from edgesdk.capture.firmware import demuxer
 from edgesdk.capture.firmware.packet_times import PacketTimes
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.worker import open_reader
@@ -26,17 +25,12 @@ class Drained(Exception):
     pass
 
 
-@pytest.fixture(autouse=True)
-def worker_runs_already(monkeypatch):
-    monkeypatch.setattr(demuxer, "_used_until_ns", {NAME: 0})
-
-
 def publish(writer, units, start_ns):
     for data, number in units:
         writer.publish(data, start_ns + number * FRAME_NS)
 
 
-def record(folder):
+def record(folder, positions=None):
     """Records what has been published, and returns the frames that the reader has yielded."""
 
     def end_at_first_wait(seconds):
@@ -46,7 +40,13 @@ def record(folder):
     source = replace(parse_source(f"packets:{NAME}"), timeout=0.1)
     frames = []
     with contextlib.suppress(Drained), contextlib.closing(recorder):
-        reader = open_reader(source, end_at_first_wait, recorder, is_still=lambda: True)
+        reader = open_reader(
+            source,
+            end_at_first_wait,
+            recorder,
+            is_still=lambda: True,
+            positions=positions or {NAME: 0},
+        )
         with contextlib.closing(reader):
             frames.extend(reader)
     return frames
@@ -89,9 +89,9 @@ def test_a_late_reader_gets_parameter_sets_that_came_once_and_apart(tmp_path, co
         for parameter_set in split_sets(codec, encode(codec)[0][0])[0]:
             writer.publish(parameter_set)
         publish(writer, units[:3], start_ns)
-        demuxer._used_until_ns[NAME] = time.monotonic_ns()
+        positions = {NAME: time.monotonic_ns()}
         publish(writer, units[3:], start_ns)
-        record(tmp_path)
+        record(tmp_path, positions)
     assert numbers_in(tmp_path) == ALL_FRAMES[GOP:]
 
 
