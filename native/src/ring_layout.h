@@ -31,6 +31,8 @@
 #define RING_CONTROL_BYTES UINT64_C(8192)
 #define RING_STATE_OFFSET UINT64_C(12288)
 #define RING_TRAIL 64
+#define RING_SLOT_BITS 6 /* the low bits of a trail's entry; the others hold the sequence */
+#define RING_SLOT_MASK ((1 << RING_SLOT_BITS) - 1)
 #define RING_SEQUENCE_MAX (UINT64_C(1) << 57)
 
 /* Locks: byte 0 the writer, byte 1 + i the reader in place i. */

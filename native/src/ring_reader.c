@@ -10,12 +10,24 @@
 #include <time.h>
 #include <unistd.h>
 
+/* How often a reader without room checks whether dead readers hold slots, in nanoseconds. */
 #define REAP_PERIOD UINT64_C(100000000)
 #define OPEN_FLAGS ((uint32_t)(EDGE_RING_ANY_USER | EDGE_RING_NO_PREFAULT))
 
 /* The longest sleep before a blocked reader checks the holds again. A reader that died, or has an
  * older library, sends no wake-up. */
 #define BLOCKED_SLICE UINT64_C(20000000)
+
+/* How often a new reader tries all places, and its pause after each round. */
+#define PLACE_ROUNDS 5
+#define PLACE_RETRY_NS 1000000
+
+/* How often take() tries a newer frame if the newest one is overwritten before it is held. */
+#define LATEST_RETRIES 64
+
+/* A wait with a longer timeout has no end, because its end might overflow. */
+#define LONGEST_TIMEOUT (UINT64_MAX / 2)
+#define NO_END UINT64_MAX
 
 struct edge_ring_reader {
     struct shm_guard guard;
@@ -50,7 +62,7 @@ const struct ring_mapping *ring_reader_mapping(const edge_ring_reader *reader)
 /* Retries, because a place whose lock a reaper holds becomes free a moment later. */
 static int take_place(edge_ring_reader *reader)
 {
-    for (int round = 0; round < 5; round++) {
+    for (int round = 0; round < PLACE_ROUNDS; round++) {
         for (uint32_t place = 0; place < EDGE_RING_READERS_MAX; place++) {
             int error = shm_lock(reader->at.fd, RING_PLACE_LOCK(place));
             if (error == 0) {
@@ -61,7 +73,7 @@ static int take_place(edge_ring_reader *reader)
                 return error;
             }
         }
-        struct timespec moment = {.tv_nsec = 1000000};
+        struct timespec moment = {.tv_nsec = PLACE_RETRY_NS};
         nanosleep(&moment, NULL);
     }
     return -EDGE_E_READERS;
@@ -74,8 +86,8 @@ static uint64_t before_oldest(const edge_ring_reader *reader)
     uint64_t sequence = order_head_read(&state->head);
     for (uint32_t i = 0; i < reader->at.header.slots && sequence > 0; i++, sequence--) {
         uint64_t entry = plain_long(&state->trail[sequence % RING_TRAIL]);
-        uint32_t slot = entry & 63;
-        if (entry >> 6 != sequence || slot >= reader->at.header.slots ||
+        uint32_t slot = entry & RING_SLOT_MASK;
+        if (entry >> RING_SLOT_BITS != sequence || slot >= reader->at.header.slots ||
             order_generation_check(&state->slot[slot].generation) != sequence) {
             break;
         }
@@ -190,8 +202,8 @@ static int hold(edge_ring_reader *reader, uint64_t sequence, edge_frame *frame)
     const struct ring_header *header = &reader->at.header;
     const struct ring_state *state = reader->at.state;
     uint64_t entry = plain_long(&state->trail[sequence % RING_TRAIL]);
-    uint32_t slot = entry & 63;
-    if (entry >> 6 != sequence) {
+    uint32_t slot = entry & RING_SLOT_MASK;
+    if (entry >> RING_SLOT_BITS != sequence) {
         return 0;
     }
     if (slot >= header->slots) {
@@ -305,7 +317,7 @@ int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *fr
     if (mode == EDGE_TAKE_LATEST) {
         /* If the newest frame is overwritten meanwhile, a newer one exists. */
         int got = hold(reader, head, frames);
-        for (int tries = 0; tries < 64 && got == 0; tries++) {
+        for (int tries = 0; tries < LATEST_RETRIES && got == 0; tries++) {
             head = order_head_read(&reader->at.state->head);
             got = hold(reader, head, frames);
         }
@@ -433,9 +445,9 @@ static int may_take(edge_ring_reader *reader, uint64_t head)
         sequence = head - reader->seen > slots ? head - slots + 1 : reader->seen + 1;
     }
     uint64_t entry = plain_long(&reader->at.state->trail[sequence % RING_TRAIL]);
-    uint32_t slot = entry & 63;
+    uint32_t slot = entry & RING_SLOT_MASK;
     /* take() skips a frame that is overwritten or invalid. */
-    return entry >> 6 != sequence || slot >= reader->at.header.slots ||
+    return entry >> RING_SLOT_BITS != sequence || slot >= reader->at.header.slots ||
            room(reader, UINT64_C(1) << slot);
 }
 
@@ -464,7 +476,7 @@ int edge_ring_wait(edge_ring_reader *reader, edge_ns timeout)
     }
     struct ring_control *control = reader->at.control;
     const struct ring_state *state = reader->at.state;
-    edge_ns end = timeout > UINT64_MAX / 2 ? UINT64_MAX : clock_now() + timeout;
+    edge_ns end = timeout > LONGEST_TIMEOUT ? NO_END : clock_now() + timeout;
     for (;;) {
         uint32_t word = order_word_check(&state->word);
         uint64_t head = order_head_read(&state->head);
@@ -482,7 +494,7 @@ int edge_ring_wait(edge_ring_reader *reader, edge_ns timeout)
         if (error != 0) {
             return error;
         }
-        edge_ns now = end == UINT64_MAX ? 0 : clock_now();
+        edge_ns now = end == NO_END ? 0 : clock_now();
         if (now >= end) {
             return 0;
         }
@@ -496,8 +508,7 @@ int edge_ring_wait(edge_ring_reader *reader, edge_ns timeout)
         order_sleeper_set(&control->sleepers, bit);
         int interrupted = 0;
         if (order_word_check(&state->word) == word) {
-            interrupted =
-                futex_sleep(&state->word, word, end == UINT64_MAX ? UINT64_MAX : end - now);
+            interrupted = futex_sleep(&state->word, word, end == NO_END ? NO_END : end - now);
         }
         plain_clear_bits(&control->sleepers, bit);
         if (interrupted) {

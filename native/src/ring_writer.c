@@ -303,7 +303,7 @@ int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
     slot->chroma_offset = writer->chroma_offset[frame->slot];
     slot->chroma_epoch = frame->epoch;
     order_generation_publish(&slot->generation, sequence);
-    plain_set_long(&state->trail[sequence % RING_TRAIL], sequence << 6 | frame->slot);
+    plain_set_long(&state->trail[sequence % RING_TRAIL], sequence << RING_SLOT_BITS | frame->slot);
     if (plain_word(&state->flags) & RING_ENDED) {
         plain_clear_bits(&state->flags, RING_ENDED);
     }
