@@ -319,6 +319,7 @@ Cause = Literal[
     "silent",
     "refused",
     "protocol",
+    "old release",
 ]
 
 
@@ -348,6 +349,7 @@ class PeerError(ClusterError):
     - ``silent``: the request timed out.
     - ``refused``: the node rejected the request.
     - ``protocol``: the other side is not edgesdk.
+    - ``old release``: the node's release is too old to work with this one.
     """
 
     def __init__(self, message: str, *, cause: Cause) -> None:

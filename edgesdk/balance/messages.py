@@ -76,7 +76,7 @@ REFUSALS = {
     LINK: "link",
     ALLOWANCE: "allowance",
 }
-"""The verdicts' names in status reports. Releases up to 0.3 read the last three as BUSY."""
+"""The verdicts' names in status reports."""
 
 _U8_MAX = 0xFF
 _U16_MAX = 0xFFFF

@@ -157,9 +157,6 @@ def apps(
     ]
     print_table(("app", "node", "origin", "version", "state", "cameras", "failed", "error"), rows)
     _print_notes(report.missing | report.notes)
-    for node, warnings in report.exposed.items():
-        for warning in warnings:
-            print(f"{node}: warning: {warning}")
 
 
 def _connect(bundle: Path | None, peers: list[str] | None, config: Path | None) -> ClusterNodes:

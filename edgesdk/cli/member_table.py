@@ -36,11 +36,6 @@ def members_table(
     return _Members(members, silent, notes or {})
 
 
-def _release(member: MemberStatus) -> str:
-    """Returns the node's version. Releases 0.1 to 0.3 all report the same one."""
-    return "0.1.0 (before 0.4)" if member.version == "0.1.0" else member.version
-
-
 def warning_lines(members: Sequence[MemberStatus]) -> Iterator[Text]:
     """Yields each warning once, after the names of the nodes that have it."""
     nodes_by_warning: dict[str, list[str]] = {}
@@ -78,15 +73,19 @@ class _Members:
         yield self._table(is_narrow)
         if is_narrow:
             for member in self._members:
-                details = f": {self._details_text(member)}; version {_release(member)}"
+                details = f": {self._details_text(member)}; version {member.version}"
                 yield Text.assemble((member.node, "bold"), details)
 
         yield from warning_lines(self._members)
+        warnings = {warning for member in self._members for warning in member.warnings}
         for silent_member in self._silent:
-            yield Text.assemble(
-                (silent_member.node, "bold red"),
-                (f" does not answer: {silent_member.reason}", "red"),
-            )
+            if silent_member.refused_version is None:
+                yield Text.assemble(
+                    (silent_member.node, "bold red"),
+                    (f" does not answer: {silent_member.reason}", "red"),
+                )
+            elif silent_member.reason not in warnings:
+                yield Text(silent_member.reason, style="red")
         yield from clients_table({member.node: member.clients for member in self._members})
 
     def _table(self, is_narrow: bool) -> Table:
@@ -109,7 +108,7 @@ class _Members:
                 share(member.goodput),
             ]
             if not is_narrow:
-                cells += [Text(_release(member)), self._details_text(member)]
+                cells += [Text(member.version), self._details_text(member)]
             table.add_row(*cells)
         return table
 
@@ -236,7 +235,9 @@ def _ms(value: float | None) -> str:
 
 
 def cluster_headline(cluster_status: ClusterStatus) -> str:
-    silent = f", {len(cluster_status.silent)} not answering" if cluster_status.silent else ""
+    refused_count = sum(member.refused_version is not None for member in cluster_status.silent)
+    counts = {"not answering": len(cluster_status.silent) - refused_count, "refused": refused_count}
+    silent = "".join(f", {count} {state}" for state, count in counts.items() if count)
     goodput = "" if cluster_status.goodput is None else f", goodput {cluster_status.goodput:.1%}"
     nodes = format_count(len(cluster_status.members), "node")
     return f"cluster {cluster_status.cluster[:16]}: {nodes}{silent}{goodput}"

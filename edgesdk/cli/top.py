@@ -142,11 +142,7 @@ def read_pool(address: str | None = None) -> tuple[PoolDocument, RenderableType]
             until = time.strftime("%Y-%m-%d", time.gmtime(membership.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
 
-    warnings = status.problems
-    if warnings is None:  # the node has release 0.9 or an earlier one
-        of_membership = () if membership is None else membership.warnings
-        warnings = (*status.fallbacks, *status.slow_analyses, *of_membership)
-    parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in warnings]
+    parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in status.problems]
     return status, Group(*parts)
 
 

@@ -26,8 +26,9 @@ class ClusterNodes:
     the address of the *own* node.
 
     ``absent`` maps each unreachable node to the reason. Offline nodes are known from the registry
-    next to the bundle and from the other nodes' rosters. ``streams`` has each present node's
-    streams at the time of connecting. Raises EdgeError if no node is found.
+    next to the bundle and from the other nodes' rosters. ``too_old`` names those that are
+    refused because of their release. ``streams`` has each present node's streams at the time of
+    connecting. Raises EdgeError if no node is found.
     """
 
     def __init__(
@@ -44,7 +45,6 @@ class ClusterNodes:
         self.absent: dict[str, str] = {}
 
         expected: dict[int, str] = {}
-        # Nodes of release 0.2 have no roster, and refuse.
         for roster in self.ask_all(_ROSTER, {}).answers.values():
             expected.update(roster)
         registered, removed = self._read_registry(bundle)
@@ -53,6 +53,7 @@ class ClusterNodes:
                 advice = f"if it is permanently gone: edgesdk cluster remove {name}"
                 self.absent[name] = f"it is switched off or cannot be reached ({advice})"
         self.absent |= {silent.node: silent.reason for silent in status.silent}
+        self.too_old = {one.node for one in status.silent if one.refused_version is not None}
 
     def ask_all(self, request: NodeRequest[Body, Reply], body: Body) -> Replies[str, Reply]:
         """Asks all nodes concurrently. The errors include the absent nodes."""

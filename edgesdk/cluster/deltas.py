@@ -18,7 +18,7 @@ from edgesdk.cluster.transport.peer_state import Peer
 from edgesdk.cluster.transport.requests import MAX_ANSWER_BYTES
 from edgesdk.cluster.transport.server import Caller, Handler
 from edgesdk.errors import MalformedMessage, UsageError
-from edgesdk.support.node_requests import UNKNOWN_VERB, NodeRequest, NodeTooOld, Send
+from edgesdk.support.node_requests import UNKNOWN_VERB, NodeRequest, Send
 from edgesdk.support.verbs import read_body
 
 DELTA_VERB = "delta"
@@ -114,26 +114,18 @@ class DeltaServer:
 
 
 class DeltaClient:
-    """Wraps the requests of *send* for the peers that answer with differences. Thread-safe."""
+    """Wraps the requests of *send* so that peers answer with differences. Thread-safe."""
 
     def __init__(self, send: Send[Peer]) -> None:
         self._send = send
         self._latest = _LatestAnswers()
-        self._refusing_incarnations: dict[str, int] = {}
 
     def send(self, peer: Peer, verb: str, body: Any, timeout_s: float) -> Any:
         """Returns the whole untrusted answer. Raises EdgeError."""
         # The transport decides by the verb what a restricted peer is sent, so it stays visible.
-        is_hidden_from_peer = peer.is_restricted and verb not in VERBS_TO_RESTRICTED
-        has_refused = self._refusing_incarnations.get(peer.node_id) == peer.incarnation
-        if not is_hidden_from_peer and not has_refused:
-            try:
-                return self._ask_for_delta(peer, verb, body, timeout_s)
-            except NodeTooOld:
-                self._refusing_incarnations[peer.node_id] = peer.incarnation
-        return self._send(peer, verb, body, timeout_s)
+        if peer.is_restricted and verb not in VERBS_TO_RESTRICTED:
+            return self._send(peer, verb, body, timeout_s)
 
-    def _ask_for_delta(self, peer: Peer, verb: str, body: Any, timeout_s: float) -> Any:
         key = _key(peer.node_id, verb, body)
         base = self._latest.get(key)
         request = NodeRequest[Any, Any](DELTA_VERB, tuple[bool, list[bytes]], timeout_s)

@@ -239,7 +239,7 @@ def _check_peer(
             identity = client.request("who")
             midpoint_time = (sent_at + time.time()) / 2
             reasons: list[str] = []
-            with contextlib.suppress(EdgeError):  # earlier releases lack this request
+            with contextlib.suppress(EdgeError):  # the connection works nevertheless
                 reasons = NOT_READY.read_reply(client.request(NOT_READY.verb))
         checks.append(Check("TLS", "ok", "both certificates are accepted"))
         if isinstance(identity, dict) and isinstance(identity.get("utc"), float):

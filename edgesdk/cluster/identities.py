@@ -36,8 +36,7 @@ _Seconds = Annotated[float, Meta(ge=0, le=86400)]
 class _Departed(msgspec.Struct, frozen=True, array_like=True):
     """A person whom *camera* last saw *seconds* ago. *embeddings* are little-endian float16.
 
-    A report replaces the earlier one with its *key*. Releases up to 0.8 neither send nor read
-    *key* and *is_in_view*.
+    A report replaces the earlier one with its *key*.
     """
 
     name: Annotated[str, Meta(pattern="^[0-9a-f]{10}$")]

@@ -62,7 +62,7 @@ class LiveTraffic:
             for peer in peers:
                 self._send(peer, _QUESTION)
 
-        # Nodes up to 0.8 never answer. Both ends report a group, so it takes two to hide one.
+        # Both ends report a group, so it takes two silent peers to hide one.
         unknown = [peer for peer in peers if now_s >= self._quiet_until_s.get(peer, -math.inf)]
         return len(unknown) > 1
 

@@ -34,6 +34,7 @@ from edgesdk.balance import (
     Settings,
 )
 from edgesdk.balance.batcher import RING_FRAMES, FrameBatcher
+from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.balance.messages import LIVE_TRAFFIC_KIND
 from edgesdk.cluster.addresses import (
     pack_address,
@@ -61,7 +62,6 @@ from edgesdk.cluster.status import (
     LinkStatus,
     MemberStatus,
 )
-from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.cluster.transport.limits import PeerBanList
 from edgesdk.cluster.transport.requests import LIVE_TRAFFIC_VERB, BulkClient
@@ -687,7 +687,7 @@ class Member:
         if not self.bans.is_banned(peer.number):
             site = site_number(peer.site)
             address = pack_address(peer.address)
-            max_calls = call_limit(peer.calls)
+            max_calls = min(peer.calls, MAX_CALLS)
             self._step(
                 lambda balancer, now: balancer.add_peer(
                     peer.number, site=site, now_ns=now, address=address, max_calls=max_calls

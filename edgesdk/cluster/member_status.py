@@ -80,6 +80,7 @@ def member_status(member: Member, link_bps: float) -> MemberStatus:
         streams=streams,
         goodput=goodput(streams),
         links=member.links(),
+        old_nodes=member.transport.old_nodes(),
         view=sorted(member.peer_records()[1]),
         link_mbps=round(link_bps / 1e6, 1),
         control_bytes=counters["bytes_sent"] + counters["bytes_received"],

@@ -17,7 +17,6 @@ from edgesdk.errors import UsageError
 from edgesdk.support.node_requests import Body, NodeRequest, Reply, fan_out
 
 _OFFLINE = "it is switched off or cannot be reached"
-_TOO_OLD = "its edgesdk is too old: upgrade it"
 _FEW_PEERS = 5  # among more, a page would too often wait for one that has just died
 _PACER_MEMORY_S = 30.0  # a download comes in parts, but the next one may find another link
 
@@ -58,12 +57,10 @@ class PeerRequests:
         body: Body,
         *,
         waits: bool = False,
-        too_old: str = _TOO_OLD,
     ) -> tuple[dict[str, Reply], dict[str, str]]:
         """Asks all peers concurrently. Unless it *waits*, it gives up early on a silent one.
 
-        Returns the replies, and the reason for each node that gave none, both by name. That is
-        *too_old* for a node whose release lacks the request.
+        Returns the replies, and the reason for each node that gave none, both by name.
         """
 
         def ask(node: str) -> Reply:
@@ -76,7 +73,7 @@ class PeerRequests:
         else:
             replies = self._poll.ask(ask, peers)
         absent = dict.fromkeys(set(self._members()) - set(connected), _OFFLINE)
-        absent |= replies.reasons(too_old)
+        absent |= replies.reasons()
         return replies.answers, dict(sorted(absent.items()))
 
     def connect_for_download(self, node: str, timeout_s: float) -> BulkClient:

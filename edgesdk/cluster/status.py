@@ -15,6 +15,7 @@ import msgspec
 
 from edgesdk.cluster.addresses import Address, format_address, parse_address
 from edgesdk.cluster.pki.credentials import WARN_BEFORE
+from edgesdk.cluster.pki.releases import OldNode, OldRelease
 from edgesdk.cluster.summary import SITE_SUMMARY, SiteSummary
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
@@ -150,7 +151,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     including protocol overhead. *goodput* is ok / (passed - open), or None if no frame has ended.
     *health* is the state of each application's own code. *warnings* concern certificates, clocks
     and duplicate identities. *link_mbps* is the rate of its network link, in Mbit/s.
-    *clients* are the cameras that request inference from it through the C library.
+    *clients* are the cameras that request inference from it through the C library. *old_nodes*
+    are the members that it refuses because of their release.
     """
 
     schema: Literal[1] = 1
@@ -182,15 +184,20 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     link_mbps: float | None = None
     clients: list[ClientView] = []
+    old_nodes: list[OldNode] = []
 
 
 class SilentMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that is known to others but did not respond, and the reason."""
+    """A node that is known to others but did not respond, and the reason.
+
+    *refused_version* is the version that it reports, if it is refused because of that.
+    """
 
     node: str
     number: Count
     address: str
     reason: str
+    refused_version: str | None = None
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,9 +301,18 @@ class StatusCollector:
         silent: dict[int, SilentMember] = {}
         for address, error in errors.items():
             node, number = names.get(address, ("", 0))
+            version = None
+            if isinstance(error, OldRelease):
+                node = error.old_node.node
+                number = error.old_node.number
+                version = error.old_node.version
             if node and number not in members:
                 silent[number] = SilentMember(
-                    node=node, number=number, address=format_address(address), reason=str(error)
+                    node=node,
+                    number=number,
+                    address=format_address(address),
+                    reason=str(error),
+                    refused_version=version,
                 )
 
         now = now or datetime.now(timezone.utc)
@@ -359,9 +375,12 @@ class StatusCollector:
             raise EdgeError(f"{format_address(address)}: {error}") from None
 
 
-def _linked_peers(statuses: Iterable[MemberStatus]) -> Iterator[tuple[Address, LinkStatus]]:
+def _linked_peers(
+    statuses: Iterable[MemberStatus],
+) -> Iterator[tuple[Address, LinkStatus | OldNode]]:
     for status in statuses:
-        for link in status.links:
+        links: list[LinkStatus | OldNode] = [*status.links, *status.old_nodes]
+        for link in links:
             with suppress(UsageError):  # the address comes from a peer and may be invalid
                 yield parse_address(link.address), link
 

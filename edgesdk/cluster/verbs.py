@@ -21,9 +21,6 @@ CONNECTED_PEERS = NodeRequest[None, list[tuple[str, str, int]]](
 )
 """Asks a node for the name, host and port of each of its peers."""
 
-PEERS_WITHOUT_SPARES = NodeRequest[None, list[str]]("cameras.without_spares", list[str], 5.0)
-"""Asks a node which of its peers have a release that cannot be a shared camera's spare."""
-
 CAMERA_OWNERS = NodeRequest[None, dict[str, str]]("cameras.owners", dict[str, str], 5.0)
 """Asks a node which node runs each of its shared cameras."""
 

@@ -46,7 +46,7 @@ class ApplicationsReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         missing: By node, why it did not answer.
         notes: By application, what an administrator should do about it.
-        exposed: By node, a warning for each stored program that contains secrets.
+        exposed: Always empty.
     """
 
     schema: Literal[1] = 1
@@ -145,25 +145,23 @@ class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         programs: The node accepts programs.
-        exposed: A warning for each stored program that contains secrets.
-        pins_models: False if its edgesdk is too old to use a release's models.
-        takes_params: False if its edgesdk is too old to use a release's parameters.
-        camera_nodes: The ``nodes`` of each shared camera; None if its edgesdk is too old.
+        pins_models: Always true, like *takes_params*. Release 0.10 requires both.
+        camera_nodes: The ``nodes`` of each shared camera.
     """
 
     programs: bool
     applications: list[ApplicationStatus]
     records: list[SignedRecord]
-    exposed: list[str] = []
-    pins_models: bool = False
-    takes_params: bool = False
-    camera_nodes: dict[str, list[str]] | None = None
+    pins_models: bool = True
+    takes_params: bool = True
+    camera_nodes: dict[str, list[str]] = {}
 
 
 class TrialRequest(msgspec.Struct, frozen=True):
     """The body of ``deploy.try``: a record for this node, and the longest time to watch it.
 
-    Only a command that *shows_builds* understands a :class:`TrialProgress` as the response.
+    A command without *shows_builds* is too old, and would take a :class:`TrialProgress` for a
+    failure.
     """
 
     record: SignedRecord

@@ -70,7 +70,6 @@ class _Member(NamedTuple):
     address: tuple[str, int]
 
 
-# Nodes of release 0.2 refuse these requests.
 _RECORDS = NodeRequest[_RecordsRequest, _RecordsReply](
     "deploy.records", _RecordsReply, _TIMEOUT_S, body_type=_RecordsRequest, malformed=MALFORMED
 )

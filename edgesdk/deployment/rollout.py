@@ -40,7 +40,7 @@ from edgesdk.deployment.records import (
     encode_params,
     sign,
 )
-from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey
+from edgesdk.deployment.survey import ClusterSurvey
 from edgesdk.deployment.uploads import Uploads
 from edgesdk.deployment.waves import next_wave, sharing_groups, trial_rank
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
@@ -55,9 +55,6 @@ _PUBLISH_STEP = NodeRequest[SignedRecord, Any](PUBLISH.verb, Any, timeout_s=20.0
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_MARGIN_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
-_NO_PINS = "its edgesdk cannot receive the models; it catches up once it is upgraded"
-_NO_PARAMS = "its edgesdk cannot receive parameters; it catches up once it is upgraded"
-_IGNORES_PINS = "its edgesdk ignores pins, so it uses its own models of these names: "
 _ORIGINS = {"configuration": "its configuration", "manage": "an assignment of edgesdk manage"}
 
 
@@ -133,12 +130,12 @@ def deploy(
 
     # An empty selection is probably a typo, unless it is in force or offline nodes may match it.
     if earlier is None:
-        allow_empty |= any(reason != TOO_OLD for reason in rollout.survey.missing.values())
+        allow_empty |= bool(rollout.survey.missing)
     else:
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
 
     program = packed.program
-    uploads = Uploads(cluster, rollout.survey.inventories, program, models.streams, progress)
+    uploads = Uploads(cluster, program, models.streams, progress)
     report = rollout.run(release, watch, uploads, allow_empty=allow_empty)
     return replace(
         report,
@@ -360,7 +357,8 @@ class _Rollout:
         cameras = self._targets(release, allow_empty)
         streams = self._cluster.streams
         pending_nodes = sorted(cameras, key=lambda node: trial_rank(cameras[node], streams[node]))
-        groups = self._sharing_groups(pending_nodes)
+        inventories = self.survey.inventories
+        groups = sharing_groups({node: inventories[node].camera_nodes for node in pending_nodes})
         self.record = self.record.first_step(time.time_ns() // 1_000_000)
 
         is_tried = False
@@ -404,7 +402,9 @@ class _Rollout:
     def _targets(self, release: Release, allow_empty: bool) -> dict[str, list[str]]:
         """Returns the nodes to change, each with its selected cameras."""
         inventories = self.survey.inventories
-        refusals = self._refusals(release)
+        refusals = {
+            node: _NOT_OPTED_IN for node in sorted(inventories) if not inventories[node].programs
+        }
         targets = sorted(inventories.keys() - refusals.keys())
         reasons = [f"{node}: {reason}" for node, reason in (refusals | self.survey.missing).items()]
         if not targets:
@@ -422,34 +422,8 @@ class _Rollout:
             )
 
         for node, reason in refusals.items():
-            state: OutcomeState = "refused" if reason == _NOT_OPTED_IN else "too old"
-            self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
+            self._record_outcome(NodeOutcome(node=node, state="refused", detail=reason))
         return {node: [row.name for row in camera_rows if row.node == node] for node in targets}
-
-    def _sharing_groups(self, nodes: Sequence[str]) -> set[frozenset[str]]:
-        reported = {node: self.survey.inventories[node].camera_nodes for node in nodes}
-        rows = find_cameras(self._cluster, ("*",), "")[0] if None in reported.values() else []
-
-        lists: dict[str, Mapping[str, Sequence[str] | None]] = {}
-        for node, camera_nodes in reported.items():
-            if camera_nodes is None:
-                lists[node] = {row.name: None for row in rows if row.node == node}
-            else:
-                lists[node] = camera_nodes
-        return sharing_groups(lists)
-
-    def _refusals(self, release: Release) -> dict[str, str]:
-        """Returns the responding nodes that cannot take *release*, each with the reason."""
-        inventories = self.survey.inventories
-        opted_in = sorted(node for node, inventory in inventories.items() if inventory.programs)
-        refusals = dict.fromkeys(sorted(inventories.keys() - set(opted_in)), _NOT_OPTED_IN)
-        if release.needs_pins:
-            refusals |= {node: _NO_PINS for node in opted_in if not inventories[node].pins_models}
-        if release.params:
-            refusals |= {
-                node: _NO_PARAMS for node in opted_in if not inventories[node].takes_params
-            }
-        return refusals
 
     def _next_step(self, release: Release, wave: Sequence[str] = ()) -> DeploymentRecord:
         """Returns a record, later than all before, that pins *wave* and the nodes that passed."""
@@ -471,7 +445,7 @@ class _Rollout:
             # One record pins the whole wave. With one each, gossip would undo the others' updates.
             signed = sign(self._next_step(release, wave), self._cluster.credentials)
             trial = TrialRequest(signed, watch, shows_builds=True)
-            errors = fan_out(partial(self._try, trial, release), wave).errors
+            errors = fan_out(partial(self._try, trial), wave).errors
 
             # A node refuses the record if a faster one has passed it on already, so it gets a later
             # one. If all refuse, another command has really overtaken this one.
@@ -479,19 +453,17 @@ class _Rollout:
             wave = overtaken if len(overtaken) < len(wave) else []
             self._record_errors({node: errors[node] for node in errors if node not in wave})
 
-    def _try(self, trial: TrialRequest, release: Release, node: str) -> None:
-        """Has *node* run and watch *release*, and records its outcome. Raises EdgeError."""
+    def _try(self, trial: TrialRequest, node: str) -> None:
+        """Has *node* carry out *trial*, and records its outcome. Raises EdgeError."""
         outcome = replace(self._await_outcome(trial, node), node=node)
         previous_version = self.survey.version(node, self._name)
         if outcome.state == "unchanged" and outcome.version != previous_version:
             outcome = replace(outcome, state="updated")  # it has caught up from a peer meanwhile
 
-        details = [outcome.detail]
         if outcome.state == "updated" and outcome.cameras and not outcome.verified:
-            details = [f"not verified: it processed no frame within {trial.watch_s:g} s"]
-        if release.models and not self.survey.inventories[node].pins_models:
-            details.append(_IGNORES_PINS + ", ".join(pin.name for pin in release.models))
-        self._record_outcome(replace(outcome, detail="; ".join(filter(None, details))))
+            detail = f"not verified: it processed no frame within {trial.watch_s:g} s"
+            outcome = replace(outcome, detail=detail)
+        self._record_outcome(outcome)
 
     def _await_outcome(self, trial: TrialRequest, node: str) -> NodeOutcome:
         """Repeats the request until *node* has an outcome. A build may take any time."""
@@ -565,7 +537,7 @@ class _Rollout:
     def _report(self, release: Release | None, summary: str) -> DeploymentReport:
         is_complete = not self._nodes_in("failed")
         for node, reason in self.survey.missing.items():
-            state: OutcomeState = "too old" if reason == TOO_OLD else "offline"
+            state: OutcomeState = "too old" if node in self._cluster.too_old else "offline"
             self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
 
         if is_complete and release is not None:

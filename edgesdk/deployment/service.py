@@ -31,11 +31,11 @@ from edgesdk.graph.place import DEPLOYED_FOLDER
 from edgesdk.models.registry import ModelRegistry
 from edgesdk.models.remote import in_daemon_thread
 from edgesdk.runtime.node_spec import cache_directory, state_directory
-from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
+from edgesdk.runtime.programs import ProgramStore
 from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.support.background import BackgroundLoop, loop_time
-from edgesdk.support.node_requests import Send, gossip_partners
+from edgesdk.support.node_requests import OLD_TOOL, Send, gossip_partners
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -79,7 +79,6 @@ class DeploymentService(NodeService):
         state = state_directory(agent.own_config.node)
         self._store = DeploymentStore(state, credentials)
         self._programs = ProgramStore(state / DEPLOYED_FOLDER, self._store.versions)
-        self._uploaded = ProgramStore(state / UPLOADED_FOLDER)
         registry = ModelRegistry(cache_directory(agent.own_config.node))
 
         has_runtime = agent.node.model_manager.has_runtime
@@ -112,7 +111,6 @@ class DeploymentService(NodeService):
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
         self._reselect_at = -math.inf
         self._prune_at = -math.inf
-        self._has_checked_secrets = False
 
     def verbs(self) -> dict[str, Verb]:
         return {
@@ -154,11 +152,6 @@ class DeploymentService(NodeService):
         self._stopping.set()
 
     def _round(self) -> None:
-        if not self._has_checked_secrets:  # not in start(), because it reads every program
-            self._has_checked_secrets = True
-            for warning in self._secret_warnings():
-                log.warning("%s", warning)
-
         self._pull_records()
         self._reconcile_applications()
         if not self._store.problem and loop_time() >= self._prune_at:
@@ -200,21 +193,8 @@ class DeploymentService(NodeService):
             programs=self._agent.own_config.node.programs,
             applications=self._installer.statuses(),
             records=[entry.signed for entry in self._store.entries.values()],
-            exposed=self._secret_warnings(),
-            pins_models=True,
-            takes_params=True,
             camera_nodes={name: list(camera.nodes) for name, camera in cameras if camera.nodes},
         )
-
-    def _secret_warnings(self) -> list[str]:
-        """Returns a warning for each stored program that contains secrets."""
-        return [
-            f"the program in {folder} contains a private key or other credentials, in "
-            f"{', '.join(map(repr, names[:10]))}. This node does not pass it on, but other nodes "
-            "may have read it. To replace them, see 'Keys that deploy uploaded' in "
-            "docs/operation/upgrade-exposed-keys.md"
-            for folder, names in (self._programs.exposed() | self._uploaded.exposed()).items()
-        ]
 
     def _put(self, body: Any) -> int:
         self._agent.check_accepts_programs()
@@ -227,6 +207,8 @@ class DeploymentService(NodeService):
     def _try(self, caller: str, request: TrialRequest) -> NodeOutcome | TrialProgress | None:
         """Starts a trial or waits for it. Returns no outcome while it runs, so that the caller
         repeats the request and notices a node that has died, however long the trial takes."""
+        if not request.shows_builds:
+            raise ProgramError(OLD_TOOL)
         self._wait_for_start()
         if self._store.problem:
             raise SinkError(self._store.problem)
@@ -245,7 +227,7 @@ class DeploymentService(NodeService):
             return trial.result()
 
         build = self._installer.awaited_build(request.record.record().name)
-        return TrialProgress(build) if build and request.shows_builds else None
+        return TrialProgress(build) if build else None
 
     def _publish(self, caller: str, signed: SignedRecord) -> None:
         self._wait_for_start()

@@ -13,7 +13,6 @@ from edgesdk.deployment.records import DeploymentRecord, SignedRecord
 from edgesdk.errors import MalformedMessage
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
 
-TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
 _REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
 
 
@@ -95,14 +94,7 @@ def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
             notes[app] = f"{survey.untrusted[app]}; nodes cannot catch up until you deploy again"
 
     rows.sort(key=lambda row: (row.app, row.node))
-    exposed = {
-        node: inventory.exposed
-        for node, inventory in survey.inventories.items()
-        if inventory.exposed
-    }
-    return ApplicationsReport(
-        applications=rows, missing=survey.missing, notes=notes, exposed=exposed
-    )
+    return ApplicationsReport(applications=rows, missing=survey.missing, notes=notes)
 
 
 def ask_nodes(
@@ -110,4 +102,4 @@ def ask_nodes(
 ) -> tuple[dict[str, Reply], dict[str, str]]:
     """Returns the replies, and why the other nodes gave none."""
     replies = cluster.ask_all(request, body)
-    return replies.answers, dict(sorted(replies.reasons(TOO_OLD).items()))
+    return replies.answers, dict(sorted(replies.reasons().items()))

@@ -11,7 +11,6 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.cluster.models.pinned import upload_model
 from edgesdk.cluster.models.stream import ModelStream
 from edgesdk.cluster.transport.requests import BulkClient
-from edgesdk.deployment.documents import NodeInventory
 from edgesdk.deployment.records import converted
 from edgesdk.errors import EdgeError
 from edgesdk.models.remote import Progress
@@ -32,7 +31,6 @@ class Uploads:
     """Holds what a node may lack of a release: its *program*, and its *models* by pin."""
 
     cluster: ClusterNodes
-    inventories: Mapping[str, NodeInventory]
     program: PackedProgram
     models: Mapping[str, ModelStream]
     progress: Progress
@@ -76,9 +74,8 @@ class Uploads:
                 next_size = partial(chunk_bytes, client, len(self.program.data))
                 upload_program(self.program, put_chunk, next_size, partial(report, "the program"))
 
-        if self.inventories[node].pins_models:
-            for pin, stream in self.models.items():
-                with self.cluster.connect_for_upload(node, _MODEL_CHUNK_S) as client:
-                    put_chunk = partial(put, client, "deploy.model")
-                    next_size = partial(chunk_bytes, client, stream.size)
-                    upload_model(pin, stream, put_chunk, partial(report, stream.name), next_size)
+        for pin, stream in self.models.items():
+            with self.cluster.connect_for_upload(node, _MODEL_CHUNK_S) as client:
+                put_chunk = partial(put, client, "deploy.model")
+                next_size = partial(chunk_bytes, client, stream.size)
+                upload_model(pin, stream, put_chunk, partial(report, stream.name), next_size)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import combinations
 
 from edgesdk.cluster.status import StreamStatus
 
@@ -20,26 +19,16 @@ def trial_rank(cameras: Collection[str], streams: Iterable[StreamStatus]) -> tup
     return not is_streaming, not has_unopened_camera, not cameras
 
 
-def sharing_groups(
-    lists: Mapping[str, Mapping[str, Sequence[str] | None]],
-) -> set[frozenset[str]]:
+def sharing_groups(lists: Mapping[str, Mapping[str, Sequence[str]]]) -> set[frozenset[str]]:
     """Returns the sets of nodes that must not be in one wave as a whole.
 
-    *lists* has the ``nodes`` of each camera by node and camera, or None where a node does not
-    report them. Nodes that are not in *lists* do not count, because they may be offline.
+    *lists* has the ``nodes`` of each camera by node and camera. Nodes that are not in *lists* do
+    not count, because they may be offline.
     """
     groups = set()
-    unreported: dict[str, list[str]] = {}
-    for node, cameras in lists.items():
-        for camera, listed_nodes in cameras.items():
-            if listed_nodes is None:
-                unreported.setdefault(camera, []).append(node)
-            else:
-                groups.add(frozenset(lists.keys() & listed_nodes))
-
-    # Any two nodes with a camera of the same name may be its whole list.
-    for nodes in unreported.values():
-        groups.update(frozenset(pair) for pair in combinations(nodes, 2))
+    for cameras in lists.values():
+        for listed_nodes in cameras.values():
+            groups.add(frozenset(lists.keys() & listed_nodes))
     return {group for group in groups if len(group) > 1}
 
 

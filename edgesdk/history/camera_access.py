@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,7 +20,6 @@ from edgesdk.runtime.node_spec import node_name, state_directory
 if TYPE_CHECKING:
     from edgesdk.config import CameraConfig, Config
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import OwnerPeriod
 
 
 class FolderCounts(NamedTuple):
@@ -28,7 +27,6 @@ class FolderCounts(NamedTuple):
 
     Attributes:
         has_copies: They include those of the nodes with which it is or was shared.
-        is_first_copy: No connected peer with an earlier name has the same copies.
         is_active: This node runs the camera, or stands by for it.
         former_names: The camera's names before its folder was renamed.
     """
@@ -36,7 +34,6 @@ class FolderCounts(NamedTuple):
     camera: str
     is_shared: bool = False
     has_copies: bool = False
-    is_first_copy: bool = True
     is_active: bool = False
     former_names: tuple[str, ...] = ()
 
@@ -151,12 +148,10 @@ class CameraAccess:
         nodes = () if self._node is None else self._node.pipeline_manager.shared.get(camera, ())
         is_own = configured is not None and not nodes
         has_copies = bool(nodes) or marked is not None
-        peers = self._copying_peers()
         return FolderCounts(
             camera,
             is_shared=has_copies and not is_own,
             has_copies=has_copies,
-            is_first_copy=not any(peers.get(node) and node < self.node for node in nodes),
             is_active=is_own or self.node in nodes,
             former_names=former_names,
         )
@@ -165,19 +160,6 @@ class CameraAccess:
         """Returns the cameras whose copies are still being fetched after *timeout_s*."""
         exchange = None if self._node is None else self._node.host.count_exchange()
         return set() if exchange is None else exchange.catching_up(timeout_s)
-
-    def duplicate_periods(self) -> list[OwnerPeriod]:
-        """Returns when the node ran a shared camera that a peer of release 0.5 ran too, and kept.
-
-        Such a peer sends no copies, in which repeated counts would be found.
-        """
-        periods = () if self._node is None else self._node.host.owner_periods()
-        old_peers = {peer for peer, copies in self._copying_peers().items() if not copies}
-        return [period for period in periods if period.is_duplicate and period.node in old_peers]
-
-    def _copying_peers(self) -> Mapping[str, bool]:
-        exchange = None if self._node is None else self._node.host.count_exchange()
-        return {} if exchange is None else exchange.copying_peers()
 
     def silences(self, folder: str, period: TimeSpan) -> dict[CounterName, list[TimeSpan]]:
         """Returns when the camera of *folder* was silent in *period*. Raises EdgeError."""

@@ -59,14 +59,7 @@ def merge_events(
 def _is_duplicate(event: EventRow, pages: Mapping[str, NodeEvents]) -> bool:
     """Returns whether another node, which has answered, has the event too and keeps it."""
     other_sources = pages[event.node].repeated.get(event.id, ())
-    if any(page.source in other_sources for page in pages.values()):
-        return True
-
-    for period in pages[event.node].duplicates:
-        is_inside = period.start_ms <= event.start_us // 1000 <= period.end_ms
-        if is_inside and period.camera == event.camera and period.node in pages:
-            return event.camera in (pages[period.node].cameras or ())
-    return False
+    return any(page.source in other_sources for page in pages.values())
 
 
 def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents]) -> list[EventRow]:

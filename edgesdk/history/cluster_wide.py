@@ -12,13 +12,8 @@ from edgesdk.history.sql.query import MAX_ROWS, QueryResult, combined, lacks_res
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Replies, Reply, Send
 
 _QUERY = NodeRequest[QueryRequest, QueryResult]("history.query", QueryResult, LONG_REQUEST_S)
-# Release 0.2 replies with the numbers of frames and results.
-_ErasureReply = Erasure | tuple[int, int]
-_FORGET = NodeRequest[ForgetRequest, _ErasureReply]("history.forget", _ErasureReply, LONG_REQUEST_S)
-# A separate verb, because an older node would ignore a dry-run flag and delete.
-_PREVIEW = NodeRequest[ForgetRequest, _ErasureReply](
-    "history.preview", _ErasureReply, LONG_REQUEST_S
-)
+_FORGET = NodeRequest[ForgetRequest, Erasure]("history.forget", Erasure, LONG_REQUEST_S)
+_PREVIEW = NodeRequest[ForgetRequest, Erasure]("history.preview", Erasure, LONG_REQUEST_S)
 
 
 class AskedNodes(Protocol):
@@ -84,7 +79,7 @@ def forget_in_cluster(
     """
     request = ForgetRequest(camera, start_ns, end_ns, details=True)
     replies = nodes.ask_all(_PREVIEW if dry_run else _FORGET, request)
-    return {node: _erasure(reply) for node, reply in replies.answers.items()}, replies.reasons()
+    return replies.answers, replies.reasons()
 
 
 def forget_on_node(
@@ -92,8 +87,4 @@ def forget_on_node(
 ) -> Erasure:
     """Does the same on one *node*. Raises EdgeError."""
     request = ForgetRequest(camera, start_ns, end_ns, details=True)
-    return _erasure((_PREVIEW if dry_run else _FORGET).ask(send, node, request))
-
-
-def _erasure(reply: _ErasureReply) -> Erasure:
-    return reply if isinstance(reply, Erasure) else Erasure(frames=reply[0], results=reply[1])
+    return (_PREVIEW if dry_run else _FORGET).ask(send, node, request)

@@ -157,7 +157,6 @@ class HistoryOperations:
             cameras=titles,
             zones=bounded_names(page.zones),
             shared=self._access.shared_cameras(),
-            duplicates=self._access.duplicate_periods(),
             source=self._access.owner,
             repeated=repeated,
             places=places,

@@ -11,6 +11,7 @@ from edgesdk.errors import HistoryError, UsageError, WireError
 from edgesdk.history.retention.deletion import Erasure, folders_of, forget_span, log_erasure
 from edgesdk.history.sql.query import ask
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.node_requests import OLD_TOOL
 from edgesdk.support.time_units import MICROSECOND
 from edgesdk.support.verbs import read_body
 
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
 
 
 class QueryRequest(msgspec.Struct, frozen=True):
-    """Asks for the rows of one SELECT over the node's results. With *warnings*, the response has
-    that field, which releases up to 0.3 reject."""
+    """Asks for the rows of one SELECT over the node's results. Release 0.10 includes its
+    warnings in the response only with *warnings*."""
 
     sql: str
     warnings: bool = False
@@ -29,7 +30,7 @@ class QueryRequest(msgspec.Struct, frozen=True):
 class ForgetRequest(msgspec.Struct, frozen=True):
     """Requests the deletion of all data of *camera* from *start_ns* up to *end_ns*.
 
-    With *details* the response is an Erasure. Release 0.2 requests and returns two counts.
+    The response is an Erasure. A command without *details* is too old to read that.
     """
 
     camera: str
@@ -39,8 +40,8 @@ class ForgetRequest(msgspec.Struct, frozen=True):
 
 
 def answer_query(root: str | None, body: Any) -> Any:
-    """Returns ``columns`` and ``rows`` for a QueryRequest about the history in *root*. Raises
-    UsageError, also where nothing is stored, and WireError.
+    """Returns ``columns``, ``rows`` and ``warnings`` for a QueryRequest about the history in
+    *root*. Raises UsageError, also where nothing is stored, and WireError.
     """
     request = read_body(body, QueryRequest, WireError, "malformed request")
     if root is None:
@@ -50,8 +51,11 @@ def answer_query(root: str | None, body: Any) -> Any:
     archive.check_version()
     result = ask(archive.root, request.sql)
 
-    answer = {"columns": result.columns, "rows": _for_msgpack(result.rows)}
-    return answer | {"warnings": result.warnings} if request.warnings else answer
+    return {
+        "columns": result.columns,
+        "rows": _for_msgpack(result.rows),
+        "warnings": result.warnings,
+    }
 
 
 def _for_msgpack(value: Any) -> Any:
@@ -75,6 +79,8 @@ def answer_forget(
     which is all folders of that camera. Raises WireError, HistoryError and UsageError.
     """
     request = read_body(body, ForgetRequest, WireError, "malformed request")
+    if not request.details:
+        raise UsageError(OLD_TOOL)
     erasure = Erasure()
     if root is not None:
         archive = Archive(Path(root))
@@ -90,4 +96,4 @@ def answer_forget(
     if places is not None:  # they also have the counts of nodes that are gone
         span_us = request.start_ns // MICROSECOND, request.end_ns // MICROSECOND
         erasure.copied_counts += places.forget(request.camera, span_us, dry_run=dry_run)
-    return msgspec.to_builtins(erasure) if request.details else [erasure.frames, erasure.results]
+    return msgspec.to_builtins(erasure)

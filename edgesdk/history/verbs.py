@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from edgesdk.history.web_view import HistoryPage
     from edgesdk.runtime import Node
 
-# Large enough for one minute of recorded video from a peer of release 0.6 or earlier.
-_FILL_BYTES = 64 << 20
 _COPIES_BYTES = 8 << 20  # two hours of all shared cameras, at 30 bytes per count
 _VIEW_BYTES = 64 << 10  # the periods of a report of counts
 
@@ -50,7 +48,6 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         "history.tracks": _for_nodes(server.tracks),
         "history.view": _for_nodes(server.view, _VIEW_BYTES),
         "history.segment": _for_nodes(server.segment),
-        "history.fill": _for_nodes(server.fill, _FILL_BYTES),
         "history.query": Verb(server.query),
         "history.forget": Verb(server.forget),
         "history.preview": Verb(partial(server.forget, dry_run=True)),
@@ -84,9 +81,6 @@ class _HistoryServer:
         if self._root is not None:  # or its recordings and waiting results would outlast it
             check_mounted(self._config, Path(self._root))
         return answer_forget(self._root, body, dry_run=dry_run, places=self._node().host.places())
-
-    def fill(self, caller: str, body: Any) -> object:
-        return self._open_fill_server().answer(body)
 
     def segment(self, caller: str, body: Any) -> object:
         return self._open_fill_server().step(body)

@@ -24,7 +24,6 @@ from edgesdk.history.operation_body import (
 )
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
-from edgesdk.support.snapshot import OwnerPeriod
 
 VERB = "history.view"
 _TIMEOUT_S = 30.0
@@ -34,12 +33,9 @@ class NodeEvents(msgspec.Struct):
     """Holds one node's page of events; see :class:`~edgesdk.history.events.index.FoundEvents`.
 
     *cameras* maps the names of those with stored data to their titles. It is None if the node has
-    no history. *zones* is None in the replies of releases that ignore the filter by zone.
-    *shared* names the cameras that have ``nodes``, and *duplicates* the periods in which the node
-    ran one at the same time as a node that kept it, if either has release 0.5. Later releases have
-    a *source*, and name the other sources that have the *repeated* crossings, by event id.
-    *places* has the place of each camera. It is None in the replies of releases that ignore the
-    filters by place and identity.
+    no history. *shared* names the cameras that have ``nodes``, and *places* has the place of each.
+    *source* is the node's id, and *repeated* names the other sources that have a crossing too, by
+    event id. Release 0.10 takes a page with cameras, but no *zones* or *places*, as unfiltered.
     """
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
@@ -49,20 +45,9 @@ class NodeEvents(msgspec.Struct):
     cameras: dict[BoundedName, BoundedName] | None = None
     zones: list[BoundedName] | None = None
     shared: list[BoundedName] = []
-    duplicates: list[OwnerPeriod] = []
     source: BoundedName | None = None
     repeated: dict[str, list[BoundedName]] = {}
     places: dict[BoundedName, BoundedName] | None = None
-
-    def ignored_filter(self, query: EventQuery) -> str:
-        """Returns a filter of *query* that the node's release lacks; empty if there is none."""
-        if self.cameras is None:
-            return ""
-        if query.zone and self.zones is None:
-            return "zone"
-        if query.place and self.places is None:
-            return "place"
-        return "identity" if query.identity and self.places is None else ""
 
 
 @dataclass(frozen=True, eq=False)

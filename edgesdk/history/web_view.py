@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.support.node_requests import Body, NodeTooOld, Reply
+from edgesdk.support.node_requests import Body, Reply
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
@@ -39,7 +39,6 @@ _CLIP_PART_HANDSHAKES = 10
 _MAX_CLIP_PART_S = 4.0
 _CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
-_NO_MARKS = "its release cannot take marks from other nodes or learn from them; upgrade it"
 
 
 class _PeerRequest(msgspec.Struct):
@@ -84,7 +83,7 @@ class HistoryPage:
         *operation* names one of the reports below, or else a request to *node*, by default this
         one. A shared camera is read wherever it was recorded. Raises EdgeError.
         """
-        from edgesdk.history.view_requests import BY_NAME, CHANGES, FRAME_READS, THUMBNAIL, TIMELINE
+        from edgesdk.history.view_requests import BY_NAME, FRAME_READS, THUMBNAIL, TIMELINE
 
         reports: dict[str, Callable[[Mapping[str, Any]], object]] = {
             "events": self._events,
@@ -110,12 +109,7 @@ class HistoryPage:
             return self._run(operation, body, None)
 
         self._require_cluster(node)
-        try:
-            return self.ask(node, request, request.read_body(body))
-        except NodeTooOld:
-            if request in CHANGES:
-                raise UsageError(f"node {node}: {_NO_MARKS}") from None
-            raise
+        return self.ask(node, request, request.read_body(body))
 
     def _shared(self) -> SharedRecordings:
         from edgesdk.history.shared_recordings import SharedRecordings
@@ -331,11 +325,6 @@ class HistoryPage:
 
         query = EVENTS.read_body(body)
         pages, absent = self._ask_all(EVENTS, query)
-        for node, page in list(pages.items()):
-            if ignored := page.ignored_filter(query):
-                absent[node] = f"its release cannot filter by {ignored}; upgrade it"
-                del pages[node]
-
         span = query.start_us / 1000, query.end_us / 1000
         missing = missing_periods(self._owner_periods(), absent, query.camera, span)
         if query.place:

@@ -17,16 +17,15 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.connection import Address
 from edgesdk.cluster.transport.pacing import BulkPacer
 from edgesdk.cluster.transport.requests import BulkClient
-from edgesdk.errors import EdgeError, UsageError
+from edgesdk.errors import EdgeError
 from edgesdk.history.replay.segment_messages import (
-    NOT_AN_HOUR,
     REQUEST_FILE,
     SEGMENT_VERB,
     FillAnswer,
     SegmentStep,
 )
 from edgesdk.history.replay.segment_offload import SEGMENTS_PER_NODE
-from edgesdk.support.node_requests import fan_out, is_too_old
+from edgesdk.support.node_requests import fan_out
 
 _TIMEOUT_S = 150.0  # a segment may wait for a minute, and run for another
 _CANCEL_TIMEOUT_S = 1.0
@@ -57,9 +56,7 @@ class SegmentSender:
             self._open_segments.add(segment)
             try:
                 return self._exchange(segment, request, check_permission)
-            except (EdgeError, OSError) as error:
-                if is_too_old(error) or NOT_AN_HOUR in str(error):
-                    raise UsageError("it runs an earlier release of edgesdk; upgrade it") from None
+            except (EdgeError, OSError):
                 self._cancel(segment)
                 raise
             finally:

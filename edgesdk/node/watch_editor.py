@@ -31,7 +31,7 @@ from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.node_views import watch_of
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -157,9 +157,6 @@ class WatchEditor(NodeService):
             raise UsageError(f"this node is in no cluster; use the web UI of {node[:80]!r}")
         try:
             return self._member.peer_requests.ask(node, request, body)
-        except NodeTooOld:
-            remedy = _how_to_allow(self._member.credentials.node_id)
-            raise EdgeError(f"edgesdk on node {node} is too old: upgrade it, {remedy}") from None
         except EdgeError as error:
             raise EdgeError(f"the camera's settings are on node {node[:80]}: {error}") from None
 

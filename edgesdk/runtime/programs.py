@@ -254,18 +254,6 @@ class ProgramStore:
         except OSError as error:
             raise ProgramError(f"the program {digest[:12]}: {error.strerror}") from None
 
-    def exposed(self) -> dict[Path, list[str]]:
-        """Returns the files with private keys or other credentials, by their program's folder.
-
-        Releases up to 0.3 uploaded them. The first call reads every program.
-        """
-        secrets = {}
-        for folder in sorted(self._folder.glob("[0-9a-f]" * 64)):
-            with suppress(OSError):  # it was evicted meanwhile
-                if names := self._secret_files(folder.name):
-                    secrets[folder] = names
-        return secrets
-
     def _secret_files(self, digest: str) -> list[str]:
         """Returns the files of a program that hold secrets. Raises OSError.
 
@@ -297,8 +285,7 @@ class ProgramStore:
         if secrets := _secrets_in_zip(data):
             raise ProgramError(
                 f"the program was refused, because {secrets[0]!r} in it holds a private key or "
-                "other credentials. Upgrade edgesdk where the command runs: it then leaves such "
-                "files out"
+                "other credentials. Leave that file out"
             )
         self._secrets[digest] = []
         try:

@@ -31,6 +31,14 @@ Raises EdgeError. Must be thread-safe."""
 UNKNOWN_VERB = "is unknown to this version"
 """Ends a node's refusal of a verb that it lacks. Released nodes give no other sign of that."""
 
+LACKS_REQUEST = "its edgesdk is too old: upgrade it"
+
+OLDEST_RELEASE = "0.10"
+"""Nodes of earlier releases are refused."""
+UPGRADE_REMEDY = f"upgrade it to {OLDEST_RELEASE} first, or all nodes together"
+OLD_TOOL = f"the command's edgesdk is older than {OLDEST_RELEASE}; upgrade it on that machine"
+"""Refuses a change whose reply the tool would misread. A tool's hello has no version."""
+
 LONG_REQUEST_S = 70.0
 """The timeout of a request that makes a node work: it answers or aborts within a minute."""
 
@@ -58,10 +66,10 @@ class Replies(Generic[Target, Reply]):
     answers: dict[Target, Reply] = field(default_factory=dict)
     errors: dict[Target, EdgeError] = field(default_factory=dict)
 
-    def reasons(self, too_old: str = "") -> dict[Target, str]:
-        """Returns the message of each error; *too_old*, if given, for a NodeTooOld."""
+    def reasons(self) -> dict[Target, str]:
+        """Returns the message of each error, and :data:`LACKS_REQUEST` for a NodeTooOld."""
         return {
-            node: too_old if too_old and isinstance(error, NodeTooOld) else str(error)
+            node: LACKS_REQUEST if isinstance(error, NodeTooOld) else str(error)
             for node, error in self.errors.items()
         }
 

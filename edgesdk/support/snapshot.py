@@ -189,7 +189,7 @@ class BoxView(msgspec.Struct, frozen=True, kw_only=True):
         possible: The capacity in images per second, by model.
         loading: The models that are being loaded.
         away: Why the node does not respond; empty if it does.
-        device_status: Every device, in use or not. Empty for a node of release 0.2.
+        device_status: Every device, in use or not.
     """
 
     name: str
@@ -304,7 +304,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
     is none. *fallbacks* and *slow_analyses* are as in :class:`NodeSnapshot`. *problems* has the
-    texts that ``edgesdk top`` shows; it is null up to release 0.9.
+    texts that ``edgesdk top`` shows.
     """
 
     schema: Literal[1] = 1
@@ -313,7 +313,7 @@ class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     membership: MembershipView | None = None
     fallbacks: tuple[str, ...] = ()
     slow_analyses: tuple[str, ...] = ()
-    problems: tuple[str, ...] | None = None
+    problems: tuple[str, ...] = ()
 
 
 ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]

@@ -46,7 +46,7 @@ class Impostor:
         self.transport = Transport(
             credentials,
             ("127.0.0.1", 0),
-            version="0.1.0",
+            version="0.10.0",
             received=self._received,
             joined=self._joined,
             arrived=self._arrived,

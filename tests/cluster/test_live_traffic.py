@@ -49,7 +49,7 @@ def test_the_clients_of_a_peer_count():
 
 
 @pytest.mark.parametrize("old", [1, 2])
-def test_two_earlier_nodes_may_be_offloading_to_each_other(old):
+def test_two_silent_nodes_may_be_offloading_to_each_other(old):
     nodes, _ = mock_cell(2, old)
     assert needs_link_after(nodes[0], 0) == (old == 2)
 

@@ -53,10 +53,10 @@ def test_nothing_of_a_member_is_cut_off_however_narrow_the_terminal(width: int) 
 
 @pytest.mark.parametrize("width", [80, 115, 200])
 def test_each_node_shows_its_version(width: int) -> None:
-    members = [replace(member("new"), version="0.4.0"), replace(member("old"), version="0.1.0")]
+    members = [replace(member("new"), version="0.11.0"), replace(member("old"), version="0.10.0")]
     text = " ".join(shown(width, members_table(members)).split())
-    assert "0.4.0" in text
-    assert "0.1.0 (before 0.4)" in text
+    assert "0.11.0" in text
+    assert "0.10.0" in text
 
 
 def test_a_silent_members_reason_takes_no_room_from_the_others_figures() -> None:

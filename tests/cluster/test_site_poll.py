@@ -6,11 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from edgesdk.cluster.deltas import DELTA_VERB, DeltaClient, DeltaServer, pack_delta, unpack_delta
+from edgesdk.cluster.deltas import DeltaClient, DeltaServer, pack_delta, unpack_delta
 from edgesdk.cluster.site_poll import SitePoll
 from edgesdk.cluster.transport.server import BOTH_ROLES, Caller, Handler
-from edgesdk.errors import PeerError, UsageError
-from edgesdk.support.node_requests import UNKNOWN_VERB
+from edgesdk.errors import UsageError
 from tests.waiting import PATIENCE
 
 CALLER = Caller("a", 1, "node", ("127.0.0.1", 1))
@@ -38,20 +37,6 @@ def test_a_node_cannot_wrap_an_administrators_request():
     server = DeltaServer({"assign": Handler(lambda caller, body: pytest.fail("it has run"))})
     with pytest.raises(UsageError):
         server.answer(CALLER, ("assign", None, b""))
-
-
-def test_an_earlier_release_is_asked_for_a_difference_only_once():
-    verbs = []
-
-    def send(peer, verb, body, timeout_s):
-        verbs.append(verb)
-        if verb == DELTA_VERB:
-            raise PeerError(UNKNOWN_VERB, cause="protocol")
-        return body
-
-    client = DeltaClient(send)
-    assert [client.send(PEER, "echo", number, 1) for number in (1, 2)] == [1, 2]
-    assert verbs == [DELTA_VERB, "echo", "echo"]
 
 
 def test_a_busy_peer_is_awaited_and_a_dead_one_is_not():

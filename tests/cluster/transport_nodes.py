@@ -39,15 +39,14 @@ class Recorder:
         self.groups: list[IncomingGroup] = []
         self.changed = threading.Condition()
         told: dict[str, Any] = {
+            "version": "0.10.0",
             "received": lambda peer, data: self._note(self.said, (peer.node_id, data)),
             "joined": lambda peer: self._note(self.joined, peer),
             "on_left": lambda peer, reason: self._note(self.left, (peer.node_id, reason)),
             "arrived": lambda group: self._note(self.groups, group),
             "timer": lambda now, late: self._note(self.late, late),
         }
-        self.transport = Transport(
-            credentials, listen, site="hall", version="0.1.0", **(told | options)
-        )
+        self.transport = Transport(credentials, listen, site="hall", **(told | options))
         self.transport.start()
 
     @property

@@ -70,7 +70,7 @@ def main() -> None:
         Credentials.load(bundle),
         (host, int(port)),
         site="hall",
-        version="0.1.0",
+        version="0.10.0",
         received=lambda peer, data: tell("received", peer.node_id, data[1:].decode()),
         joined=lambda peer: tell("joined", peer.node_id),
         on_left=lambda peer, reason: tell("left", peer.node_id, reason),

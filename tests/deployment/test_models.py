@@ -17,10 +17,9 @@ from edgesdk import deployment
 from edgesdk.cluster.models.pinned import PinnedModels, upload_model
 from edgesdk.cluster.models.stream import CHUNK_BYTES, ModelStream
 from edgesdk.config import Config
-from edgesdk.deployment import DeploymentReport, service
-from edgesdk.deployment.documents import NodeInventory
+from edgesdk.deployment import DeploymentReport
 from edgesdk.deployment.records import NEEDS_PINS, Release
-from edgesdk.errors import DigestMismatch, EdgeError, ModelNotFound, ProgramError
+from edgesdk.errors import DigestMismatch, ModelNotFound, ProgramError
 from edgesdk.models import ModelRegistry, load_card
 from edgesdk.models.registry import pin_of
 from edgesdk.runtime import programs
@@ -168,19 +167,6 @@ def test_each_camera_may_have_its_own_model(site: ModelSite) -> None:
     assert (len(report.models), report.model_warnings) == (2, {})
     site.wait_for_label("a", 1)
     site.wait_for_label("a", 2, "yard")
-
-
-def test_a_node_that_ignores_pins_gets_no_custom_model(
-    site: ModelSite, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def mock_earlier_inventory(**fields: Any) -> NodeInventory:
-        return NodeInventory(**fields | {"pins_models": False})
-
-    site.start("a")
-    write_model(site.source, 0)
-    monkeypatch.setattr(service, "NodeInventory", mock_earlier_inventory)
-    with pytest.raises(EdgeError, match="a: its edgesdk cannot receive the models"):
-        site.deploy_with("'net.toml'")
 
 
 def test_a_release_that_lost_its_pins_does_not_run() -> None:

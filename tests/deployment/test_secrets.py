@@ -10,7 +10,6 @@ import zipfile
 
 import pytest
 
-from edgesdk import deployment
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.errors import PeerError, PortalError, ProgramError
 from edgesdk.fleet.control.programs import ProgramSender
@@ -18,7 +17,6 @@ from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program
 from tests.deployment.test_rollout import site  # noqa: F401
-from tests.waiting import wait_for
 
 APP = """
 import edgesdk as edge
@@ -165,25 +163,20 @@ def test_a_node_refuses_a_program_with_a_key_and_keeps_none_of_it(project, tmp_p
 
 
 @pytest.mark.slow
-def test_a_node_warns_of_an_earlier_upload_and_does_not_serve_it(site, project, caplog):  # noqa: F811
+def test_a_node_does_not_serve_a_stored_program_with_a_key(site, project):  # noqa: F811
     key = (project / "ca.key").read_text()
     digest, data = zip_of({"__main__.py": APP, "ca.key": key, ".env": "A=1", ".gitignore": ""})
     clean_digest, clean = zip_of({"__main__.py": APP, ".gitignore": ""})
-    for store in site.folder / "a" / "deployed", site.folder / "a" / "programs":
-        store.mkdir(parents=True)
-        unpack_program(data, store / digest)
     store = site.folder / "a" / "deployed"
+    store.mkdir(parents=True)
+    unpack_program(data, store / digest)
     (store / f".{digest}.zip").write_bytes(data)
     (store / digest / "ca.key").unlink()  # the zip still has it
     ProgramStore(store).add(clean_digest, clean)
 
     site.start("a")
 
-    wait_for(lambda: caplog.text.count("contains a private key") == 2, "both warnings")
     cluster = site.connect()
-    warnings = deployment.list_applications(cluster).exposed["a"]
-    assert len(warnings) == 2
-    assert all("'ca.key'" in one and "'.env'" in one and "gitignore" not in one for one in warnings)
     with pytest.raises(PeerError, match="is not passed on"):
         cluster.request("a", "deploy.program", {"sha256": digest, "offset": 0}, 20)
     assert (

@@ -369,8 +369,11 @@ def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_p
     with pytest.raises(UsageError):
         combined(answers, "SELECT * FROM read_text('/etc/passwd')")
     span = {"camera": "door", "start_ns": 0, "end_ns": NEVER}
-    assert answer_forget(str(tmp_path / "n1"), span) == [0, 2]
-    assert answer_forget(str(tmp_path / "n1"), span) == answer_forget(None, span) == [0, 0]
+    with pytest.raises(UsageError, match="the command's edgesdk is older than"):
+        answer_forget(str(tmp_path / "n1"), span)
+    span["details"] = True
+    assert answer_forget(str(tmp_path / "n1"), span)["results"] == 2
+    assert answer_forget(str(tmp_path / "n1"), span) == answer_forget(None, span)
 
 
 @pytest.mark.slow

@@ -35,8 +35,8 @@ ALSO_RESTRICTED = """
 BOTH = """
     activity camera.diagnosis camera.handover camera.heads camera.own_watch camera.watch
     cameras.entry cameras.images cameras.index cameras.list cameras.live cameras.owners
-    cameras.without_spares clients.frames deploy.program deploy.records history.copies
-    history.counts history.erase history.fill history.holders history.non_recipients
+    clients.frames deploy.program deploy.records history.copies
+    history.counts history.erase history.holders history.non_recipients
     history.recipients history.segment history.tracks history.view not_ready notifications.send
     places.status places.update places.wanted pool search.rank search.site site.summary
 """
@@ -49,7 +49,7 @@ CALLERS = {
 }
 ALSO_SENT_TO_RESTRICTED = """
     activity camera.diagnosis camera.own_watch cameras.images cameras.list cameras.live
-    clients.frames history.fill history.segment history.tracks history.view not_ready
+    clients.frames history.segment history.tracks history.view not_ready
     places.status pool search.rank
 """
 # Whether each kind of message passes to and from a restricted node. Only nodes exchange any.
@@ -70,7 +70,6 @@ MAX_BYTES = {
     "clients.frames": 3 << 20,
     "deploy.model": (1 << 20) + 1024,
     "history.copies": 8 << 20,
-    "history.fill": 64 << 20,
     "history.view": 64 << 10,
     "notifications.send": 4 << 20,
     "places.update": 8 << 20,

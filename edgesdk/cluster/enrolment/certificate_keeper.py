@@ -384,8 +384,10 @@ class CertificateKeeper:
                 yield (
                     f"peer {peer.serial}",
                     f"the certificate of {peer.node_id} expires on {peer.expires:%Y-%m-%d} and "
-                    "has not been renewed: upgrade edgesdk there, or see its log",
+                    "has not been renewed: see its log",
                 )
+        for old_node in transport.old_nodes():
+            yield f"release {old_node.number} {old_node.version}", str(old_node)
         if not own.problem(now):
             for failure in self._refusals("expired", "clock")[-_MAX_ASKED:]:
                 yield f"refused {failure.address[0]}", f"no connection with {failure.error}"

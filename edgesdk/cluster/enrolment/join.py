@@ -44,6 +44,7 @@ from edgesdk.cluster.transport.tls import (
     write_message,
 )
 from edgesdk.errors import BundleError, EdgeError, JoinError, UsageError
+from edgesdk.support.node_requests import OLDEST_RELEASE, UPGRADE_REMEDY
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +57,8 @@ _MAX_OPEN = 16
 _BROWSE_S = 2.0
 _MAX_HOSTS = 4
 _OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
+_TOO_OLD = f"runs an edgesdk older than {OLDEST_RELEASE}, and is refused; {UPGRADE_REMEDY}"
+_PROOF_PREFIX = b"proof "
 _HANDSHAKE_S = 5.0
 _ADMISSION_S = 60.0  # the inviter signs for one node at a time
 _CANCELLATION_FILE = "cancelled"
@@ -142,13 +145,13 @@ class Invitations:
         self._open[hashlib.sha256(secret).digest()] = now + valid_s, uses
         return secret
 
-    def redeem(self, secret: bytes, now: float) -> bool:
-        """Returns whether *secret* is open, and takes one of its uses."""
+    def redeem(self, secret: bytes, now: float, *, dry_run: bool = False) -> bool:
+        """Returns whether *secret* is open, and takes one of its uses unless it is a *dry_run*."""
         self._expire(now)
         secret_hash = hashlib.sha256(secret).digest()
         for digest, (expiry, uses) in self._open.items():
             if hmac.compare_digest(digest, secret_hash):
-                self._open[digest] = expiry, uses - 1
+                self._open[digest] = expiry, uses if dry_run else uses - 1
                 return True
         return False
 
@@ -173,17 +176,16 @@ class Invitations:
 def _promises_proof(secret: bytes) -> bool:
     """Returns whether *secret* comes from an inviter that proves itself.
 
-    Earlier releases send no proof, and the token has no room for a version. So the secret itself
-    carries the mark, where nobody on the network can remove it; one in 4,096 old tokens has it by
-    chance. Searching for a secret offline still takes 2**80 hashes.
+    Release 0.10 demands the proof only for a secret with this mark, which nobody on the network can
+    remove. Searching for a secret offline still takes 2**80 hashes.
     """
     return hashlib.sha256(b"edgesdk join mark" + secret).hexdigest().startswith("000")
 
 
 def _proof(digest: bytes, certificate: bytes) -> bytes:
-    """Returns a line that follows the authority's PEM block, where earlier releases ignore it."""
+    """Returns a line that follows the authority's PEM block."""
     mac = hmac.new(digest, b"edgesdk inviter" + certificate, hashlib.sha256)
-    return f"proof {mac.hexdigest()}\n".encode()
+    return _PROOF_PREFIX + f"{mac.hexdigest()}\n".encode()
 
 
 class CommonCameraNames(msgspec.Struct, frozen=True, array_like=True):
@@ -200,23 +202,30 @@ class CommonCameraNames(msgspec.Struct, frozen=True, array_like=True):
 
 class _Application(msgspec.Struct, frozen=True, array_like=True):
     """A join request: the secret, the preferred name, the public key in DER, and a digest of the
-    address of each of the node's own cameras."""
+    address of each of the node's own cameras. Only a too old release omits those."""
 
     secret: Annotated[bytes, msgspec.Meta(min_length=_SECRET_BYTES, max_length=_SECRET_BYTES)]
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=63)]
     public_key: Annotated[bytes, msgspec.Meta(max_length=512)]
-    cameras: dict[str, bytes] = {}
+    cameras: dict[str, bytes] | None = None
 
 
 class _Admission(msgspec.Struct, frozen=True, array_like=True):
-    """A join response: certificates and revocation list in PEM and seeds, or a refusal."""
+    """A join response: certificates and revocation list in PEM and seeds, or a refusal.
+
+    Only a too old release admits a node without *cameras*.
+    """
 
     refused: str = ""
     certificate: bytes = b""
     authority: bytes = b""
     revoked: bytes = b""
     seeds: list[str] = []
-    cameras: CommonCameraNames = msgspec.field(default_factory=CommonCameraNames)
+    cameras: CommonCameraNames | None = None
+
+
+def _refusal(reason: str) -> _Admission:
+    return _Admission(reason, cameras=CommonCameraNames())  # release 0.10 cannot read None there
 
 
 class JoinServer:
@@ -400,14 +409,18 @@ class JoinServer:
                 len(self._failure_times) == _MAX_FAILURES
                 and now - self._failure_times[0] < _FAILURE_WINDOW_S
             ):
-                return _Admission("too many attempts with a wrong token: wait a minute")
-            if not self._open_invitations().redeem(application.secret, now):
+                return _refusal("too many attempts with a wrong token: wait a minute")
+            is_too_old = application.cameras is None
+            if not self._open_invitations().redeem(application.secret, now, dry_run=is_too_old):
                 self._failure_times.append(now)
                 log.warning("%s tried to join with an invalid token", host)
-                return _Admission(
+                return _refusal(
                     "this token was already used, has expired, was cancelled or is mistyped: run "
                     "edgesdk invite to create a new one"
                 )
+        if application.cameras is None:
+            log.warning("%r at %s cannot join: it %s", application.name, host, _TOO_OLD)
+            return _refusal(f"this machine {_TOO_OLD}")
         try:
             key = serialization.load_der_public_key(application.public_key)
             name, certificate = self._authority.enroll(
@@ -415,7 +428,7 @@ class JoinServer:
             )
             cameras = self._compare(name, application.cameras)
         except (ValueError, UnsupportedAlgorithm, EdgeError) as error:
-            return _Admission(str(error))
+            return _refusal(str(error))
         log.info("%s joined from %s", name, host)
         self._joined(name)
         return _Admission(
@@ -522,6 +535,11 @@ def _join(token: JoinToken, name: str, bundle: Path, cameras: Mapping[str, bytes
 
     if admission.refused:
         raise JoinError(f"{where} refused the request: {admission.refused}")
+    if admission.cameras is None:
+        raise JoinError(
+            f"the inviter {inviter} {_TOO_OLD}. It has already registered this machine, so run "
+            "edgesdk cluster remove there before you invite it again"
+        )
     parts = (admission.certificate, key_pem(key), admission.authority, admission.revoked)
     write_whole(bundle, b"".join(parts))
     try:
@@ -561,8 +579,9 @@ def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None
             "not sent. If that machine's address has changed, run edgesdk invite to create a new "
             "token"
         )
-    proof = _proof(hashlib.sha256(token.secret).digest(), certificate)
-    if _promises_proof(token.secret) and proof not in greeting:
+    if _PROOF_PREFIX not in greeting and not _promises_proof(token.secret):
+        raise JoinError(f"the inviter at {token.host}:{token.port} {_TOO_OLD}")
+    if _proof(hashlib.sha256(token.secret).digest(), certificate) not in greeting:
         raise JoinError(
             "this token was already used, has expired or was cancelled, or "
             f"{token.host}:{token.port} is not the machine that printed this token; the token was "

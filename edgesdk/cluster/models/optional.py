@@ -84,8 +84,7 @@ class OptionalModelExchange:
         asked_peers = random.sample(peers, min(len(peers), _MAX_ASKED_PEERS))
         replies = WANTED.ask_all(self._ask, asked_peers, request)
 
-        reasons = replies.reasons(too_old="edgesdk needs an upgrade")
-        obstacles = {peer.node_id: reason for peer, reason in reasons.items()}
+        obstacles = {peer.node_id: reason for peer, reason in replies.reasons().items()}
         cards = []
         for peer, answer in replies.answers.items():
             obstacles[peer.node_id] = answer.obstacle

@@ -106,7 +106,7 @@ class ModelStream:
     @staticmethod
     def from_card(card: ModelCard) -> ModelStream:
         """Lists the files of *card*. Raises EdgeError if peers would not take one of them."""
-        return ModelStream._of(card, files_of(card), *_portable_card(card))
+        return ModelStream._of(card, files_of(card), *_card_without_addresses(card))
 
     @staticmethod
     def without_weights(card: ModelCard) -> ModelStream:
@@ -114,7 +114,7 @@ class ModelStream:
 
         Each variant gets its ``sha256``, so that the card has the same digest without the files.
         """
-        form, text = _portable_card(card)
+        form, text = _card_without_addresses(card)
         try:
             document = _parse_card(form, text)
             for table, variant in zip(document["variants"], card.variants, strict=True):
@@ -177,19 +177,16 @@ def _parse_card(form: _Form, text: bytes) -> Any:
     return msgspec.json.decode(text) if form == "json" else toml.loads(text.decode("utf-8-sig"))
 
 
-def _portable_card(card: ModelCard) -> tuple[_Form, bytes]:
-    """Returns the form and text of *card* without the keys that release 0.2 refuses.
+def _card_without_addresses(card: ModelCard) -> tuple[_Form, bytes]:
+    """Returns the form and text of *card* without the addresses of its files.
 
-    None of them enters the digest, and a peer needs none: it receives the files themselves.
+    They may be private, and do not enter the digest. A peer receives the files themselves.
     """
     text = card.path.read_bytes()
     form: _Form = "json" if card.path.suffix == ".json" else "toml"
     try:
         document = _parse_card(form, text)
-        keys = ["class_quality", "quality_source"]
-        if card.custom_thresholds is None:
-            keys.append("thresholds")
-        removed = [document.pop(key) for key in keys if key in document]
+        removed = []
         for variant in document["variants"]:
             if isinstance(variant.get("source"), str):
                 removed.append(variant.pop("source"))

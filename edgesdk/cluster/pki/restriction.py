@@ -14,7 +14,7 @@ REFUSAL = "this node was invited with --no-cameras, so other nodes show it nothi
 _MEMBERSHIP = {"who", "revoke", "revocations", "history.members"}
 _MODELS = {"box", "model", "models", "models.loaded", "models.wanted", "live_traffic"}
 _SEARCH_MODEL = {"search.model", "search.text", "search.upload", "search.crop"}
-_RECOUNTS = {"history.segment", "history.fill"}
+_RECOUNTS = {"history.segment"}
 _ITS_OWN_CAMERAS = {
     "activity",
     "camera.diagnosis",

@@ -1,7 +1,6 @@
 """Sends frame groups to peers, and reads their answers on the transport's thread.
 
-All groups for a peer share one connection, so the number of calls in flight costs no threads. A
-peer of release 0.3 or earlier takes one call at a time on a connection, and gets several.
+All groups for a peer share one connection, so the number of calls in flight costs no threads.
 """
 
 from __future__ import annotations
@@ -35,8 +34,6 @@ from edgesdk.cluster.transport.loop import SocketLoop
 from edgesdk.cluster.transport.stream import CallStream
 from edgesdk.errors import MalformedMessage, PeerError
 
-# A peer that takes one call at a time allows a node eight connections; requests need some of them.
-_SERIAL_CONNECTIONS = 6
 _MAX_QUEUED_BYTES = 24 << 20
 # Connections to this many peers stay open even when idle, for the first group of a load spike.
 _IDLE_CONNECTIONS = 4
@@ -52,11 +49,6 @@ _RETRY_NS = 100_000_000
 _GRACE_NS = 100_000_000
 _RECORDS_PER_TURN = 64  # so that a long answer does not delay the balancer's messages
 _UNREACHABLE_CAUSES = {"unreachable", "silent", "not listening", "protocol", "refused"}
-
-
-def call_limit(calls: int) -> int:
-    """Returns how many groups can be in flight to a peer that accepts *calls* per connection."""
-    return min(calls, MAX_CALLS) if calls > 1 else _SERIAL_CONNECTIONS
 
 
 class Addressee(Hashable, Protocol):
@@ -234,7 +226,7 @@ class CallClient:
                 # after an outage, from which a new connection recovers sooner.
                 is_stuck = any(link.last_received_ns < call.deadline_ns for call in late_calls)
                 connection = link.stream.connection
-                is_kept = position < _IDLE_CONNECTIONS and connection.hello.keeps_idle
+                is_kept = position < _IDLE_CONNECTIONS
                 is_unused = not link.calls and now_ns / 1e9 - connection.used > IDLE_SECONDS
                 if is_stuck or connection.has_expired or (is_unused and not is_kept):
                     link.abort()
@@ -329,9 +321,7 @@ class CallClient:
                         self._loop.post(self._watch_writes, link)
                     call.written(link.stream.written_bytes, link.stream.acknowledged_bytes)
 
-        is_serial = bool(peer.links) and peer.links[0].capacity == 1
-        max_connections = _SERIAL_CONNECTIONS if is_serial else 1
-        while peer.dialling < min(len(peer.waiting), max_connections - len(peer.links)):
+        if peer.waiting and not (peer.links or peer.dialling):
             self._dial(peer)
 
     def _dial(self, peer: _PeerCalls) -> None:

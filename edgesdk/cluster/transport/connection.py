@@ -20,6 +20,7 @@ from typing import Annotated
 import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.pki.releases import OldNode, OldRelease, is_supported
 from edgesdk.cluster.transport.tls import TlsContexts, authenticated, explain
 from edgesdk.errors import MalformedMessage, PeerError
 
@@ -39,7 +40,7 @@ RENEWAL = b"R"
 HANDSHAKE_SECONDS = 15.0
 """Generous, because a second attempt would cost a slow link or a busy CPU the same again."""
 IDLE_SECONDS = 60.0
-"""How long a client leaves a call connection unused, unless the server ``keeps_idle`` ones."""
+"""How long a client may leave a call connection unused, unless it ``keeps_idle`` ones."""
 STUCK_RETRANSMITS = 2
 """After this many retransmissions of one segment, a connection counts as stuck."""
 MAX_MESSAGE = 4096
@@ -78,6 +79,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     incarnation: a random number per process, which reveals a restart.
     revocations: the number of the sender's revocation list.
     port: the sender's listening port, or 0.
+    version: the sender's release. It is empty on a connection that only carries requests.
     calls: how many frame groups may be in flight to the sender on one connection.
     keeps_idle: whether the sender leaves it to a node to close its unused call connections.
     """
@@ -120,6 +122,8 @@ def explained(address: Address) -> Iterator[None]:
     where = f"{address[0]}:{address[1]}"
     try:
         yield
+    except OldRelease:
+        raise
     except PeerError as error:
         error_type = HandshakeLost if isinstance(error, HandshakeLost) else PeerError
         raise error_type(f"{where}: {error}", cause=error.cause) from None
@@ -221,6 +225,8 @@ class SecureConnection:
                         f"connected to {actual_id}, but expected {expected}", cause="identity"
                     )
                 connection.hello = connection._read_hello(deadline)
+                if refusal := connection.release_refusal(address[1]):
+                    raise refusal
                 connection._write_hello(hello, deadline)
                 return connection
             except BaseException as error:
@@ -254,6 +260,25 @@ class SecureConnection:
                 finally:
                     _close_gently(sock)
                 raise
+
+    def release_refusal(self, port: int) -> OldRelease | None:
+        """Returns an error if the hello is that of a too old node, which listens at *port*."""
+        version = self.hello.version
+        if is_supported(version):
+            return None
+        subject = self.subject
+        address = f"{self.address[0]}:{port}"
+        node = OldNode(
+            node=subject.node_id, number=subject.number, address=address, version=version
+        )
+        return OldRelease(node, self.certificate.serial_number)
+
+    def ignore(self, seconds: float) -> None:
+        """Discards all input until the other end closes or *seconds* have passed, and closes."""
+        deadline = time.monotonic() + seconds
+        with closing(self), suppress(OSError):
+            while True:
+                self.read(RECORD_BYTES, deadline)
 
     def read(self, count: int, deadline: float) -> bytes:
         """Reads exactly *count* bytes, allocating memory only as they arrive."""

@@ -19,8 +19,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from edgesdk import __version__
 from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.pki.releases import OldNode
 from edgesdk.cluster.transport.call import CallFailure, GroupCall, Reply
 from edgesdk.cluster.transport.client import Addressee, CallClient
 from edgesdk.cluster.transport.connection import (
@@ -66,6 +68,8 @@ _log = logging.getLogger(__name__)
 
 _SELF_TEST_SECONDS = 10.0
 _POOL_CHECK_NS = 30 * SECOND
+# A too old node has had this node's hello, and would answer a close by dialling again at once.
+_IGNORE_OLD_NODE_SECONDS = 30.0
 
 
 def _ignore(*_: object) -> None:
@@ -76,7 +80,7 @@ class Transport:
     """Carries messages, frame groups and requests between this node and its peers.
 
     *listen* is the address and port (0 selects a free port). *site* and *version* are sent to
-    peers.
+    peers. A node of a too old release is refused in both directions.
 
     Four callbacks run on one thread with no locks held, and their exceptions are logged:
 
@@ -108,7 +112,7 @@ class Transport:
         listen: Address,
         *,
         site: str = "",
-        version: str = "",
+        version: str = __version__,
         received: Callable[[Peer, bytes], object] = _ignore,
         joined: Callable[[Peer], object] = _ignore,
         on_left: Callable[[Peer, str], object] = _ignore,
@@ -268,6 +272,17 @@ class Transport:
         """Makes a request, in the form that a ``NodeRequest`` needs."""
         return self.request(peer, verb, body, timeout=timeout_s)
 
+    def old_nodes(self) -> list[OldNode]:
+        """Returns the members that were recently refused because of their release."""
+        revoked = self.credentials.revocations.revoked
+        old_nodes = []
+        for refusal in self._links.old_nodes.refusals():
+            # A forgotten copy of an upgraded machine must not lock that out.
+            is_peer = any(peer.number == refusal.old_node.number for peer in self.peers())
+            if not is_peer and not revoked(refusal.serial):
+                old_nodes.append(refusal.old_node)
+        return old_nodes
+
     def counters(self) -> Mapping[str, int]:
         """Returns cumulative counters.
 
@@ -322,11 +337,22 @@ class Transport:
             self._server.disconnect(lambda connection: connection.has_expired)
 
     def _on_accepted(self, connection: SecureConnection) -> None:
+        hello = connection.hello
+        number = connection.subject.number
         if connection.subject.role == "client":
             self.serve_client(connection)
-        elif connection.hello.kind == CALLS:
+        elif hello.kind == CALLS and not hello.version:  # a tool, or a node's single request
+            if any(old_node.number == number for old_node in self.old_nodes()):
+                connection.close()
+            else:
+                self._server.serve(connection)
+        elif refusal := connection.release_refusal(hello.port):
+            self._links.old_nodes.note(refusal)
+            connection.ignore(0.0 if hello.kind == CALLS else _IGNORE_OLD_NODE_SECONDS)
+        elif hello.kind == CALLS:
             self._server.serve(connection)
         else:
+            self._links.old_nodes.forget(number)  # at once, since its requests follow
             self._links.add(connection)
 
     def _peer_joined(self, peer: Peer) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 
 from edgesdk.cluster.addresses import pack_address, unpack_address
 from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.pki.releases import OldNodes, OldRelease
 from edgesdk.cluster.transport.connection import (
     BYE,
     CANCEL,
@@ -137,6 +138,7 @@ class PeerLinks:
         )
 
         self.duplicates = DuplicateWatch()
+        self.old_nodes = OldNodes()
         self.departures: dict[str, PeerDeparture] = {}  # the latest of each peer
         self._totals: Counter[str] = Counter()
         now = time.monotonic_ns()
@@ -364,11 +366,13 @@ class PeerLinks:
     def _record_dial_failure(self, address: Address, error: PeerError) -> bool:
         """Records a failed attempt to dial *address*, and returns whether it was the first."""
         is_first = self._dialer.note(address, error, dialled=True)
+        if isinstance(error, OldRelease):
+            self.old_nodes.note(error)
         self._dial_soon()
         now = time.monotonic_ns()
         for state in list(self._peers.values()):
             if state.peer.address == address and not state.links:
-                if error.cause in ("not listening", "removed", "expired"):
+                if error.cause in ("not listening", "removed", "expired", "old release"):
                     self._leave(state, error.cause)
                 else:
                     state.dial_ns = now + max(_REDIAL_NS, (now - state.broken_ns) // 4)
@@ -412,6 +416,7 @@ class PeerLinks:
 
         self._loop.add(link.sock, partial(self._on_ready, link))
         self._dialer.reached(address, now)
+        self.old_nodes.forget(peer.number)
 
         state = self._peers.get(peer.number)
         if state is None or state.peer.incarnation == peer.incarnation:

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.cluster.pki.restriction import refusal_to_send
 from edgesdk.cluster.transport.connection import (
     HANDSHAKE_SECONDS,
-    IDLE_SECONDS,
     STUCK_RETRANSMITS,
     Address,
     SecureConnection,
@@ -186,8 +185,7 @@ def _is_readable(connection: SecureConnection, timeout_s: float = 0.0) -> bool:
 
 def _close_unusable(idle: list[SecureConnection]) -> None:
     for connection in list(idle):
-        max_idle_s = _LONG_IDLE_SECONDS if connection.hello.keeps_idle else IDLE_SECONDS
-        is_old = time.monotonic() - connection.used > max_idle_s
+        is_old = time.monotonic() - connection.used > _LONG_IDLE_SECONDS
         # No answer is due, so only the end of the connection makes it readable.
         if is_old or connection.has_expired or _is_readable(connection):
             idle.remove(connection)

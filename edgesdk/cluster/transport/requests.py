@@ -28,7 +28,7 @@ from edgesdk.cluster.transport.framing import (
 from edgesdk.cluster.transport.pacing import BulkPacer, queueing_delay
 from edgesdk.cluster.transport.tls import contexts_of
 from edgesdk.errors import Cancelled, Cause, MalformedMessage, PeerError
-from edgesdk.support.node_requests import Send, is_too_old
+from edgesdk.support.node_requests import Send
 
 MAX_ANSWER_BYTES = 16 << 20
 LIVE_TRAFFIC_VERB = "live_traffic"
@@ -157,7 +157,7 @@ class BulkClient(NodeClient):
         started_s = time.monotonic()
         answer = self.request(verb, body)
 
-        # A file's last chunk is shorter, and nodes up to 0.7 ignore the size that was asked for.
+        # Only a chunk of about the planned size says how to pace them. A file's last is shorter.
         if chunk_bytes // 2 <= self._last_payload_bytes <= 2 * chunk_bytes:
             request_s = time.monotonic() - started_s
             queue_s = queueing_delay(self._connection.sock)
@@ -166,11 +166,7 @@ class BulkClient(NodeClient):
 
     def _ask_for_live_traffic(self) -> bool:
         if time.monotonic() >= self._next_question_s:
-            try:
-                self._has_live_traffic = bool(self.request(LIVE_TRAFFIC_VERB))
-            except PeerError as error:
-                if not is_too_old(error):
-                    raise
+            self._has_live_traffic = bool(self.request(LIVE_TRAFFIC_VERB))
             self._next_question_s = time.monotonic() + _LIVE_TRAFFIC_INTERVAL_S
         return self._has_live_traffic
 

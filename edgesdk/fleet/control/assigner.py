@@ -194,13 +194,13 @@ class FleetAssigner:
             cameras[stream.camera] = {"uri": stream.uri}
             rate = {"fps": stream.fps} if stream.fps else {}
             if stream.fps and stream.keyframes:
-                rate["keyframes"] = True  # earlier releases ignore it
+                rate["keyframes"] = True
             app = apps.setdefault(stream.class_name, {"app": stream.app, "cameras": [], **rate})
             app["cameras"].append(stream.camera)
             if stream.params:
                 app["params"] = dict(stream.params)
             if stream.models:
-                app["models"] = dict(stream.models)  # earlier releases ignore it
+                app["models"] = dict(stream.models)
 
         assignment = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
         if self._results:

@@ -8,12 +8,11 @@ from typing import Any
 
 from edgesdk.cluster.addresses import Address
 from edgesdk.cluster.models.pinned import upload_model
-from edgesdk.deployment.documents import NodeInventory
 from edgesdk.deployment.manifest import ApplicationManifest, manifest_of
 from edgesdk.deployment.packing import ParamsChoice
 from edgesdk.deployment.pinning import pin_models
 from edgesdk.deployment.records import converted, encode_params, pins_by_key
-from edgesdk.errors import PeerError, ProgramError
+from edgesdk.errors import PeerError
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask
 from edgesdk.runtime.programs import upload_program
@@ -77,10 +76,6 @@ class ProgramSender:
         manifest = self._manifests.get(stream.class_name)
         if manifest is None:
             return {}
-        if stream.params:
-            inventory = converted(self._ask(machine, "deploy.status", {}), NodeInventory)
-            if not inventory.takes_params:
-                raise ProgramError(f"it would ignore the params of {stream.class_name}; upgrade it")
 
         try:
             return self._upload(machine, manifest)

@@ -147,13 +147,9 @@ def _confined(copy: SourcedLog, hour_us: int) -> SourcedLog:
     return replace(copy, log=replace(log, counted=counted))
 
 
-def day_checksum(day: DayCounts, by_origin: bool = False) -> int:
-    """Returns a number that is equal on the nodes that have the same counts of a day.
-
-    With *by_origin*, they must also have them from the same nodes.
-    """
-    if not by_origin:
-        return _checksum(day.counters)
+def day_checksum(day: DayCounts) -> int:
+    """Returns a number that is equal on the nodes that have the same counts of a day, from the
+    same origins."""
     checksums = [(origin, _checksum(day.counters_of(origin))) for origin in sorted(day.origins)]
     return zlib.crc32(msgspec.json.encode(checksums))
 

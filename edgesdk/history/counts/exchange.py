@@ -33,7 +33,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.marks import read_mark
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
-from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
+from edgesdk.support.node_requests import NodeRequest, fan_out
 from edgesdk.support.time_units import DAY, MICROSECOND
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class _Request(msgspec.Struct, frozen=True):
     copies: list[CameraCopy] = []
     camera: str = ""
     day: Time | None = None
-    by_origin: bool = False  # the kind of checksum; release 0.6 has only the other
+    by_origin: bool = True  # without it, release 0.10 uses another checksum
 
 
 class _Reply(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class _Reply(msgspec.Struct, frozen=True):
     copy: CameraCopy
     days: list[tuple[Time, int]] = []
     is_complete: bool = True
-    by_origin: bool = False
+    by_origin: bool = True  # as in the request
 
 
 # The reply is None from a node that has no history, or does not share the camera with the caller.
@@ -92,7 +92,6 @@ class CountExchange(NodeService):
         self._member = member
         self._history = history
         self._archive = Archive(history.root)
-        self._is_current: dict[str, bool] = {}  # by connected peer: whether its release copies
         self._storing = threading.Lock()
         self._marks: dict[str, tuple[Path, FolderSharing]] = {}  # by camera, with its folder
 
@@ -135,13 +134,6 @@ class CountExchange(NodeService):
             self._due_s = {pair: s for pair, s in self._due_s.items() if pair[0] != peer.node_id}
         self._fetcher.wake()
 
-    def peer_left(self, peer: Peer) -> None:
-        self._is_current.pop(peer.node_id, None)
-
-    def copying_peers(self) -> Mapping[str, bool]:
-        """Returns whether the release of each connected peer copies counts, as far as is known."""
-        return self._is_current.copy()
-
     def catching_up(self, timeout_s: float) -> set[str]:
         """Returns the cameras that a new peer may know more of, after waiting for none to be."""
 
@@ -171,8 +163,8 @@ class CountExchange(NodeService):
             counts = self._counts(camera)
             if request.day is not None:
                 return _Reply(counts.export(range(request.day, request.day + _DAY_US, HOUR_US)))
-            days, is_complete = self._checksums(camera, _LISTING_S, request.by_origin)
-            return _Reply(counts.export(()), list(days.items()), is_complete, request.by_origin)
+            days, is_complete = self._checksums(camera, _LISTING_S)
+            return _Reply(counts.export(()), list(days.items()), is_complete)
         except OSError as error:
             raise HistoryError(f"{error.filename}: {error.strerror}") from None
 
@@ -250,16 +242,14 @@ class CountExchange(NodeService):
             self._mark(camera)
             self._counts(camera).store(copy)
 
-    def _checksums(
-        self, camera: str, seconds: float, by_origin: bool
-    ) -> tuple[dict[int, int], bool]:
+    def _checksums(self, camera: str, seconds: float) -> tuple[dict[int, int], bool]:
         """Returns those of the days that can be read in *seconds*, and whether that is all."""
         reader = CountReader(self._archive, self._new_index(), self._access(), lambda: None)
         days = reader.all_days(self._folder(camera).name, seconds)
         checksums = {}
         for start_us, day in days.items():
             if day and day.counters:
-                checksums[start_us] = day_checksum(day, by_origin)
+                checksums[start_us] = day_checksum(day)
         return checksums, all(days.values())
 
     def _step_s(self) -> float:
@@ -298,8 +288,6 @@ class CountExchange(NodeService):
         unsent = {}
         for (peer, camera), partners in self._pairs().items():
             pair = peer, camera
-            if not self._is_current.get(peer, True):
-                continue
             if camera in active and peer in partners.recipients:
                 unsent[pair] = self._unsent.get(pair, set()) | hours
             elif pair in self._unsent:
@@ -385,19 +373,14 @@ class CountExchange(NodeService):
         seconds until the next time."""
         fetch: _Fetch = partial(self._member.peer_requests.ask, peer, _FETCH)
         forgotten = CameraCopy(name, self._counts(camera).forgotten())
-        try:
-            listing = _whole_listing(fetch, _Request([forgotten], name, by_origin=True))
-        except NodeTooOld:
-            self._is_current[peer] = False
-            return _COMPARE_S
+        listing = _whole_listing(fetch, _Request([forgotten], name))
         if listing is None:  # it may be about to receive the camera's entry, or have no history
             refused_s = loop_time() - self._refused_s.setdefault((peer, name), loop_time())
             return min(max(_RETRY_S, refused_s), _MAX_REFUSED_S)
         self._refused_s.pop((peer, name), None)
-        self._is_current[peer] = True
 
         self._store(camera, listing.copy)
-        own_checksums, _ = self._checksums(camera, math.inf, listing.by_origin)
+        own_checksums, _ = self._checksums(camera, math.inf)
         days_us = _differing_days(listing.days, own_checksums, self._counts(camera).oldest_us)
         for day_us in days_us:
             reply = None if self._fetcher.is_stopped else fetch(_Request(camera=name, day=day_us))
@@ -405,7 +388,7 @@ class CountExchange(NodeService):
                 return _RETRY_S
             self._store(camera, reply.copy)
         if len(days_us) > 1:  # caches those days before a report needs them
-            self._checksums(camera, math.inf, listing.by_origin)
+            self._checksums(camera, math.inf)
         return _COMPARE_S if listing.is_complete else _RETRY_S
 
 

@@ -23,13 +23,10 @@ from edgesdk.history.counts.logs import (
     LONGEST_PAUSE_US,
     SECOND_US,
     SLOT_US,
-    CounterLog,
     SlotCounts,
     TimeSpan,
-    in_slots,
     joined_spans,
     output_of,
-    without,
 )
 from edgesdk.history.counts.silences import CounterName
 from edgesdk.history.events.cache import ResultFiles
@@ -59,7 +56,7 @@ _Number = Annotated[int, Meta(ge=0, lt=1 << 53)]
 class CountRequest(msgspec.Struct, frozen=True):
     """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all.
 
-    A node that *picks_copies* knows that answers include each other. Release 0.5 adds them up.
+    Release 0.10 gives all its copies only to a node that *picks_copies*, as every node does.
     A request *with_places* has the periods of ``ReportPeriods.requested``.
     """
 
@@ -88,7 +85,7 @@ class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
 
     Attributes:
         pending: Whether each period has unread results.
-        has_copies: The camera is or was shared by a release that copies counts.
+        has_copies: The camera is or was shared, so its counts include copies.
         is_catching_up: The node is still fetching such copies.
         is_active: The node runs the camera, or stands by for it.
         source: The id of the node that owns the camera's folder.
@@ -168,8 +165,7 @@ class CountReader:
         titles = self._access.titles(dict.fromkeys([*self._archive.cameras(), *planned]), caller)
         sharing = {folder: self._access.sharing(folder) for folder in titles}
         for folder, shared in sharing.items():
-            is_left_to_peer = not request.picks_copies and not shared.is_first_copy
-            if is_left_to_peer or request.camera not in ("", folder, shared.camera):
+            if request.camera not in ("", folder, shared.camera):
                 del titles[folder]
         catching_up = self._access.catching_up(_CATCH_UP_S)
 
@@ -261,28 +257,17 @@ class CountReader:
         deadline_s: float,
     ) -> Iterator[tuple[int, DayCounts | None]]:
         """Yields the start and the counts of each day; None if there is no time to read them."""
-        duplicates = []
-        for period in self._access.duplicate_periods():
-            if period.camera == camera:
-                duplicates.append((period.start_ms * 1000, period.end_ms * 1000))
-
         source = source_of(self._archive.root / camera)
         for day_us, folder in folders.items():
-            excluded = [
-                span for span in duplicates if span[0] < day_us + _DAY_US and span[1] >= day_us
-            ]
-            day = None if excluded else cached[folder]
+            day = cached[folder]
             if day is not None and day.source != source:  # another node has adopted the folder
                 day = None
             with suppress(_OutOfTime):
-                day = day or self._day(camera, day_us * MICROSECOND, folder, excluded, deadline_s)
+                day = day or self._day(camera, day_us * MICROSECOND, folder, deadline_s)
             yield day_us, day
 
-    def _day(
-        self, camera: str, day_ns: int, folder: str, excluded: list[TimeSpan], deadline_s: float
-    ) -> DayCounts:
-        """Adds up a day without the *excluded* spans, which a node of release 0.5 has too."""
-        key = f"{folder} {excluded} {source_of(self._archive.root / camera)}"
+    def _day(self, camera: str, day_ns: int, folder: str, deadline_s: float) -> DayCounts:
+        key = f"{folder} {source_of(self._archive.root / camera)}"
         day = self._unsaved.get(key)
         if day is not None and day.is_current(folder):
             return day
@@ -291,16 +276,10 @@ class CountReader:
             if time.monotonic() > deadline_s:
                 raise _OutOfTime
             header = self._index.header(files, ([hour] for _, hour in hours_of(0, folder)))
-            if not excluded:
-                return header.counts, header.error
-            return {key: in_slots(log) for key, log in read_logs(files).items()}, header.error
+            return header.counts, header.error
 
-        def read_logs(files: ResultFiles) -> Mapping[str, CounterLog]:
-            logs = self._index.counter_logs(files)
-            return {key: without(log, excluded) for key, log in logs.items()}
-
-        day = count_day(folder, read_hour, read_logs)
-        may_save = not excluded and day_ns + DAY < time.time_ns() and self._access.owns(camera)
+        day = count_day(folder, read_hour, self._index.counter_logs)
+        may_save = day_ns + DAY < time.time_ns() and self._access.owns(camera)
         if not (may_save and save_day(folder, day)):
             self._remember(key, day)
         return day

@@ -73,16 +73,9 @@ def _merged_table(
     nothing = np.zeros_like(_table(parts[0], labels))
     by_origin: dict[str, Column] = {}
     repeats = nothing  # what several origins have counted, as far as one node can tell
-    unattributed = nothing  # release 0.6 has copies, but does not name their origins
-    never_copied = nothing  # release 0.5 has only its own counts
 
     for part in parts:
         combined = _table(part, labels)
-        if not part.origins and part.has_copies:
-            unattributed = np.maximum(unattributed, combined)
-        elif not part.origins:
-            never_copied = never_copied + combined
-
         with_repeats = nothing
         for origin, figures in part.origins.items():
             table = combined if figures is None else _table(figures, labels)
@@ -90,8 +83,7 @@ def _merged_table(
             with_repeats = with_repeats + table
         repeats = np.maximum(repeats, with_repeats - combined)
 
-    attributed = sum(by_origin.values(), nothing) - repeats
-    return np.maximum(attributed, unattributed) + never_copied, by_origin
+    return np.maximum(sum(by_origin.values(), nothing) - repeats, 0), by_origin
 
 
 def _table(figures: PeriodFigures, labels: Sequence[str]) -> Column:

@@ -74,7 +74,7 @@ def unknown_camera(counter: PlaceCounter, site: SiteCameras) -> str:
     remedy = did_you_mean(counter.camera, site.nodes.keys() - {counter.camera})
     if counter.camera in site.nodes:
         remedy = f"; it is on {_listed(site.nodes[counter.camera])}"
-    remedy = remedy or "; check its name, and that its node runs this release"
+    remedy = remedy or "; check its name"
     return f"{subject} camera {counter.camera!r}{remedy}"
 
 
@@ -109,7 +109,7 @@ def counter_problem(
     if not owners and (absent := nodes.difference(site.connected)):
         return CounterProblem("node off", f"camera {camera}: no answer from {_listed(absent)}")
     if not owners and (silent := nodes - current.keys()):
-        text = f"camera {camera}: no counts from {_listed(silent)} yet; upgrade it if this lasts"
+        text = f"camera {camera}: no counts from {_listed(silent)} yet; see its log if this lasts"
         return CounterProblem("pending", text)
     text = f"{counter.kind} {counter.name!r} of camera {camera} is not being analysed"
     return CounterProblem("not analysed", text)

@@ -77,26 +77,25 @@ def prepared_plan(node: Node, request: FillRequest, workers: ApplicationWorkers)
 
     Raises EdgeError and MsgspecError.
     """
-    described = request.apps or [SharedApplication(request.app)]
     pairs = []
-    for number, shared in enumerate(described):
+    for number, shared in enumerate(request.apps):
         app = load_entry(f"shared-{number}", _entry(node, shared), workers).without_sinks()
         pairs.append((app, request.camera))
 
     try:
         pinned_pairs = []
-        for (app, camera), shared in zip(pairs, described, strict=True):
+        for (app, camera), shared in zip(pairs, request.apps, strict=True):
             pinned_app = app._with_detector(shared.detector)
             pinned_app.model_pins = shared.model_pins
             pinned_pairs.append((pinned_app, camera))
         plan = compile_applications(pinned_pairs, partial(_pinned_model, node))
     except UnknownModel as error:
-        if any(shared.params != _NO_PARAMS or shared.detector for shared in described):
+        if any(shared.params != _NO_PARAMS or shared.detector for shared in request.apps):
             raise UsageError(str(error.__cause__)) from None
         plan = compile_applications(pairs, node.registry.resolve)  # its own code names the models
 
     if not {planned.id for planned in plan.operators}.issuperset(request.operators):
-        addresses = ", ".join(shared.address for shared in described)
+        addresses = ", ".join(shared.address for shared in request.apps)
         raise UsageError(f"it has another version of {addresses}, or of a model for it")
     _load_models(node, plan)
     return plan

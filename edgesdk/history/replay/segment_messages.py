@@ -11,8 +11,6 @@ from edgesdk.support.records import Provenance
 SEGMENT_VERB = "history.segment"
 REQUEST_FILE = "request"
 """The name under which a segment's FillRequest is uploaded, as MessagePack, beside its video."""
-NOT_AN_HOUR = "is not an hour"
-"""Part of the error with which releases up to 0.9 refuse the rows of small frames."""
 
 _ShortText = Annotated[str, msgspec.Meta(max_length=64)]
 
@@ -58,11 +56,10 @@ class FillRequest(msgspec.Struct, frozen=True):
     """Requests the values that *apps* compute on frames of *camera*.
 
     Attributes:
-        app: The address of the only application, from releases up to 0.6, which lack *apps*.
+        app: Unused, like *files*. Release 0.10 requires both.
         operators: The requested ids. They differ if the peer has other code of the same name.
         rows: Rows of SELECTED_ROW. Without any, the peer only prepares for the applications.
         lead: The number of rows that only warm up gates.
-        files: The video by hour and number, ``2026-12-17/15/1565248``, unless it is uploaded.
         stored: The values that the caller already has. New ones must be consistent with them.
         heads: The camera's score heads, as JSON.
     """

@@ -21,7 +21,6 @@ from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER, file_
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.history.replay.segment_applications import prepared_plan
 from edgesdk.history.replay.segment_messages import (
-    NOT_AN_HOUR,
     FillAnswer,
     FillRequest,
     SegmentStep,
@@ -31,7 +30,6 @@ from edgesdk.history.replay.segment_pipeline import process_segment
 from edgesdk.history.replay.segment_uploads import SegmentUpload, SegmentUploads
 from edgesdk.runtime import Node
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
-from edgesdk.support.verbs import read_body
 
 # No segment is started while live work uses more than this fraction of the devices.
 _MAX_UTILISATION = 0.7
@@ -54,15 +52,6 @@ class FillServer:
         self._lost_at = -math.inf
         self._finished_at = -math.inf
 
-    def answer(self, body: Any) -> Any:
-        """Serves ``history.fill``, with which releases up to 0.6 send a whole segment at once.
-
-        Returns a FillAnswer to a FillRequest, both of msgpack's types. Raises EdgeError.
-        """
-        request = read_body(body, FillRequest, WireError, "malformed request")
-        answer = self._answer(request, SegmentUpload(), wait_s=0)
-        return msgspec.to_builtins(answer, builtin_types=(bytes,))
-
     def step(self, body: Any) -> FillAnswer | None:
         """Serves ``history.segment``, whose *body* is a SegmentStep. Raises EdgeError."""
         try:
@@ -73,22 +62,20 @@ class FillServer:
                 self._uploads.discard(step.id)
             else:
                 with self._uploads.using(step.id) as upload:
-                    return self._answer(
-                        upload.request(), upload, _MAX_SEGMENT_SECONDS + _SETTLING_SECONDS
-                    )
+                    return self._answer(upload.request(), upload)
         except msgspec.MsgspecError as error:
             raise WireError(f"malformed request: {error}") from None
         except OSError as error:
             raise HistoryError(f"it cannot hold the video: {error}") from None
         return None
 
-    def _answer(self, request: FillRequest, upload: SegmentUpload, wait_s: float) -> FillAnswer:
-        """Processes *request* after the running segment, if that ends within *wait_s*."""
+    def _answer(self, request: FillRequest, upload: SegmentUpload) -> FillAnswer:
+        """Processes *request* after the running segment, if that ends in time."""
         if self._is_busy():
             return FillAnswer(busy=True)
         if not request.rows and self._lock.locked():
             return FillAnswer()  # the next segment may be uploaded meanwhile
-        if not self._lock.acquire(timeout=wait_s):
+        if not self._lock.acquire(timeout=_MAX_SEGMENT_SECONDS + _SETTLING_SECONDS):
             return FillAnswer(busy=True)
 
         try:
@@ -135,31 +122,28 @@ class FillServer:
         return now < self._lost_at + _PAUSE_SECONDS
 
 
-def _unpack(request: FillRequest, folder: Path, upload: SegmentUpload | None = None) -> Path:
+def _unpack(request: FillRequest, folder: Path, upload: SegmentUpload) -> Path:
     """Writes video and selection of *request* to *folder*; returns the selection's file."""
     try:
         rows = np.frombuffer(request.rows, SELECTED_ROW)
     except ValueError:
         raise WireError("malformed list of frames") from None
 
-    uploaded = {} if upload is None else upload.paths()
+    uploaded = upload.paths()
     row_by_file = {
         (row["hour"].decode("ascii", "replace"), int(row["file_ms"])): row for row in rows
     }
     for (hour, file_ms), row in row_by_file.items():
         # A peer chose the name, and it becomes a path.
         if not re.fullmatch(r"[0-9]{4}-[0-9]{2}-[0-9]{2}/[0-9]{2}s?", hour):
-            raise WireError(f"{hour!r} {NOT_AN_HOUR} such as 2026-12-17/15")
+            raise WireError(f"{hour!r} is not an hour such as 2026-12-17/15")
 
         name = f"{hour}/{file_ms}"
         video = file_of(folder / VIDEO_FOLDER, row)
         video.parent.mkdir(parents=True, exist_ok=True)
-        if name in uploaded:
-            video.symlink_to(uploaded[name])
-        elif name in request.files:
-            video.write_bytes(request.files[name])
-        else:
+        if name not in uploaded:
             raise WireError("the video of a frame is missing")
+        video.symlink_to(uploaded[name])
 
     selection = folder / "selection"
     selection.write_bytes(request.rows)

@@ -23,7 +23,7 @@ from edgesdk.cluster.transport.requests import MAX_ANSWER_BYTES
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.clients.protocol import MAX_MESSAGE_BYTES
 from edgesdk.support.background import BackgroundLoop
-from edgesdk.support.node_requests import NodeRequest, is_too_old
+from edgesdk.support.node_requests import NodeRequest
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -34,7 +34,6 @@ log = logging.getLogger(__name__)
 _WAIT_S = 1.0
 _EXPIRY_S = 2.5  # of a subscription that is not renewed
 _RETRY_S = 1.0
-_OLD_PEER_RETRY_S = 30.0
 _MAX_FRAMES = 64
 _MAX_FRAME_BYTES = MAX_ANSWER_BYTES - (1 << 20)  # of all waiting frames together
 _MAX_RECORDS = 32
@@ -171,7 +170,6 @@ class PeerPoller:
         self._on_connections = on_connections
         self._records: deque[tuple[str, bytes]] = deque(maxlen=_MAX_RECORDS)
         self._connection: NodeClient | None = None
-        self._has_warned = False
         name = f"client frames from {peer.node_id}"
         self._loop = BackgroundLoop(name, self._poll_or_pause, 0.0, on_stop=self._disconnect)
 
@@ -191,12 +189,8 @@ class PeerPoller:
             self._poll()
         except EdgeError as error:
             log.debug("clients' frames cannot be fetched from %s: %s", node_id, error)
-            is_old_peer = is_too_old(error)
-            if is_old_peer and not self._has_warned:
-                self._has_warned = True
-                log.warning("%s cannot pass on the frames of clients: upgrade it", node_id)
             self._disconnect()
-            self._loop.sleep(_OLD_PEER_RETRY_S if is_old_peer else _RETRY_S)
+            self._loop.sleep(_RETRY_S)
 
     def _poll(self) -> None:
         if self._connection is None:

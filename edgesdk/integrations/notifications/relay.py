@@ -16,7 +16,6 @@ from edgesdk.integrations.notifications.apprise_service import Receipts
 from edgesdk.integrations.notifications.delivery import NotificationWriter
 from edgesdk.integrations.notifications.message import Notification
 from edgesdk.sinks.base import OutcomeUnknown, WriterUnavailable
-from edgesdk.support.node_requests import NodeTooOld
 
 if TYPE_CHECKING:
     from edgesdk.runtime import Node
@@ -46,8 +45,7 @@ class Relay:
             if outcome != "failed":
                 self._last_ids[peer] = notification.id
 
-            # A peer that is too old can only be tested by giving it the camera.
-            if outcome in ("sent", "partial", "too old"):
+            if outcome in ("sent", "partial"):
                 working_peers.add(peer)
             else:
                 working_peers.discard(peer)
@@ -60,8 +58,6 @@ class Relay:
     def _offer(self, peer: str, notification: Notification) -> str:
         try:
             return self._ask(peer, msgspec.json.encode(notification))
-        except NodeTooOld:
-            return "too old"
         except EdgeError as error:
             is_silent = isinstance(error, PeerError) and error.cause == "silent"
             return "unanswered" if is_silent else "failed"

@@ -61,7 +61,7 @@ def too_slow(boxes: Sequence[BoxView], model: str, limit_ms: float) -> str:
     times = []
     for box in running:
         timed = [device for device in box.device_status if model in device.inference_ms]
-        # An older node reports no devices, and may be fast enough.
+        # A node whose devices have no timing yet may be fast enough.
         times.append(min((device.inference_ms[model] for device in timed), default=0))
     if not times or not _exceeds(min(times), limit_ms):
         return ""

@@ -22,9 +22,8 @@ Counters = dict[tuple[str, Hashable], float]
 
 class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     """A camera's state. *reason* explains why it is not streaming. *models* has the use of
-    each application's lists of models. *problem* is what a notification would report, and
-    *is_shared* is None if the node's release does not say. One that *is_unused* is neither
-    analysed nor recorded."""
+    each application's lists of models. *problem* is what a notification would report. One
+    that *is_unused* is neither analysed nor recorded."""
 
     name: str
     title: str = ""
@@ -34,7 +33,7 @@ class CameraActivity(msgspec.Struct, frozen=True, kw_only=True):
     models: dict[str, list[ModelShare]] = {}
     place: str = ""
     problem: str = ""
-    is_shared: bool | None = None
+    is_shared: bool = False
     is_unused: bool = False
 
 

@@ -69,10 +69,6 @@ def _headline(nodes: Sequence[SiteNode], cameras: Sequence[SiteCamera]) -> str:
 
 def _camera_rows(nodes: Sequence[NodeActivity]) -> list[SiteCamera]:
     """Returns one row per camera. A shared one has that of the node which runs it."""
-    shared = set()
-    for activity in nodes:
-        shared |= {c.name for c in activity.cameras if c.is_shared or c.state == "standby"}
-
     rows: dict[tuple[str, str], SiteCamera] = {}
     for activity in nodes:
         for camera in activity.cameras:
@@ -89,8 +85,7 @@ def _camera_rows(nodes: Sequence[NodeActivity]) -> list[SiteCamera]:
                 problem,
                 camera.fps,
             )
-            is_shared = camera.name in shared and camera.is_shared is not False
-            key = camera.name, "" if is_shared else activity.node
+            key = camera.name, "" if camera.is_shared else activity.node
             rows[key] = max(rows.get(key, row), row, key=_precedence)
     return list(rows.values())
 

@@ -37,7 +37,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
         pages. ``missing`` lists the periods in which an absent node ran a shared camera.
         ``place=`` selects the cameras with that place, and ``identity=`` the events with that
-        identity. A node whose release lacks a filter is listed in ``absent``.
+        identity.
         """
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 

@@ -146,7 +146,7 @@ class SharedEdits(NodeService):
         return not is_outdated and not self._store.has_seen(revision)
 
     def _lacks_entries(self) -> bool:
-        """Returns whether release 0.8, which knows no spares, has fetched too few entries."""
+        """Returns whether the stored revision lacks entries: release 0.8 stored none on a spare."""
         latest = self._store.latest
         if latest is None:
             return False

@@ -105,7 +105,7 @@ class CameraIndex(msgspec.Struct, frozen=True, kw_only=True):
     site: SiteSettings | None = None
 
     def follows(self, revision: int) -> bool:
-        """Returns whether the editor had seen *revision*. One of release 0.5 does not tell."""
+        """Returns whether the editor had seen *revision*. An index of 0.5 does not tell."""
         return not self.ancestors or is_among(revision, self.ancestors)
 
     def digests_for(self, node: str) -> set[str]:

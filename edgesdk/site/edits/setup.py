@@ -21,7 +21,7 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.requests import request
-from edgesdk.cluster.verbs import CAMERA_OWNERS, CONNECTED_PEERS, PEERS_WITHOUT_SPARES
+from edgesdk.cluster.verbs import CAMERA_OWNERS, CONNECTED_PEERS
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config, set_values
 from edgesdk.config.paths import SITE_FOLDER
@@ -311,16 +311,11 @@ def unlist_nodes(file: Path, nodes: Collection[str]) -> list[str]:
 
 
 def _choose(config: Config, present: ChosenLists, machines: Sequence[str]) -> ChosenLists:
-    """Evens the lists, but takes no node off one if it runs that camera, or if its recordings would
-    then be out of reach."""
+    """Evens the lists, but takes no node off one if it runs that camera."""
     if len(machines) <= NODES_PER_CAMERA:
         return even_lists(present.lists, machines, namesakes=present.namesakes)
 
-    chosen = even_lists(present.lists, machines, _present_owners(config), present.namesakes)
-    staying = set(_ask_agent(config, PEERS_WITHOUT_SPARES) or ()).intersection(machines)
-    for camera, nodes in chosen.lists.items():
-        nodes += sorted(staying.intersection(present.lists[camera]).difference(nodes))
-    return chosen
+    return even_lists(present.lists, machines, _present_owners(config), present.namesakes)
 
 
 def _set_lists(lists: Mapping[str, list[str]], document: tomlkit.TOMLDocument) -> None:

@@ -104,9 +104,7 @@ class LossReporter:
             if not reported and not site.lost:
                 self._turns.pop(name, None)
 
-            lost = due_losses(
-                self._without_standbys_of_earlier_releases(site, rule), rule, reported
-            )
+            lost = due_losses(site, rule, reported)
             changed = self._report_return(name, due_returns(site, rule, reported))
             changed += self._report_past_loss(site, name, rule)
             changed += self._report_loss(site, name, rule, lost)
@@ -114,20 +112,6 @@ class LossReporter:
                 self._notified.note_notification(rule.destination, LOSS_PREFIX + node)
                 has_reported = True
         return has_reported
-
-    def _without_standbys_of_earlier_releases(self, site: SiteState, rule: LossRule) -> SiteState:
-        """Up to release 0.8, a camera's owner reports its standbys itself, with a shared rule."""
-        if rule.nodes is None and self._node.config.effective_authority is None:
-            return site
-
-        host = self._node.host
-        lost = dict(site.lost)
-        without_profile = site.present.keys() - site.rules.keys()
-        for absent in host.absent_nodes(site.lost):
-            view = host.shared_cameras().get(absent.shared[0]) if absent.shared else None
-            if view is not None and view.owner in without_profile and not absent.cameras:
-                del lost[absent.node]
-        return site._replace(lost=lost)
 
     def _report_count(self, destination: str) -> int:
         return sum(one.notifications for one in self._notified.entries() if one.rule == destination)

@@ -98,9 +98,7 @@ class SitePresence(NodeService):
     def close(self) -> None:
         self._loop.stop(_GATHER_S)
         with self._lock:
-            # Release 0.9 knows no jobs, and would miss the cameras that only a job had.
-            agent = self._agent
-            profile = self._own_profile(agent.file_config if agent.is_job else agent.own_config)
+            profile = self._own_profile(self._agent.own_config)
             self._announce(replace(profile, is_leaving=True, rules=()))
             # A helper that is missing at the next start may have been shut down after this node.
             for name in self._joined_s:

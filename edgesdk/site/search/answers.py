@@ -31,7 +31,6 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
 
-_TOO_OLD = "its release cannot search; upgrade it"
 _CUT_NOTE = "The description is too long for the model, which has read only its first words."
 
 
@@ -76,7 +75,7 @@ class SiteSearch:
         with ThreadPoolExecutor(1, "search") as thread:
             own_matches = thread.submit(self._rank, None, query)
             if self._member is not None:
-                matches, absent = self._member.peer_requests.ask_all(RANK, query, too_old=_TOO_OLD)
+                matches, absent = self._member.peer_requests.ask_all(RANK, query)
         try:
             matches[self._own_name] = own_matches.result()
         except (EdgeError, OSError) as error:

@@ -55,7 +55,6 @@ def _page_without_events(tracks: SearchedTracks, caller: str | None) -> NodeEven
         cameras=titles,
         places={name: access.place(name) for name in titles},
         shared=access.shared_cameras(),
-        duplicates=access.duplicate_periods(),
         source=access.owner,
     )
 

@@ -67,8 +67,8 @@ class Announcer:
         coordinator = self._coordinator
         sent = self._sent.setdefault(peer, {})
         latest = coordinator.last_announcement(peer)
-        # A peer that has not answered may not listen yet. Up to release 0.8, all claims expire.
-        if is_due and (latest is None or not latest.valid_ms):
+        # A peer that has not answered may not listen yet.
+        if is_due and latest is None:
             sent.clear()
         is_first = not sent
 

@@ -89,7 +89,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         problems: The notified problems of shared cameras and of their nodes.
         is_loading: It is applying an edit, which may have to wait for a model's files.
         valid_ms: How long its claims hold for a peer that cannot run their cameras, and is
-            therefore told only of changes. It is 0 up to release 0.8.
+            therefore told only of changes.
     """
 
     sequence: _Count = 0

@@ -71,7 +71,7 @@ class _Peer:
     def claim_on(self, camera: str, now_ns: int, *, is_repeated: bool) -> PeerClaim | None:
         """Returns its unexpired claim. One that *is_repeated* to this node expires soon."""
         claim = self.claims.get(camera)
-        valid_ns = EXPIRY_NS if is_repeated else self.latest.valid_ms * MILLISECOND or EXPIRY_NS
+        valid_ns = EXPIRY_NS if is_repeated else self.latest.valid_ms * MILLISECOND
         return claim if claim is not None and now_ns - claim.heard_ns < valid_ns else None
 
 
@@ -175,10 +175,6 @@ class Coordinator:
     def last_announcement(self, node: str) -> Announcement | None:
         peer = self._peers.get(node)
         return None if peer is None else peer.latest
-
-    def peers_without_spares(self) -> list[str]:
-        """Returns the peers whose release cannot be a spare."""
-        return [node for node, peer in self._peers.items() if not peer.latest.valid_ms]
 
     def lists(self, camera: str, node: str) -> bool:
         """Returns whether this node's entry of *camera* lists *node*, if only as a spare."""
@@ -475,9 +471,6 @@ class Coordinator:
             self._faults[camera].past &= ~faults  # or the owner would not try it again
 
     def _can_relieve(self, camera: str, faults: int, now_ns: int) -> bool:
-        # A listed node that knows no spares would open the camera beside this one.
-        if not set(self.peers_without_spares()).isdisjoint(self.cameras[camera]):
-            return False
         retry_ns = (1 + self._turn(camera)) * RETRY_NS
         return self._faults[camera].is_fitter_than(faults, now_ns, retry_ns)
 
@@ -498,9 +491,8 @@ class Coordinator:
 
     def _turn(self, camera: str) -> int:
         """Returns how many spares of *camera* come before this one."""
-        able = self._peers.keys() - self.peers_without_spares()
         spares = self.spares[camera]
-        return len(able.intersection(spares[: spares.index(self.node)]))
+        return len(self._peers.keys() & spares[: spares.index(self.node)])
 
     def _offer_to_listed(self, camera: str, now_ns: int) -> None:
         role = self.roles[camera]

@@ -17,7 +17,7 @@ from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.runtime.pipeline.score_heads import MAX_HEADS_BYTES, heads_stamp, merge_heads
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.background import BackgroundLoop, loop_time
-from edgesdk.support.node_requests import NodeRequest, NodeTooOld, fan_out
+from edgesdk.support.node_requests import NodeRequest, fan_out
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -147,9 +147,6 @@ class HeadExchange(NodeService):
             try:
                 self._exchange(peer, camera)
                 progress.stamps[camera] = stamp
-            except NodeTooOld:
-                progress.retry_at_s = float("inf")
-                return
             except EdgeError as error:
                 problem = f"camera {camera} are not exchanged with {peer}: {error}"
 

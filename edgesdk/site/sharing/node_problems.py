@@ -25,8 +25,8 @@ class Absence(Enum):
     LOADING = "is still starting, or loading what it needs for {}; see its log"
     UNABLE = "is listed for {}, but does not take part, so it cannot take over; see its log"
     TOO_OLD = (
-        "is listed for {}, but runs edgesdk 0.4 or earlier: it cannot take over, and doubles the "
-        "results if it runs a camera without nodes; upgrade it"
+        "is refused because of its release, so {} may run twice until that node is upgraded or "
+        "stopped"
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,10 +41,7 @@ class SharingReports:
         self._node_problems = NodeProblems()
         self._split_site = SplitSite(member, state)
 
-    def update(
-        self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool, too_old: Container[str]
-    ) -> None:
-        """*too_old* has the peers whose release does not share cameras."""
+    def update(self, coordinator: Coordinator, now_ns: int, *, is_revoked: bool) -> None:
         views = {}
         for camera in coordinator.cameras:
             view = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
@@ -61,7 +58,7 @@ class SharingReports:
         for camera, reason in coordinator.others_without_owner(now_ns).items():
             problems.append(NodeProblem("sharing", camera, f"camera {camera}: {reason}"))
 
-        absence = partial(self._absence, coordinator, too_old)
+        absence = partial(self._absence, coordinator)
         nodes = (
             {} if is_revoked else self._node_problems.update(coordinator, views, absence, now_ns)
         )
@@ -98,16 +95,16 @@ class SharingReports:
             if owner:
                 log.info("camera %s runs on %s", camera, owner)
 
-    def _absence(self, coordinator: Coordinator, too_old: Container[str], node: str) -> Absence:
+    def _absence(self, coordinator: Coordinator, node: str) -> Absence:
         """Explains why the listed *node* has no claim."""
         member = self._member
         if any(peer.node_id == node for peer in member.peers()):
-            if node in too_old:
-                return Absence.TOO_OLD
             announcement = coordinator.last_announcement(node)
             return (
                 Absence.LOADING if not announcement or announcement.is_loading else Absence.UNABLE
             )
         if member.is_removed(node):
             return Absence.REMOVED
+        if any(old_node.node == node for old_node in member.transport.old_nodes()):
+            return Absence.TOO_OLD
         return Absence.UNKNOWN if member.last_address(node) is None else Absence.OFF

@@ -13,7 +13,7 @@ import msgspec
 
 from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
-from edgesdk.cluster.verbs import CAMERA_OWNERS, PEERS_WITHOUT_SPARES
+from edgesdk.cluster.verbs import CAMERA_OWNERS
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.runtime.accounting.problem_log import NODE_PREFIX, ProblemEntry, ProblemLog
@@ -87,9 +87,7 @@ class CameraSharing(NodeService):
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
         self._listed_nodes: set[str] = set()
-        self._dialer = NeighbourDialer(
-            member, lambda: self._listed_nodes, self._coordinator.last_announcement
-        )
+        self._dialer = NeighbourDialer(member, lambda: self._listed_nodes)
         self.reports = SharingReports(member, state_directory(node.config.node))
 
         self._in_handover: set[str] = set()
@@ -140,16 +138,11 @@ class CameraSharing(NodeService):
     def verbs(self) -> Mapping[str, Verb]:
         return {
             **HANDOVER.serve(self._take_over, for_nodes=True),
-            **PEERS_WITHOUT_SPARES.serve(self._peers_without_spares, for_nodes=True),
             **CAMERA_OWNERS.serve(self._owners, for_nodes=True),
         }
 
     def _owners(self, caller: str, body: None) -> dict[str, str]:
         return {camera: view.owner for camera, view in self.reports.cameras.items() if view.owner}
-
-    def _peers_without_spares(self, caller: str, body: None) -> list[str]:
-        with self._lock:
-            return self._coordinator.peers_without_spares()
 
     def peer_joined(self, peer: Peer) -> None:
         with self._lock:
@@ -241,8 +234,7 @@ class CameraSharing(NodeService):
             coordinator.spread(self._meter.measured, now_ns)
 
         # The reports come before cameras close.
-        too_old = self._dialer.too_old
-        self.reports.update(coordinator, now_ns, is_revoked=is_revoked, too_old=too_old)
+        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)
         self._apply_roles(now_ns, frame_clock_ns + LEASE_NS)
         self._announce(now_ns)
         if coordinator.is_leaving and not self._has_offers():

@@ -10,10 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from edgesdk.cluster.discovery import DiscoveredNode
+from edgesdk.cluster.enrolment import join
 from edgesdk.cluster.enrolment.join import (
     VALID_S,
     Invitations,
@@ -117,21 +119,54 @@ def test_another_member_cannot_pose_as_the_inviter(
     join_cluster(token, "attic", tmp_path / "box")
 
 
-def test_an_inviter_of_an_earlier_release_sends_no_proof_and_is_joined(
-    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    unmarked = bytes(range(10))
-    monkeypatch.setattr(server._invitations, "proofs", lambda *_: b"")
-    monkeypatch.setattr(server._invitations, "redeem", lambda secret, now: secret == unmarked)
-    join_cluster(server.invite()._replace(secret=unmarked), "attic", tmp_path / "box")
+def mock_release_0_9(monkeypatch: pytest.MonkeyPatch, message: str) -> None:
+    """Omits the last field of a *message*, which release 0.10 has added."""
+    encode = msgspec.msgpack.encode
+
+    def encode_without_cameras(value: object) -> bytes:
+        is_shortened = isinstance(value, getattr(join, message))
+        return encode(msgspec.structs.astuple(value)[:-1] if is_shortened else value)
+
+    monkeypatch.setattr(msgspec.msgpack, "encode", encode_without_cameras)
+
+
+def test_a_too_old_joiner_is_refused_and_keeps_its_token_and_name(server, tmp_path, caplog):
+    token = server.invite()
+    with pytest.MonkeyPatch.context() as patch:
+        mock_release_0_9(patch, "_Application")
+        with pytest.raises(JoinError, match=r"this machine runs an edgesdk older than 0\.10"):
+            join_cluster(token, "attic", tmp_path / "box")
+    assert "'attic' at 127.0.0.1 cannot join" in caplog.text
+
+    join_cluster(token, "attic", tmp_path / "box")
     assert Credentials.load(tmp_path / "box").node_id == "attic"
+
+
+def test_a_too_old_inviter_is_refused(server, tmp_path, monkeypatch):
+    mock_release_0_9(monkeypatch, "_Admission")
+    with pytest.raises(JoinError, match=r"inviter recorder runs an edgesdk older than 0\.10"):
+        join_cluster(server.invite(), "attic", tmp_path / "box")
+    assert not (tmp_path / "box").exists()
+
+
+@pytest.mark.parametrize(
+    ("proofs", "reason"), [(b"", "older than"), (b"proof 00\n", "token was not sent")]
+)
+def test_a_token_without_the_mark_needs_a_proof_too(server, tmp_path, monkeypatch, proofs, reason):
+    admit = Mock()
+    monkeypatch.setattr(server, "_admit", admit)
+    monkeypatch.setattr(server._invitations, "proofs", lambda *_: proofs)
+    with pytest.raises(JoinError, match=reason):
+        join_cluster(server.invite()._replace(secret=bytes(range(10))), "attic", tmp_path / "box")
+    admit.assert_not_called()
 
 
 @pytest.mark.slow
 def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
-    server: JoinServer, tmp_path: Path
+    server: JoinServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = server.invite()
+    monkeypatch.setattr(join, "_check_server", lambda *_: None)  # as a guesser would
     for _ in range(10):
         with pytest.raises(JoinError, match="already used"):
             join_cluster(token._replace(secret=bytes(10)), "attic", tmp_path / "box")

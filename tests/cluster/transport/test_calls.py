@@ -18,10 +18,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from edgesdk.balance.interface import MAX_CALLS
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
-from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.connection import CALLS, Hello, SecureConnection, TlsContexts
 from edgesdk.cluster.transport.endpoint import Reply
 from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
@@ -205,7 +203,7 @@ def test_a_long_answer_is_delivered_from_a_thread_that_does_not_wait(cluster, st
 
 @pytest.fixture
 def serial_peer(cluster, start_node, monkeypatch):
-    """A sender, and a peer that announces one call per connection, as earlier releases do."""
+    """A sender, and a peer that announces one call per connection."""
     monkeypatch.setattr("edgesdk.cluster.transport.endpoint.MAX_CALLS", 1)
     here, there = start_node(cluster.credentials(10)), start_node(cluster.credentials(11))
     here.transport.reach(*there.address)
@@ -214,22 +212,10 @@ def serial_peer(cluster, start_node, monkeypatch):
     return here.transport, there, here.joined[0]
 
 
-def test_a_serial_peer_gets_as_many_calls_at_once_as_the_balancer_allows(serial_peer):
-    transport, there, peer = serial_peer
-    limit = call_limit(peer.calls)
-    assert 1 < limit < 8 < call_limit(MAX_CALLS)
-    calls = [Call(transport, peer, number=number) for number in range(limit)]
-    there.wait(lambda: len(there.groups) == limit)
-    assert transport.counters()["out:connections"] == limit
-    for group in there.groups:
-        group.reply(b"done")
-    assert all(call.reply() for call in calls)
-
-
 @pytest.mark.slow
 def test_a_call_that_expires_or_is_cancelled_in_the_queue_is_never_sent(serial_peer):
     transport, there, peer = serial_peer
-    busy = [Call(transport, peer) for _ in range(call_limit(peer.calls))]
+    busy = [Call(transport, peer) for _ in range(peer.calls)]
     there.wait(lambda: len(there.groups) == len(busy))
     late = Call(transport, peer, number=5, seconds=0.1)
     Call(transport, peer, number=6).call.cancel()

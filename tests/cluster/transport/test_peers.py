@@ -47,7 +47,7 @@ def heard(node):
     return node.wait(lambda: {f.error.cause for f in node.transport.failures() if not f.dialled})
 
 
-def connect(credentials, address, kind=MESSAGES, version="0.1.0"):
+def connect(credentials, address, kind=MESSAGES, version="0.10.0"):
     """A member's connection as its own code would make it."""
     return SecureConnection.connect(
         TlsContexts(credentials),
@@ -62,7 +62,7 @@ def test_two_nodes_meet_and_pass_messages_both_ways(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     one.transport.reach(*two.address)
     peer = one.wait(lambda: one.joined)[0]
-    assert (peer.node_id, peer.site, peer.version) == ("node-2", "hall", "0.1.0")
+    assert (peer.node_id, peer.site, peer.version) == ("node-2", "hall", "0.10.0")
     assert peer.address == two.address
     assert two.wait(lambda: two.joined)[0].address == one.address
     assert one.transport.send(peer.number, b"\x01there")

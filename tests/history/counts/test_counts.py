@@ -14,7 +14,6 @@ from edgesdk.capture.recording.files import hour_folder
 from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.history import operations
-from edgesdk.history.camera_access import CameraAccess
 from edgesdk.history.counts import days as day_caches
 from edgesdk.history.counts.periods import CountQuery, report_periods
 from edgesdk.history.events import cache
@@ -23,7 +22,6 @@ from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.web_view import HistoryPage
-from edgesdk.support.snapshot import OwnerPeriod
 from tests.history.stored import SECOND, StoringNode
 from tests.waiting import wait_for
 
@@ -350,15 +348,6 @@ def test_cached_days_follow_new_results_deletion_and_retention(tmp_path):
     node = StoringNode(root, tmp_path / "state", {"door": None})
     node.run_until(now_ns, now_ns + 3 * 86_400 * SECOND)
     assert not any(map(os.path.exists, days))
-
-
-def test_what_two_nodes_counted_in_a_partition_is_left_to_the_one_that_stayed(
-    tmp_path, monkeypatch
-):
-    store_morning(tmp_path)
-    period = OwnerPeriod("door", "other", at("05:40") * 1000, at("05:50") * 1000, True)
-    monkeypatch.setattr(CameraAccess, "duplicate_periods", lambda self: [period])
-    assert hours(report_of(tmp_path).counters[0], 5, 7) == [(1, 0, "partly analysed"), (1, 0)]
 
 
 @pytest.mark.parametrize(("day", "length"), [("2024-03-31", 23), ("2024-10-27", 25)])

@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 
 from edgesdk.config import CameraConfig, Config
@@ -41,20 +40,15 @@ def test_a_track_and_its_crossing_have_the_last_identity(tmp_path, monkeypatch, 
     assert len(events(tmp_path)) == 6
 
 
-def test_a_place_selects_its_cameras_and_an_older_peer_is_named(tmp_path):
+def test_a_place_selects_its_cameras(tmp_path):
     for camera in "gate", "till":
         store_tracks(tmp_path / camera, seen(TOP, 2, {1: "person"}))
     config = Config(cameras={"gate": CameraConfig(uri="ring:gate", place="Yard")})
     page = HistoryPage(tmp_path, lambda: None, config=config)
-    former = msgspec.to_builtins(page.answer_peer("", {"operation": "events", "body": {}}))
-    del former["places"]
-    page._peers = SimpleNamespace(ask_all=lambda *_, waits: ({"old": former, "no history": {}}, {}))
+    page._peers = SimpleNamespace(ask_all=lambda *_, waits: ({"no history": {}}, {}))
 
     (event,) = page.call("events", {"place": "Yard"})["events"]
     assert (event.camera, event.place) == ("gate", "Yard")
-    for name in "place", "identity":
-        absent = page.call("events", {name: "Yard"})["absent"]
-        assert absent == {"old": f"its release cannot filter by {name}; upgrade it"}
 
 
 def test_a_peer_without_the_frames_gets_no_identity(tmp_path):

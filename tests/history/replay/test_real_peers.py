@@ -22,7 +22,6 @@ from edgesdk.history.replay.segment_applications import prepared_plan
 from edgesdk.history.replay.segment_messages import FillRequest, SegmentStep, SharedApplication
 from edgesdk.history.store.archive import Archive
 from edgesdk.models.score_head import ScoreHead
-from edgesdk.node import segment_sender
 from edgesdk.node.recount.peer_recordings import recorded_elsewhere
 from edgesdk.node.reprocessing import SharedRun
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
@@ -170,13 +169,6 @@ def test_the_running_nodes_frames_setting_keeps_the_video(site):
     finally:
         site.nodes["recorder"].reload(site.config)
     assert peer_lines([share]) == ['node peer did not help: camera yard has frames = "node"']
-
-
-def test_a_peer_without_the_verb_is_named_as_an_earlier_release(site, monkeypatch):
-    monkeypatch.setattr(segment_sender, "SEGMENT_VERB", "history.unknown")
-    _, share = site.run()
-    assert share.frames == 0
-    assert "earlier release" in share.reason
 
 
 def test_a_hanging_peer_is_not_awaited_and_its_segments_are_cancelled(site, monkeypatch):

@@ -5,11 +5,9 @@ import logging
 import pytest
 
 import edgesdk
-from edgesdk.errors import UsageError
 from edgesdk.history import learning_process
 from edgesdk.history.corrections.marks import group_id_of_event
 from edgesdk.history.corrections.report import SuspectMark
-from edgesdk.history.operations import HistoryOperations
 from edgesdk.support.child import Child
 from tests.history.web_nodes import START, WebNodes, mark_of, store_report, store_visit
 from tests.node.web.test_remote import client, invitation, settings
@@ -153,12 +151,3 @@ def test_invalid_requests_are_refused(nodes):
     assert "stores no results" in south.post("/past/marks", json=mark).text
     huge = south.post("/past/verdicts?node=north", json=MISSING | {"sequence": 10**30})
     assert huge.status_code == 400
-
-
-def test_an_older_peer_is_named(nodes, monkeypatch):
-    def mock_released_run(self, operation, body, caller):
-        raise UsageError(f"the operation {operation!r} is unknown to this version")
-
-    monkeypatch.setattr(HistoryOperations, "run", mock_released_run)
-    reply = nodes.client("south").post("/past/learning?node=north", json=LEARN)
-    assert reply.text.startswith("node north: its release cannot take marks")

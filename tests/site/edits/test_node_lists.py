@@ -90,18 +90,6 @@ def test_the_full_lists_of_earlier_releases_are_shortened(tmp_path):
     assert set(site.holders("door")[0] + site.holders("yard")[0]) == set("abcde")
 
 
-def test_a_node_that_cannot_be_a_spare_stays_listed_until_it_is_upgraded(tmp_path, monkeypatch):
-    earlier_nodes = ["b", "c"]
-    monkeypatch.setattr("edgesdk.site.edits.setup.ask_own_node", lambda *request: earlier_nodes)
-    site = Site(tmp_path, "abc", door="abc", yard="abc")
-    site.invite("de")
-    assert all({"b", "c"} < set(site.holders(camera)[0]) for camera in ("door", "yard"))
-
-    earlier_nodes.clear()
-    site.invite("f")
-    assert sorted(site.holders("door")[0] + site.holders("yard")[0]) == list("abcdef")
-
-
 def test_cameras_that_are_all_pinned_to_the_first_machine_stay_there(tmp_path):
     site = Site(tmp_path, "abc", door="a", shed="a")
     site.invite("de")

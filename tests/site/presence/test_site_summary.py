@@ -12,9 +12,9 @@ def node(name, state, *, is_shared, reason="", **fields):
 
 def test_a_standby_is_neither_a_camera_nor_a_problem():
     standby = node("a", "standby", is_shared=True, reason="it runs on b")
-    owner_of_earlier_release = node("b", "streaming", is_shared=None)
+    owner = node("b", "streaming", is_shared=True)
     board = node("c", "reconnecting", is_shared=False, reason="refused")
-    site = summarise_site([standby, owner_of_earlier_release, board], (), {})
+    site = summarise_site([standby, owner, board], (), {})
     assert site.headline == "3 of 3 nodes and 1 of 2 cameras work"
     assert site.problems == ["camera door on c: refused"]
     assert [row.cameras for row in site.nodes] == [0, 1, 1]

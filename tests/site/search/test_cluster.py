@@ -90,7 +90,7 @@ def test_a_node_without_the_requests_is_named_and_breaks_nothing(site, monkeypat
     site.start("new")
     site.wait_for_events("new", 1)
 
-    expected = {"old": "its release cannot search; upgrade it"}
+    expected = {"old": "its edgesdk is too old: upgrade it"}
     wait_for(lambda: site.search("new", "red")["absent"] == expected, "the old node's refusal")
 
 

@@ -52,8 +52,8 @@ def test_a_new_state_reaches_all_and_a_new_total_only_the_cameras_nodes():
 
 @pytest.mark.parametrize(
     "heard",
-    [None, Announcement(), Announcement(claims=[Claim("door", ClaimState.STANDBY)], valid_ms=1)],
-    ids=["no answer", "release 0.8", "another list"],
+    [None, Announcement(claims=[Claim("door", ClaimState.STANDBY)], valid_ms=1)],
+    ids=["no answer", "another list"],
 )
 def test_some_unlisted_peers_get_the_claims_every_second(heard):
     sender = Sender(20)

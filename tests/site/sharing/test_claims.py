@@ -1,4 +1,4 @@
-"""Claims fit the balancer's messages, which earlier releases check before they ignore them."""
+"""Claims fit the balancer's messages."""
 
 import itertools
 

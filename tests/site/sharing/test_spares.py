@@ -231,15 +231,6 @@ def test_a_spare_that_cannot_reach_the_camera_makes_way_for_the_next(site):
     assert site.owners("door") == spares_with_roles(site) == ["e"]
 
 
-def test_spares_that_an_earlier_release_ignores_withdraw(site, monkeypatch):
-    for node in "abc":
-        monkeypatch.setattr(site.nodes[node].coordinator, "spares", {})
-    site.known_faults = dict.fromkeys("abc", Fault.RECORDING)
-    assert site.run(120, "door") < 1
-    assert site.owners("door")[0] in "abc"
-    assert not spares_with_roles(site)
-
-
 def test_no_spare_volunteers_beside_a_listed_node_that_knows_no_spares(site, monkeypatch):
     def parts_as_in_release_8(*arguments, **options):
         parts = Announcer.parts(site.nodes["a"].announcer, *arguments, **options)
