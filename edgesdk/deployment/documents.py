@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -78,9 +79,26 @@ class CamerasReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: dict[str, str] = {}
 
 
-OutcomeState = Literal[
-    "updated", "unchanged", "removed", "failed", "not attempted", "offline", "refused", "too old"
-]
+class OutcomeState(str, Enum):
+    """What a command did on a node. Each state equals its text, and prints as that."""
+
+    UPDATED = "updated"
+    UNCHANGED = "unchanged"
+    REMOVED = "removed"
+    FAILED = "failed"
+    NOT_ATTEMPTED = "not attempted"
+    OFFLINE = "offline"
+    REFUSED = "refused"
+    TOO_OLD = "too old"
+
+    def __str__(self) -> str:
+        return self.value
+
+
+PASSED = (OutcomeState.UPDATED, OutcomeState.UNCHANGED)
+"""The states of a node that runs the version of a rollout."""
+SKIPPED = (OutcomeState.REFUSED, OutcomeState.TOO_OLD)
+"""The states of a running node that cannot take it."""
 
 
 class NodeOutcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,7 +120,7 @@ class NodeOutcome(msgspec.Struct, frozen=True, kw_only=True):
         version_text = ""
         if self.version:
             version_text = f"runs {self.version[:12]}"
-            if self.cameras or self.state in ("updated", "unchanged"):
+            if self.cameras or self.state in PASSED:
                 version_text += f" on {', '.join(self.cameras) or 'no camera'}"
         return f"{self.node}: {'; '.join(filter(None, (self.state, version_text, self.detail)))}"
 

@@ -120,15 +120,15 @@ class ReleaseInstaller:
             if has_passed and self._is_healthy(app):
                 self._store.note_running(signed, release, self._active[app].selected)
                 self._failures.pop(app, None)
-                return self._outcome(app, "unchanged")
+                return self._outcome(app, OutcomeState.UNCHANGED)
 
             try:
                 verified = self._change(signed, release, watch_s, awaits_builds=watch_s > 0)
             except _TrialSuperseded:
                 raise ProgramError(refusal) from None
             except EdgeError:
-                return self._outcome(app, "failed", detail=self._failures[app].message)
-            outcome = self._outcome(app, "updated", verified=verified)
+                return self._outcome(app, OutcomeState.FAILED, detail=self._failures[app].message)
+            outcome = self._outcome(app, OutcomeState.UPDATED, verified=verified)
             log.info("deployed %s, version %s", app, release.version[:12])
             return outcome
 

@@ -16,7 +16,9 @@ from edgesdk.config import Name
 from edgesdk.deployment.camera_search import find_cameras, patterns_of
 from edgesdk.deployment.documents import (
     MAX_WATCH_S,
+    PASSED,
     PUBLISH,
+    SKIPPED,
     SUPERSEDED,
     TRIAL,
     DeploymentReport,
@@ -45,7 +47,7 @@ from edgesdk.deployment.uploads import Uploads
 from edgesdk.deployment.waves import next_wave, sharing_groups, trial_rank
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.models.remote import Progress
-from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
+from edgesdk.support.durations import SIZE_FORM, format_count, format_size, parse_size
 from edgesdk.support.node_requests import NodeRequest, fan_out
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
@@ -211,9 +213,7 @@ def _preview_report(
 ) -> DeploymentReport:
     name = _checked_name(packed.name if name is None else name)
     program = packed.program
-    content = (
-        f"{_format_count(len(program.files), 'file')}, {format_size(len(program.data))} packed"
-    )
+    content = f"{format_count(len(program.files), 'file')}, {format_size(len(program.data))} packed"
     return DeploymentReport(
         command="deploy",
         app=name,
@@ -284,10 +284,6 @@ def _limits(memory: str | None, timeout: float | None) -> dict[str, object]:
             raise UsageError(f"--timeout is {timeout:g} s; expected 1ms to 1d")
         limits["timeout_ns"] = round(timeout * 1e9)
     return limits
-
-
-def _format_count(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _checked_name(name: str) -> str:
@@ -363,10 +359,10 @@ class _Rollout:
 
         is_tried = False
         try:
-            while pending_nodes and not self._nodes_in("failed"):
+            while pending_nodes and not self._has_failed():
                 wave = next_wave(pending_nodes, groups) if is_tried else pending_nodes[:1]
                 self._run_wave(wave, release, watch, uploads)
-                if self._nodes_in("failed"):
+                if self._has_failed():
                     self._withdraw_unverified(wave)
                 pending_nodes = [node for node in pending_nodes if node not in self._outcomes]
 
@@ -377,7 +373,7 @@ class _Rollout:
             self._publish_stop(release)
             raise
 
-        if self._nodes_in("failed"):
+        if self._has_failed():
             return self._stop_at_failure(release, pending_nodes)
         self._publish(self._next_step(release).finished(release))
         return self._report(release, f"{self._name} is at version {release.version[:12]}")
@@ -388,14 +384,15 @@ class _Rollout:
         for node in sorted(self.survey.inventories):
             version = self.survey.version(node, self._name)
             if node in failures:
-                self._record_outcome(
-                    NodeOutcome(node=node, state="failed", version=version, detail=failures[node])
+                state = OutcomeState.FAILED
+                outcome = NodeOutcome(
+                    node=node, state=state, version=version, detail=failures[node]
                 )
             else:
-                self._record_outcome(
-                    NodeOutcome(node=node, state="removed" if version else "unchanged")
-                )
-        if failed := ", ".join(self._nodes_in("failed")):
+                state = OutcomeState.REMOVED if version else OutcomeState.UNCHANGED
+                outcome = NodeOutcome(node=node, state=state)
+            self._record_outcome(outcome)
+        if failed := ", ".join(self._nodes_in(OutcomeState.FAILED)):
             return self._report(None, f"{self._name} may still run on {failed}; repeat the command")
         return self._report(None, f"{self._name} is removed")
 
@@ -422,13 +419,13 @@ class _Rollout:
             )
 
         for node, reason in refusals.items():
-            self._record_outcome(NodeOutcome(node=node, state="refused", detail=reason))
+            self._record_outcome(NodeOutcome(node=node, state=OutcomeState.REFUSED, detail=reason))
         return {node: [row.name for row in camera_rows if row.node == node] for node in targets}
 
     def _next_step(self, release: Release, wave: Sequence[str] = ()) -> DeploymentRecord:
         """Returns a record, later than all before, that pins *wave* and the nodes that passed."""
         record = self.record
-        for node in (*self._nodes_in("updated", "unchanged"), *wave):
+        for node in (*self._nodes_in(*PASSED), *wave):
             record = record.pinned(node, release)
         self._last_step += 1
         return replace(record, step=self._last_step)
@@ -457,10 +454,11 @@ class _Rollout:
         """Has *node* carry out *trial*, and records its outcome. Raises EdgeError."""
         outcome = replace(self._await_outcome(trial, node), node=node)
         previous_version = self.survey.version(node, self._name)
-        if outcome.state == "unchanged" and outcome.version != previous_version:
-            outcome = replace(outcome, state="updated")  # it has caught up from a peer meanwhile
+        if outcome.state is OutcomeState.UNCHANGED and outcome.version != previous_version:
+            # It has caught up from a peer meanwhile.
+            outcome = replace(outcome, state=OutcomeState.UPDATED)
 
-        if outcome.state == "updated" and outcome.cameras and not outcome.verified:
+        if outcome.state is OutcomeState.UPDATED and outcome.cameras and not outcome.verified:
             detail = f"not verified: it processed no frame within {trial.watch_s:g} s"
             outcome = replace(outcome, detail=detail)
         self._record_outcome(outcome)
@@ -481,18 +479,20 @@ class _Rollout:
 
     def _withdraw_unverified(self, wave: Sequence[str]) -> None:
         """Takes a version back from the nodes of a failed *wave* that could not show its fault."""
-        for node in self._nodes_in("updated"):
+        for node in self._nodes_in(OutcomeState.UPDATED):
             outcome = self._outcomes[node]
             version = self.survey.version(node, self._name)
             if node in wave and version and not outcome.verified:
                 detail = "not verified in a wave that has failed; it returns to this version"
                 self._record_outcome(
-                    NodeOutcome(node=node, state="not attempted", version=version, detail=detail)
+                    NodeOutcome(
+                        node=node, state=OutcomeState.NOT_ATTEMPTED, version=version, detail=detail
+                    )
                 )
 
     def _record_errors(self, errors: Mapping[str, EdgeError]) -> None:
         for node, error in errors.items():
-            outcome = NodeOutcome(node=node, state="failed", detail=str(error))
+            outcome = NodeOutcome(node=node, state=OutcomeState.FAILED, detail=str(error))
             if isinstance(error, PeerError) and error.cause == "refused":
                 outcome = replace(outcome, version=self.survey.version(node, self._name))
             else:
@@ -503,7 +503,7 @@ class _Rollout:
     def _publish_stop(self, release: Release) -> None:
         """Unpins the nodes of the last wave that have not passed. Every node gets the record,
         because a rollback must find out about the changed nodes even while they are offline."""
-        if self._nodes_in("updated", "unchanged"):
+        if self._nodes_in(*PASSED):
             signed = sign(self._next_step(release), self._cluster.credentials)
             self._cluster.ask_all(_PUBLISH_STEP, signed)
 
@@ -511,11 +511,13 @@ class _Rollout:
         self._publish_stop(release)
         for node in pending_nodes:
             version = self.survey.version(node, self._name)
-            self._record_outcome(NodeOutcome(node=node, state="not attempted", version=version))
+            self._record_outcome(
+                NodeOutcome(node=node, state=OutcomeState.NOT_ATTEMPTED, version=version)
+            )
 
-        failed = ", ".join(self._nodes_in("failed"))
+        failed = ", ".join(self._nodes_in(OutcomeState.FAILED))
         message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
-        if changed := ", ".join(self._nodes_in("updated")):
+        if changed := ", ".join(self._nodes_in(OutcomeState.UPDATED)):
             message += (
                 f". The new version runs only on {changed}. Deploy a corrected one, or go back "
                 f"with: edgesdk deploy --rollback {self._name}"
@@ -535,24 +537,20 @@ class _Rollout:
         return failures
 
     def _report(self, release: Release | None, summary: str) -> DeploymentReport:
-        is_complete = not self._nodes_in("failed")
+        is_complete = not self._has_failed()
         for node, reason in self.survey.missing.items():
-            state: OutcomeState = "too old" if node in self._cluster.too_old else "offline"
+            state = OutcomeState.TOO_OLD if node in self._cluster.too_old else OutcomeState.OFFLINE
             self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
 
         if is_complete and release is not None:
-            outcomes = [self._outcomes[node] for node in self._nodes_in("updated", "unchanged")]
+            outcomes = [self._outcomes[node] for node in self._nodes_in(*PASSED)]
             cameras = sum(len(outcome.cameras) for outcome in outcomes)
             summary += (
-                f" on {_format_count(len(outcomes), 'node')} and {_format_count(cameras, 'camera')}"
+                f" on {format_count(len(outcomes), 'node')} and {format_count(cameras, 'camera')}"
             )
-        if is_complete and (offline := self._nodes_in("offline")):
+        if is_complete and (offline := self._nodes_in(OutcomeState.OFFLINE)):
             summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
-        if (
-            is_complete
-            and release is not None
-            and (skipped := self._nodes_in("refused", "too old"))
-        ):
+        if is_complete and release is not None and (skipped := self._nodes_in(*SKIPPED)):
             summary += f"; skipped: {', '.join(skipped)}"
 
         return DeploymentReport(
@@ -571,6 +569,9 @@ class _Rollout:
         with self._outcome_lock:
             self._outcomes[outcome.node] = outcome
             self._on_node(outcome)
+
+    def _has_failed(self) -> bool:
+        return bool(self._nodes_in(OutcomeState.FAILED))
 
     def _nodes_in(self, *states: OutcomeState) -> list[str]:
         outcomes = self._outcomes.copy()  # after Ctrl-C, trials may still add to them
