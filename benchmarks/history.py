@@ -39,7 +39,13 @@ from edgesdk.config import ApplicationConfig, Config
 from edgesdk.core.ring import RingMissing, RingReader
 from edgesdk.errors import CaptureError
 from edgesdk.history.events.result_worker import refresh_hour
-from edgesdk.history.replay.segment_messages import FillRequest
+from edgesdk.history.replay.segment_messages import (
+    REQUEST_FILE,
+    FillAnswer,
+    FillRequest,
+    SegmentStep,
+    SharedApplication,
+)
 from edgesdk.history.replay.segment_offload import Helpers
 from edgesdk.history.replay.segment_server import FillServer
 from edgesdk.history.sql.packing import pack_hour
@@ -379,9 +385,17 @@ def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
     with Node((), live, config=config) as node:
         assert node.plan is not None
         operators = [p.id for p in node.plan.operators if p.role == "inference"]
-        request = FillRequest("people.py:people", "door", operators, rows.tobytes(), 0, files)
-        body = msgspec.to_builtins(request, builtin_types=(bytes,))
+        apps = [SharedApplication("people.py:people")]
+        request = FillRequest("", "door", operators, rows.tobytes(), 0, {}, apps)
+        files[REQUEST_FILE] = msgspec.msgpack.encode(request)
         server = FillServer(lambda: node)
+
+        def process_segment() -> FillAnswer:
+            for name, data in files.items():
+                server.step(SegmentStep("segment", "append", name, data))
+            answer = server.step(SegmentStep("segment", "run"))
+            assert answer is not None
+            return answer
 
         def ended() -> np.ndarray:
             frames = [one.frames for one in node.summary().applications["people"].cameras.values()]
@@ -395,9 +409,9 @@ def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
         for turn in range(turns):
             before, until = ended(), time.monotonic() + seconds
             while turn % 2 and time.monotonic() < until:
-                answer = server.answer(body)
-                pictures += answer["done"]
-                time.sleep(0.1 if answer["busy"] else 0)
+                answer = process_segment()
+                pictures += answer.done
+                time.sleep(0.1 if answer.busy else 0)
             time.sleep(max(0.0, until - time.monotonic()))
             counts[turn % 2] += ended() - before
     alone, busy = 100 * counts[:, 0] / counts[:, 1]

@@ -121,7 +121,6 @@ class SharedRun:
             nodes=names,
             ask=ask,
             local_progress=partial(_frames_done, self._node, camera),
-            sends_paths=True,
             open_values=self._history.stored(camera).values.copy,
         )
         self.helpers.append(helpers)

@@ -30,7 +30,7 @@ def test_a_node_that_is_well_is_reported_so(cluster, start_node):
     document = look(cluster.bundle(2), node.address)
     assert document.ready
     (report,) = document.peers
-    assert (report.node, report.version, report.found) == ("node-1", "0.1.0", "given")
+    assert (report.node, report.version, report.found) == ("node-1", "0.10.0", "given")
     assert {name: c.state for name, c in checks(report).items()} == {"TLS": "ok", "clock": "ok"}
     assert {check.name: check.state for check in document.checks}["transport"] == "ok"
 

@@ -9,8 +9,8 @@ from edgesdk.cluster.live_traffic import LiveTraffic
 from edgesdk.support.background import advance_loop_time
 
 
-def mock_cell(new, old=0, with_clients=()):
-    """Returns *new* nodes that also have *old* peers, and the list of all messages."""
+def mock_cell(new, silent=0, with_clients=()):
+    """Returns *new* nodes that also have *silent* peers, and the list of all messages."""
     nodes = []
     messages = []
 
@@ -22,7 +22,7 @@ def mock_cell(new, old=0, with_clients=()):
             assert unpack(data) is None
 
     for number in range(new):
-        peers = set(range(new + old)) - {number}
+        peers = set(range(new + silent)) - {number}
         serves_clients = partial(bool, number in with_clients)
         nodes.append(LiveTraffic(peers, partial(send, number), serves_clients))
     return nodes, messages
@@ -48,10 +48,10 @@ def test_the_clients_of_a_peer_count():
     assert needs_link_after(nodes[0], 0)
 
 
-@pytest.mark.parametrize("old", [1, 2])
-def test_two_silent_nodes_may_be_offloading_to_each_other(old):
-    nodes, _ = mock_cell(2, old)
-    assert needs_link_after(nodes[0], 0) == (old == 2)
+@pytest.mark.parametrize("silent", [1, 2])
+def test_two_silent_nodes_may_be_offloading_to_each_other(silent):
+    nodes, _ = mock_cell(2, silent)
+    assert needs_link_after(nodes[0], 0) == (silent == 2)
 
 
 def test_nothing_is_sent_without_a_transfer():

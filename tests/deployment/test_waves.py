@@ -21,9 +21,3 @@ def test_a_reachable_node_of_each_shared_camera_is_left_out() -> None:
     door = {"door": ["a", "b", "offline"]}
     groups = sharing_groups({"a": door, "b": door, "c": {"yard": ["c", "offline"]}})
     assert next_wave(["a", "b", "c"], groups) == ["a", "c"]
-
-
-def test_without_lists_cameras_of_one_name_count_as_shared() -> None:
-    door = {"door": None}
-    groups = sharing_groups({"a": door, "b": door, "c": door, "d": {"yard": None}})
-    assert next_wave(["a", "b", "c", "d"], groups) == ["a", "d"]

@@ -30,6 +30,7 @@ from edgesdk.history.replay.evaluation import evaluate
 from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.replay.segment_messages import FillRequest
 from edgesdk.history.replay.segment_server import _unpack
+from edgesdk.history.replay.segment_uploads import SegmentUpload
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.criteria import choose_cameras
 from edgesdk.history.sql.query import QueryResult, ResultTables, combined, pack_hour
@@ -373,7 +374,8 @@ def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_p
         answer_forget(str(tmp_path / "n1"), span)
     span["details"] = True
     assert answer_forget(str(tmp_path / "n1"), span)["results"] == 2
-    assert answer_forget(str(tmp_path / "n1"), span) == answer_forget(None, span)
+    assert answer_forget(str(tmp_path / "n1"), span)["results"] == 0
+    assert answer_forget(None, span)["results"] == 0
 
 
 @pytest.mark.slow
@@ -501,9 +503,9 @@ def test_a_read_only_archive_gives_its_stored_values(
 def test_a_peer_cannot_choose_where_its_video_is_written(tmp_path: Path, hour: str) -> None:
     rows = np.zeros(1, SELECTED_ROW)
     rows["hour"] = hour
-    request = FillRequest("a.py:a", "door", [], rows.tobytes(), 0, {f"{hour}/0": b"video"})
+    request = FillRequest("a.py:a", "door", [], rows.tobytes(), 0, {})
     with pytest.raises(WireError, match="is not an hour"):
-        _unpack(request, tmp_path)
+        _unpack(request, tmp_path, SegmentUpload())
     assert not list(tmp_path.iterdir())
 
 

@@ -58,7 +58,7 @@ class Helpers:
 
     ``ask(node, request)`` makes the call and raises EdgeError. *local_progress* returns how many
     rows this node has processed from the start. *operators* are the ids of all gates and inferences
-    of *app*. With *sends_paths*, a request has the paths of its files instead of their content.
+    of *app*. A request has the paths of its files, which *ask* uploads.
     *open_values* returns a new reader of the camera's values, which knows its present update.
 
     Attributes:
@@ -76,13 +76,11 @@ class Helpers:
         nodes: Sequence[Any],
         ask: Callable[[Any, Any], Any],
         local_progress: Callable[[], int],
-        sends_paths: bool = False,
         open_values: Callable[[], UpdatedValues] | None = None,
     ) -> None:
         self.frames_by_node = dict.fromkeys(nodes, 0)
         self.problems: dict[Any, str] = {}
         self._max_files = dict.fromkeys(nodes, 1)  # of each peer's next segment
-        self._sends_paths = sends_paths
         self._folder = folder
         self._open_values = open_values or partial(UpdatedValues, folder)
         self._app = app
@@ -224,7 +222,7 @@ class Helpers:
             row = rows[begin]
             video = file_of(self._folder, row)
             name = f"{row['hour'].decode()}/{row['file_ms']}"
-            body["files"][name] = video if self._sends_paths else video.read_bytes()
+            body["files"][name] = video
         return body
 
     def _stored_values(self, rows: NDArray[np.void]) -> list[FilledValue]:

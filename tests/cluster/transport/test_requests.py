@@ -37,9 +37,9 @@ def test_an_operator_asks_and_is_answered(cluster, start_node):
     assert request(cluster.operator(), node.address, "double", {"n": 21}) == {"twice": 42}
     assert seen == [("operator", "operator")]
     with NodeClient(cluster.operator(), node.address, timeout=PATIENCE) as client:
-        assert (client.subject.node_id, client.version) == ("node-1", "0.1.0")
+        assert (client.subject.node_id, client.version) == ("node-1", "0.10.0")
         told = [client.request("who") for _ in range(3)][-1]
-    assert (told["node"], told["site"], told["version"]) == ("node-1", "hall", "0.1.0")
+    assert (told["node"], told["site"], told["version"]) == ("node-1", "hall", "0.10.0")
     assert abs(told["utc"] - time.time()) < 60
 
 

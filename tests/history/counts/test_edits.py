@@ -232,20 +232,3 @@ def test_copies_are_recognised_without_their_marks(site):
     for file in site.folder.rglob(".shared.json"):
         file.unlink()
     assert site.totals() == {"door": 3}
-
-
-@pytest.mark.parametrize("has_copies", [False, True], ids=["0.5", "0.6"])
-def test_an_answer_without_origins_is_added_unless_it_has_copies(site, monkeypatch, has_copies):
-    site.list_nodes("ab")
-    site.count("a", 3)
-    site.catch_up(requests=1000 * has_copies)
-    site.count("b", 2)
-
-    def ask_older_node(request, body, waits):
-        answers, absent = MockNode.ask_all(site.nodes["a"], request, body)
-        for counter in answers["b"]["counters"]:
-            counter.update(origins={}, source="", is_active=False, has_copies=has_copies)
-        return answers, absent
-
-    monkeypatch.setattr(site.nodes["a"], "ask_all", ask_older_node)
-    assert site.totals() == {"door": 5}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -286,17 +285,3 @@ def test_a_cache_without_zones_is_rebuilt(tmp_path: Path) -> None:
     former = f"edgesdk events 1\n{json.dumps(header)}\n{json.dumps(summary)}"
     Path(files.path(".events")).write_text(former)
     assert listed(tmp_path, zone="z") == [("person", 1, ["z"])]
-
-
-def test_a_peer_that_ignores_the_filter_is_named_and_not_listed(tmp_path: Path) -> None:
-    store(tmp_path, (PERSON, {}))
-    reply = HistoryPage(tmp_path, lambda: None).answer_peer("", {"operation": "events", "body": {}})
-    former = msgspec.to_builtins(reply)
-    del former["zones"], former["events"][0]["zones"]
-    page = HistoryPage(None, lambda: None)
-    mock_peers = SimpleNamespace(ask_all=lambda *_, waits: ({"old": former, "no history": {}}, {}))
-    page._peers = mock_peers
-    assert [event.zones for event in page.call("events", {})["events"]] == [[]]
-    filtered = page.call("events", {"zone": "z"})
-    assert filtered["events"] == []
-    assert filtered["absent"] == {"old": "its release cannot filter by zone; upgrade it"}

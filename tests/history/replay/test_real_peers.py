@@ -205,7 +205,6 @@ def test_segments_are_cut_by_bytes(tmp_path):
         nodes=["mock"],
         ask=mock_peer,
         local_progress=lambda: -1,
-        sends_paths=True,
     )
     wait_for(lambda: helpers.frames_done == len(rows))
     assert max(file_counts) == 2

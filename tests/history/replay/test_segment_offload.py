@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 from edgesdk.capture import CaptureSupervisor, parse_source
 from edgesdk.config import ApplicationConfig, Config
 from edgesdk.history.replay.runner import replay_node
+from edgesdk.history.replay.segment_messages import REQUEST_FILE, SegmentStep
 from edgesdk.history.replay.segment_offload import Helpers
 from edgesdk.history.replay.segment_server import FillServer
 from edgesdk.history.store.archive import Archive
@@ -63,7 +65,20 @@ def helper(film: Path, app: str) -> Iterator[FillServer]:
         yield FillServer(lambda: node)
 
 
-def run(folder: Path, app: str, helper: FillServer | None) -> tuple[list[Any], int, int]:
+def process(helper: FillServer, request: dict[str, Any]) -> Any:
+    """Uploads and runs a segment, as a peer would."""
+    fields = request | {"files": {}, "apps": [{"address": request["app"]}]}
+    files = {name: path.read_bytes() for name, path in request["files"].items()}
+    segment = secrets.token_hex(16)
+    for name, data in {REQUEST_FILE: msgspec.msgpack.encode(fields), **files}.items():
+        helper.step(SegmentStep(segment, "append", name, data))
+    answer = helper.step(SegmentStep(segment, "run"))
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(answer))
+
+
+def run(
+    folder: Path, app: str, helper: FillServer | None, send: Any = process
+) -> tuple[list[Any], int, int]:
     """Runs *app* over all that is kept; returns outputs, own inferences, and pictures that *helper*
     did."""
     out = folder.parent.parent / f"{helper is None}.jsonl"
@@ -71,16 +86,13 @@ def run(folder: Path, app: str, helper: FillServer | None) -> tuple[list[Any], i
     with replay_node(Archive(folder.parent), [app], [], 0, NEVER, out=out) as node:
         plan = node.spec.compile(node.registry.resolve, {})
         if helper is not None:
-            wire = msgspec.msgpack
             helpers = Helpers(
                 folder,
                 Path(node.spec.sources["door"].location),
                 "walkers.py:walkers",
                 [p.id for p in plan.operators if p.role == "inference" or p.kind == "gate"],
                 nodes=["helper"],
-                ask=lambda _, body: wire.decode(
-                    wire.encode(helper.answer(wire.decode(wire.encode(body))))
-                ),
+                ask=lambda _, body: send(helper, body),
                 local_progress=lambda: -1,
             )
             wait_for(lambda: helpers is not None and helpers.frames_done > 0)
@@ -102,15 +114,14 @@ def test_a_camera_that_no_application_saw_is_copied_and_can_be_asked_later(
 def test_a_peer_frees_the_resources_of_each_segment(copy, app, helper):
     requests = []
 
-    class RecordingPeer:
-        def answer(self, request):
-            requests.append(request)
-            return helper.answer(request)
+    def record(server, request):
+        requests.append(request)
+        return process(server, request)
 
     def process_again():
-        assert helper.answer(requests[0])["done"]
+        assert process(helper, requests[0])["done"]
 
-    run(copy, app, RecordingPeer())
+    run(copy, app, helper, record)
     assert_leaves_nothing(process_again)
 
 

@@ -49,7 +49,8 @@ def test_a_joined_node_refers_administration_to_the_host(
 
 def test_a_removed_node_does_not_claim_to_be_searching(monkeypatch: pytest.MonkeyPatch) -> None:
     own = MembershipView(valid=False, expires=0, warnings=("attic was removed",))
-    monkeypatch.setattr(top, "pool_status", lambda _: PoolDocument(node="attic", membership=own))
+    status = PoolDocument(node="attic", membership=own, problems=own.warnings)
+    monkeypatch.setattr(top, "pool_status", lambda _: status)
     console = Console(record=True)
     console.print(top.read_pool()[1])
     assert console.export_text().splitlines()[1:] == ["attic is not connected to the pool"]

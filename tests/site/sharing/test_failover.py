@@ -126,9 +126,12 @@ def test_claims_of_an_unlisted_node_count_for_nothing():
 
 def test_a_node_without_the_entry_reports_a_camera_that_nobody_runs():
     coordinator = Coordinator("c", 0)
-    coordinator.receive("a", Announcement(claims=[Claim("door", ClaimState.UNREACHABLE)]), 0)
+    unreachable = [Claim("door", ClaimState.UNREACHABLE)]
+    coordinator.receive("a", Announcement(claims=unreachable, valid_ms=1000), 0)
     assert coordinator.others_without_owner(1) == {"door": "no node runs it (a cannot reach it)"}
-    coordinator.receive("b", Announcement(claims=[Claim("door", ClaimState.RUNNING)]), 0)
+    coordinator.receive(
+        "b", Announcement(claims=[Claim("door", ClaimState.RUNNING)], valid_ms=1000), 0
+    )
     assert coordinator.others_without_owner(1) == {}
 
 

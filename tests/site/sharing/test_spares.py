@@ -4,14 +4,12 @@
 
 import httpx
 import pytest
-from msgspec.structs import replace
 
 from edgesdk.config import load_config
 from edgesdk.history.camera_access import CameraAccess
 from edgesdk.site.edits.node_lists import ChosenLists, save_chosen
 from edgesdk.site.edits.setup import _present_owners
 from edgesdk.site.edits.takeover import take_over
-from edgesdk.site.sharing.announcer import Announcer
 from edgesdk.site.sharing.fitness import Fault
 from tests.site.sharing.simulation import SimulatedSite
 from tests.site.sharing.test_head_exchange import stack, update
@@ -229,18 +227,6 @@ def test_a_spare_that_cannot_reach_the_camera_makes_way_for_the_next(site):
     site.unreachable = {("d", "door")}
     assert site.run(60, "door") < 1
     assert site.owners("door") == spares_with_roles(site) == ["e"]
-
-
-def test_no_spare_volunteers_beside_a_listed_node_that_knows_no_spares(site, monkeypatch):
-    def parts_as_in_release_8(*arguments, **options):
-        parts = Announcer.parts(site.nodes["a"].announcer, *arguments, **options)
-        return {peer: replace(part, valid_ms=0) for peer, part in parts.items()}
-
-    monkeypatch.setattr(site.nodes["a"].announcer, "parts", parts_as_in_release_8)
-    site.run(10)
-    site.known_faults = dict.fromkeys("abc", Fault.RECORDING)
-    site.run(30)
-    assert not spares_with_roles(site)
 
 
 @pytest.mark.slow
