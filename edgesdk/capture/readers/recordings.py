@@ -42,8 +42,7 @@ SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
 
 SMALL_FRAME_SUFFIX = b"s"
 """Follows the hour of a small frame that was analysed beside the video. Its pixels are those of the
-video, scaled to the row's size. Peers up to release 0.9, which would not scale, refuse such a row.
-"""
+video, scaled to the row's size."""
 
 VIDEO_FOLDER = "video"
 """The name, beside a selection's file, of the camera's folder or of a link to it."""
