@@ -304,3 +304,10 @@ def test_an_archive_is_refused_by_its_unpacked_size(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("edgesdk.fleet.portal.lists.table.MAX_BYTES", 1000)
     with pytest.raises(PortalError, match="when unpacked"):
         read(zipped({"doc.kml": " " * 1001}))
+
+
+@pytest.mark.parametrize(("encoding", "name"), [("Shift_JIS", "入口"), ("KOI8-R", "Вход")])
+def test_xml_may_declare_any_encoding(encoding: str, name: str) -> None:
+    camera = f"<camera><name>{name}</name><url>{HOST}</url></camera>"
+    text = f'<?xml version="1.0" encoding="{encoding}"?><cameras>{camera}</cameras>'
+    assert read(text.encode(encoding)).cameras[0].name == name

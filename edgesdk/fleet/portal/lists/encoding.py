@@ -29,11 +29,7 @@ ENCODINGS = {
 }
 """The encodings that the import form offers, by Python's name."""
 
-_DETECTED_ENCODINGS = [
-    *ENCODINGS,
-    *("ascii", "utf-8-sig", "utf-16-le", "utf-16-be", "utf-32"),
-    *("iso8859-1", "iso8859-2", "iso8859-7", "iso8859-9", "iso8859-15"),  # which XML may declare
-]
+_DETECTED_ENCODINGS = [*ENCODINGS, "ascii", "utf-8-sig", "utf-16-le", "utf-16-be", "utf-32"]
 # Addresses and numbers would outweigh the few names in the statistics. XML's declaration stays.
 _ASCII_CELLS = re.compile(
     rb'(\A<\?xml[^>]*>)|(?<![^,;\t\r\n"<>])[\x01-\x7f]{0,9999}[,;\t\r\n"<>\x1a]'
@@ -47,7 +43,8 @@ def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
     is_chosen = bool(encoding)
     if not is_chosen:
         sample = _ASCII_CELLS.sub(rb"\1", data)
-        found = chardet.detect(sample, include_encodings=_DETECTED_ENCODINGS, compat_names=False)
+        candidates = None if sample.startswith(b"<?xml") else _DETECTED_ENCODINGS
+        found = chardet.detect(sample, include_encodings=candidates, compat_names=False)
         encoding = found["encoding"] or "utf-8"  # it is binary, which is refused below
     try:
         text = data.decode(encoding, errors="replace").lstrip("\ufeff").rstrip("\0\x1a")
