@@ -87,8 +87,6 @@ NAMED_ON_PURPOSE = {
     # Recognises a built-in application by its address.
     "site.edits.overlay": {"programs"},
     "history.replay.segment_applications": {"programs"},
-    # Recognises the command line of a job that release 9540f5f started; never runs it.
-    "node.host.process": {"cli"},
 }
 
 

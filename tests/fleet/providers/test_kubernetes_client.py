@@ -177,14 +177,22 @@ reply({"token": token})
     [
         ("sys.exit('sign in first')", {}, "returned 1. sign in first"),
         ("print('s3cret')", {}, "failed to decode"),
-        ("", {"command": "absent-plugin"}, "No such file"),
+        ("", {"command": "absent-plugin", "installHint": "get it here"}, "get it here"),
     ],
 )
-def test_a_plugin_that_fails_is_named(tmp_path, caplog, program, keys, message):
-    with pytest.raises(KubernetesError, match=r"credential plugin \S+ has failed") as raised:
+def test_a_plugin_that_fails_is_named(tmp_path, program, keys, message):
+    with pytest.raises(KubernetesError, match=f"credential plugin .*{message}") as raised:
         connect(tmp_path, {"server": "http://127.0.0.1:1"}, plugin(tmp_path, program, **keys))
-    assert message in caplog.text
-    assert "s3cret" not in f"{raised.value} {caplog.text}"
+    assert "s3cret" not in str(raised.value)
+
+
+def test_empty_and_leftover_keys_are_read_as_kubectl_does(serve, tmp_path):
+    server = serve()
+    (tmp_path / "token").write_text("new")
+    user = {"token": "old", "tokenFile": "token", "client-certificate": "", "username": "admin"}
+    with connect(tmp_path, {"server": server.url, "proxy-url": None}, user) as api:
+        api.get("Job", "job")
+    assert server.requests[0][1] == "Bearer new"
 
 
 @pytest.mark.parametrize(
@@ -240,8 +248,11 @@ def test_the_files_in_kubeconfig_are_merged_and_the_first_definition_wins(
     for name, document in documents.items():
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(json.dumps(document))
+    (tmp_path / "empty").touch()
     (tmp_path / "b/token").write_text("from-b\n")
-    monkeypatch.setenv("KUBECONFIG", ":".join(f"{tmp_path}/{n}" for n in ("absent", *documents)))
+    monkeypatch.setenv(
+        "KUBECONFIG", ":".join(f"{tmp_path}/{n}" for n in ("absent", "empty", *documents))
+    )
     with closing(KubernetesApi()) as api:
         api.get("Job", "job")
     assert server.requests == [

@@ -5,11 +5,14 @@ Importing this module needs the ``kubernetes`` extra.
 
 from __future__ import annotations
 
+import base64
 import os
 import ssl
 import tempfile
+import threading
 import urllib.request
 from collections.abc import Sequence
+from concurrent import futures
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -18,13 +21,19 @@ import httpx2
 import yaml
 from kubernetes.client import Configuration
 from kubernetes.config import ConfigException, load_incluster_config
-from kubernetes.config.kube_config import KubeConfigLoader, KubeConfigMerger
+from kubernetes.config.exec_provider import ExecProvider
+from kubernetes.config.kube_config import ConfigNode, KubeConfigLoader, KubeConfigMerger
 from lightkube import Client, KubeConfig
 from lightkube.config.models import Cluster, User
+
+from edgesdk.models.remote import in_daemon_thread
 
 _SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 # The loader ignores impersonation, so requests would have other rights than kubectl's.
 _UNSUPPORTED_KEYS = ("auth-provider", "as", "as-uid", "as-groups", "as-user-extra")
+_LOGIN_KEYS = ("token", "tokenFile", "username", "client-certificate", "client-certificate-data")
+_PLUGIN_TIMEOUT_S = 120.0  # it may wait for a sign-in in a browser
+_loading = threading.Lock()
 
 
 class KubeconfigError(ValueError):
@@ -65,11 +74,18 @@ def open_client(files: Sequence[str], namespace: str | None, timeout_s: float) -
     try:
         if not files and "KUBERNETES_SERVICE_HOST" in os.environ and _SERVICE_ACCOUNT.is_dir():
             load_incluster_config(settings)
-            own_namespace = (_SERVICE_ACCOUNT / "namespace").read_text().strip()
+            context = {"namespace": (_SERVICE_ACCOUNT / "namespace").read_text().strip()}
+            user: dict[str, Any] = {}
             tls_context = _tls_context(settings)
         else:
-            with tempfile.TemporaryDirectory() as key_folder:  # for the keys within the files
-                own_namespace = _load(files or ["~/.kube/config"], settings, key_folder)
+            config, name = _merged(files or ["~/.kube/config"])
+            context, user = _prepare_context(config, name)
+            # The loader writes inline keys to files, and shares those between its callers.
+            with _loading, tempfile.TemporaryDirectory() as folder:
+                loader = KubeConfigLoader(
+                    config, name, config_base_path=None, temp_file_path=folder
+                )
+                loader.load_and_set(settings)
                 tls_context = _tls_context(settings)
     except ConfigException as error:
         # The loader names an entry by all of its content, which includes credentials.
@@ -78,38 +94,75 @@ def open_client(files: Sequence[str], namespace: str | None, timeout_s: float) -
         raise KubeconfigError("it is not a valid kubeconfig") from None
 
     scheme, _, token = settings.api_key.get("BearerToken", "").partition(" ")
-    if scheme == "Basic":
-        raise KubeconfigError("username and password are not supported")
-    server = settings.host if "://" in settings.host else f"https://{settings.host}"
-    user = User(token=token.strip() or None)
-    config = KubeConfig.from_one(cluster=Cluster(server=server), user=user)
+    credentials = User(username=user.get("username"), password=user.get("password"))
+    if scheme.lower() == "bearer":
+        credentials = User(token=token.strip())
+    single = KubeConfig.from_one(cluster=Cluster(server=settings.host), user=credentials)
     transport = httpx2.HTTPTransport(verify=tls_context, proxy=_proxy(settings))
-    return Client(
-        config, namespace or own_namespace, httpx2.Timeout(timeout_s), transport=transport
-    )
+    namespace = namespace or context.get("namespace") or "default"
+    return Client(single, namespace, httpx2.Timeout(timeout_s), transport=transport)
 
 
-def _load(files: Sequence[str], settings: Configuration, key_folder: str) -> str:
-    """Fills *settings* from the merged *files*, and returns the context's namespace."""
-    merger = KubeConfigMerger(os.pathsep.join(files))
+def _merged(files: Sequence[str]) -> tuple[ConfigNode, str]:
+    """Returns the content of *files*, and the name of the current context."""
+    paths = [Path(file).expanduser() for file in files]
+    filled = [str(path) for path in paths if path.exists() and path.read_bytes().strip()]
+    merger = KubeConfigMerger(os.pathsep.join(filled))
     if merger.config is None:
-        raise KubeconfigError("file not found")
+        raise KubeconfigError("the file is missing or empty")
+
     # kubectl takes the first file's current context, but the loader the last one's.
-    names = (document.get("current-context") for document in merger.config_files.values())
-    name = next(filter(None, names), None)
-    loader = KubeConfigLoader(merger.config, name, config_base_path=None, temp_file_path=key_folder)
+    for document in merger.config_files.values():
+        if name := document.get("current-context"):
+            return merger.config, name
+    raise KubeconfigError("it has no current-context")
 
-    context = loader.current_context["context"]
-    entry = merger.config["users"].get_with_name(context.get("user"), safe=True)
-    user = (entry and entry.value.get("user")) or {}
-    for key in _UNSUPPORTED_KEYS:
-        if user.get(key):
-            raise KubeconfigError(f"{key} in the user {context['user']!r} is not supported")
 
-    loader.load_and_set(settings)
-    if user.get("exec") and not (settings.api_key or settings.cert_file):  # it has logged why
-        raise KubeconfigError(f"the credential plugin {user['exec'].get('command')} has failed")
-    return str(context.get("namespace") or "default")
+def _prepare_context(config: ConfigNode, name: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Returns the context of that *name* and its user. It edits their entries in *config* where
+    the loader would read them otherwise than kubectl does."""
+    context = config["contexts"].get_with_name(name)["context"].value
+    cluster = config["clusters"].get_with_name(context.get("cluster"))["cluster"]
+    user = ConfigNode("user", {})
+    if context.get("user"):
+        user = config["users"].get_with_name(context["user"])["user"]
+    for fields in cluster.value, user.value:
+        for key in [key for key, value in fields.items() if not value]:
+            del fields[key]
+
+    if "://" not in cluster["server"]:
+        cluster.value["server"] = f"https://{cluster['server']}"
+    if refused := next((key for key in _UNSUPPORTED_KEYS if key in user), None):
+        raise KubeconfigError(f"{refused} in the user {context['user']!r} is not supported")
+    if "tokenFile" in user:
+        user.value.pop("token", None)
+    if "exec" in user:
+        if not any(key in user for key in _LOGIN_KEYS):
+            user.value.update(_plugin_credentials(user, cluster))
+        del user.value["exec"]
+    return context, user.value
+
+
+def _plugin_credentials(user: ConfigNode, cluster: ConfigNode) -> dict[str, str]:
+    """Runs the credential plugin, whose failure the loader would only log. Returns user fields."""
+    plugin = user["exec"]
+    provider = ExecProvider(plugin, os.path.dirname(os.path.abspath(user.path)), cluster)
+    name = f"the credential plugin {plugin['command']}"
+    try:
+        status = in_daemon_thread(provider.run, "credential plugin").result(_PLUGIN_TIMEOUT_S)
+    except futures.TimeoutError:
+        raise KubeconfigError(f"{name} did not finish within {_PLUGIN_TIMEOUT_S:g} s") from None
+    except OSError as error:
+        hint = plugin.safe_get("installHint") or "install it"
+        raise KubeconfigError(f"{name} cannot be run: {error.strerror}; {hint}") from None
+    except ConfigException as error:
+        raise KubeconfigError(f"{name} has failed: {str(error)[-300:]}") from None
+
+    fields = {"token": status.get("token")}
+    for part in "Certificate", "Key":
+        pem = status.get(f"client{part}Data", "")
+        fields[f"client-{part.lower()}-data"] = base64.b64encode(pem.encode()).decode()
+    return {key: value for key, value in fields.items() if value}
 
 
 def _tls_context(settings: Configuration) -> ssl.SSLContext:
