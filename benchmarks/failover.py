@@ -55,7 +55,7 @@ def serve_live(bench: Bench, images: list[Any]) -> dict[str, str]:
     (bench.folder / "mediamtx.yml").write_text(MEDIAMTX.format(port=port))
     videos = {n: write_stream(bench.folder / f"{n}.mp4", images, *e) for n, e in STREAMS.items()}
     bench.start("mediamtx", str(bench.folder / "mediamtx.yml"))
-    wait(lambda: any(connection.laddr.port == port for connection in psutil.net_connections()))
+    wait(lambda: any(port in connection.laddr for connection in psutil.net_connections()))
 
     uris = {name: f"rtsp://127.0.0.1:{port}/{name}" for name in videos}
     for name, video in videos.items():

@@ -123,7 +123,7 @@ class Bench:
         server = str(Path(sys.executable).with_name("rtsp-server"))
         where = ["-H", "127.0.0.1", "-p", str(port), "-cp", str(free_port())]
         self.start(server, "-d", str(self.folder), *where)
-        pool_benchmark.wait(lambda: any(c.laddr.port == port for c in psutil.net_connections()))
+        pool_benchmark.wait(lambda: any(port in c.laddr for c in psutil.net_connections()))
         return f"rtsp://127.0.0.1:{port}/{video.name}?play_count=0"
 
     def agent(
