@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.cluster.models.stream import _portable_card
+from edgesdk.cluster.models.stream import _card_without_addresses
 from edgesdk.errors import (
     Cancelled,
     CardError,
@@ -243,16 +243,14 @@ def test_the_hub_token_goes_to_the_hub_alone(
     assert (server.requests[0][2], storage.requests[0][2]) == ("Bearer secret", None)
 
 
-def test_peers_receive_a_card_without_the_keys_that_an_earlier_release_refuses(
+def test_peers_receive_a_card_without_the_addresses_of_its_files(
     tmp_path: Path,
 ) -> None:
     for card in (entry.card for entry in ModelRegistry(tmp_path).list() if entry.card):
-        form, text = _portable_card(card)
+        form, text = _card_without_addresses(card)
         (tmp_path / f"card.{form}").write_bytes(text)
         sent = load_card(tmp_path / f"card.{form}")
         assert sent.digest == card.digest
-        assert b"_quality" not in text
-        assert b"quality_source" not in text
         assert not any(isinstance(variant.source, str) for variant in sent.variants)
 
 

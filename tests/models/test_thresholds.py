@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 import edgesdk as edge
-from edgesdk.cluster.models.stream import _portable_card
+from edgesdk.cluster.models.stream import _card_without_addresses
 from edgesdk.errors import CardError
 from edgesdk.models import load_card
 from edgesdk.models.registry import CATALOGUE, pin_of
@@ -49,11 +49,10 @@ def test_the_weak_detections_of_watch_reach_no_other_application_and_share_its_i
     assert scores == [("detect", 0.05), ("filter", 0.1), ("filter", 0.5)]
 
 
-def test_a_built_in_card_is_pinned_and_sent_as_earlier_releases_know_it():
+def test_a_built_in_card_is_pinned_as_earlier_releases_know_it():
     earlier = replace(PACKAGED, document=replace_fields(PACKAGED.document, thresholds=None))
     assert pin_of(earlier) == pin_of(PACKAGED)
     assert earlier.thresholds == PACKAGED.thresholds
-    assert b"thresholds" not in _portable_card(PACKAGED)[1]
 
 
 def edited(tmp_path, name, text):
@@ -67,7 +66,7 @@ def test_custom_thresholds_are_pinned_and_sent(tmp_path):
     card = edited(tmp_path, "objects-ssd", "thresholds = { high = 0.2, start = 0.3 }")
     assert card.digest == PACKAGED.digest
     assert pin_of(card) != pin_of(PACKAGED)
-    assert b"thresholds" in _portable_card(card)[1]
+    assert b"thresholds" in _card_without_addresses(card)[1]
 
 
 @pytest.mark.parametrize(
