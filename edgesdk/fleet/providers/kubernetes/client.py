@@ -90,8 +90,9 @@ def open_client(files: Sequence[str], namespace: str | None, timeout_s: float) -
     except ConfigException as error:
         # The loader names an entry by all of its content, which includes credentials.
         raise KubeconfigError(str(error).partition("{")[0]) from None
-    except (yaml.YAMLError, TypeError, AttributeError, RecursionError):  # they may quote the file
-        raise KubeconfigError("it is not a valid kubeconfig") from None
+    except (yaml.YAMLError, TypeError, AttributeError, RecursionError) as error:
+        kind = "YAML" if isinstance(error, yaml.YAMLError) else "a kubeconfig"
+        raise KubeconfigError(f"it is not {kind}") from None  # the error may quote the file
 
     scheme, _, token = settings.api_key.get("BearerToken", "").partition(" ")
     credentials = User(username=user.get("username"), password=user.get("password"))
