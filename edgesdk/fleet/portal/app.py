@@ -39,8 +39,8 @@ _MEDIA_TYPES = {
     "css": "text/css",
     "js": "text/javascript",
     "json": "application/json",
-    "html": "text/html",
 }
+_STATIC_PACKAGES = {"page": "edgesdk.fleet.portal", "shared": "edgesdk.support.web"}
 _STATIC_FILE = re.compile(r"(?:vendor/)?[a-z_]+\.(css|js|json)")
 
 
@@ -71,17 +71,15 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
 
     async def login_page(request: Request) -> Response:
         """Returns the sign-in page, which also accepts invitation links."""
-        return _file("login.html")
+        return Response(_read_file("login.html"), media_type="text/html")
 
     async def static(request: Request) -> Response:
         """Returns a style sheet, script or data file of the portal's pages."""
-        name = request.url.path.removeprefix("/page/")
-        if (
-            not _STATIC_FILE.fullmatch(name)
-            or not (files("edgesdk.fleet.portal") / "page" / name).is_file()
-        ):
+        folder, _, name = request.url.path.removeprefix("/").partition("/")
+        file = files(_STATIC_PACKAGES[folder]) / "page" / name
+        if not _STATIC_FILE.fullmatch(name) or not file.is_file():
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
-        return _file(name)
+        return Response(file.read_bytes(), media_type=_MEDIA_TYPES[name.rpartition(".")[2]])
 
     async def ready(request: Request) -> Response:
         """Readiness check, without authentication. ``degraded`` names each background task that
@@ -105,6 +103,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             routing.Route("/readyz", ready),
             routing.Route("/page/{name}", static),
             routing.Route("/page/vendor/{name}", static),
+            routing.Route("/shared/{name}", static),
             *sign_in_routes(portal.accounts, _COOKIE, proxy_names(proxies)),
             *(
                 routing.Route(route.path, _endpoint(portal, route), methods=[route.method])
@@ -160,10 +159,6 @@ def _user(portal: Portal, request: Request) -> User | None:
 
 def _json(document: Any, status: int = 200) -> Response:
     return Response(encode(document), status, media_type="application/json")
-
-
-def _file(name: str) -> Response:
-    return Response(_read_file(name), media_type=_MEDIA_TYPES[name.rpartition(".")[2]])
 
 
 def _read_file(name: str) -> bytes:

@@ -40,6 +40,7 @@ def json_response(document: Any, status: int = 200) -> Response:
 def page_routes() -> list[Route]:
     """Returns a route for each file in ``page/``. ``NAME.html`` is served as ``/NAME``."""
     file_by_path = dict(_files(files("edgesdk.node.web") / "page", PurePosixPath("/")))
+    file_by_path.update(_files(files("edgesdk.support.web") / "page", PurePosixPath("/shared")))
 
     async def page(request: Request) -> Response:
         """Returns a page, style sheet or script of the web UI."""

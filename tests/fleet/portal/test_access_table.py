@@ -47,6 +47,7 @@ RULES = {
     "GET /readyz": Rule(""),
     "GET /page/{name}": Rule("", "/page/common.js"),
     "GET /page/vendor/{name}": Rule("", "/page/vendor/leaflet.css"),
+    "GET /shared/{name}": Rule("", "/shared/polling.js"),
     "POST /api/login": Rule("", status=400),
     "POST /api/invitation": Rule("", status=400),
     "POST /api/logout": Rule(""),
