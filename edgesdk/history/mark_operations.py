@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
-from edgesdk.history.corrections.marks import group_id_of_event, unmark
+from edgesdk.history.corrections.marks import box_id, group_id, mark_id, revoked_marks, unmark
 from edgesdk.history.corrections.report import CameraLearning, read_report
-from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_suspects
+from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_marks
 from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
 from edgesdk.history.operation_body import LearningAction
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
+from edgesdk.models.labels import similar_class
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import read_heads
 
@@ -104,18 +106,41 @@ class MarkOperations:
                 "its classes, or mark the event as wrong"
             )
         detector = detectors.get(mark.label, mark.app)
-        with _marking_lock:
-            marked = mark_event(self._archive, self._index, mark, detector)
-            if mark.verdict == "right" and self._node is not None:
-                state = state_directory(self._node.config.node)
-                withdraw_suspects(state, mark.camera, [group_id_of_event(marked.event)])
-        return marked
+        with self._changing_marks(mark.camera):
+            return mark_event(self._archive, self._index, mark, detector)
 
     def annotate(self, verdict: Verdict) -> None:
         if not len(self._archive.frame_rows(verdict.camera, verdict.utc_ns, verdict.utc_ns + 1)):
             raise UsageError("no such frame is recorded")
-        try:
+
+        # A class that resembles none of the detector's is a new one, for the COCO export.
+        known = similar_class(verdict.label, self._detector_by_class(verdict.camera))
+        if verdict.verdict == "missing" and known and known.casefold() != verdict.label.casefold():
+            raise UsageError(
+                f"the detector of {verdict.camera} has no class {verdict.label!r}; did you mean "
+                f"{known!r}? A new class needs a name that differs more"
+            )
+        with self._changing_marks(verdict.camera):
             keep_verdict(self._archive.root, verdict)
+
+    def remove(self, verdict: Verdict) -> None:
+        """Removes the mark on the box of *verdict*, if any; that of an event as a whole."""
+        with self._changing_marks(verdict.camera) as marks:
+            box = box_id(mark_id(verdict))
+            groups = [group_id(mark) for mark in marks if box_id(mark_id(mark)) == box]
+            unmark(self._archive, verdict.camera, groups)
+
+    @contextmanager
+    def _changing_marks(self, camera: str) -> Iterator[list[Verdict]]:
+        """Yields the marks of *camera*. A result does not outlast one that the block takes back."""
+        try:
+            with _marking_lock:
+                marks = read_verdicts(self._archive.verdicts(camera))
+                yield marks
+                if self._node is not None:
+                    revoked = revoked_marks(self._archive, camera, marks)
+                    state = state_directory(self._node.config.node)
+                    withdraw_marks(state, camera, [group_id(mark) for mark in revoked])
         except OSError as error:
             raise UsageError(f"the mark cannot be stored: {error.strerror}") from None
 
@@ -137,7 +162,8 @@ class MarkOperations:
         elif request.action == "undo":
             undo_update(state, camera)
         else:
-            with _marking_lock:
+            with self._changing_marks(camera):
                 unmark(self._archive, camera, [request.mark])
-                withdraw_suspects(state, camera, [request.mark])
-            self._process.start(self._node.config.node, camera)
+            status = self._describe(camera, "")
+            if status.marks or status.updates:
+                self._process.start(self._node.config.node, camera)

@@ -102,6 +102,7 @@ class HistoryOperations:
             requests.EXPORT.bind(self._export),
             requests.READ.bind(lambda body: self._clips.read(body)),
             requests.ANNOTATE.bind(self._marks.annotate),
+            requests.UNMARK.bind(self._marks.remove),
             requests.MARK.bind(self._marks.mark),
             requests.LEARN.bind(self._marks.act),
         ]

@@ -109,9 +109,10 @@ FRAME_READS = (IMAGE, THUMBNAIL, MOMENT, WHY, LOCATE, OVERLAY, PLAYBACK, EXPORT,
 
 # These need the same permission, and change a camera's marks or its update.
 ANNOTATE = HistoryRequest("annotate", Verdict, type(None))
+UNMARK = HistoryRequest("unmark", Verdict, type(None))
 MARK = HistoryRequest("mark", EventMark, MarkedTrack)
 LEARN = HistoryRequest("learn", LearningAction, type(None))
-CHANGES = (ANNOTATE, MARK, LEARN)
+CHANGES = (ANNOTATE, UNMARK, MARK, LEARN)
 
 BY_NAME: dict[str, HistoryRequest[Any, Any]] = {
     request.name: request for request in (*SUMMARIES, *FRAME_READS, *CHANGES)

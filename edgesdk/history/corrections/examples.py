@@ -32,6 +32,7 @@ from edgesdk.models.corrections.false_objects import (
 )
 from edgesdk.models.score_head import Corrections, glance
 from edgesdk.runtime.models.loaded_model import LoadedModel
+from edgesdk.support.durations import format_time
 from edgesdk.values import Detections
 
 # These bound the time per frame, and the size of a head. The oldest examples give way.
@@ -60,6 +61,10 @@ _NO_RAW_SCORES = "only YOLOX models learn missing objects; for others, try --tea
 _NOT_FOUND = "the detector finds no clear object there; try a larger model, or another viewpoint"
 _ALREADY_FOUND = "the detector knows its class already; edgesdk why shows where it is lost"
 _UNMATCHED_MARK = "no other mark resembles it; mark the object in a few more frames"
+_CONTRADICTED = (
+    "the same object is marked as correct or missing at {}; if that is a mistake, unmark it on the "
+    "page Recordings"
+)
 
 
 @dataclass
@@ -70,6 +75,7 @@ class LearningResult:
         outcomes: Whether these satisfy each box that the earlier corrections did not, by the
             :func:`group_id` of its mark.
         unused_marks: The number of events and single boxes that gave no example, by the reason.
+        forgotten: The removed marks whose examples were dropped, by :func:`group_id`.
         removes: Whether a new example removes detections.
         suspects: The boxes behind such examples that resemble no other marked event, by group.
     """
@@ -77,6 +83,7 @@ class LearningResult:
     corrections: Corrections
     outcomes: dict[str, list[bool]] = field(default_factory=dict)
     unused_marks: Counter[str] = field(default_factory=Counter)
+    forgotten: set[str] = field(default_factory=set)
     removes: bool = False
     suspects: dict[str, list[Verdict]] = field(default_factory=dict)
 
@@ -121,7 +128,7 @@ class ExampleLearner:
     """Extends the *earlier* corrections of the model *card*, given all current *marks*.
 
     Pass each of :attr:`pending_marks` to :meth:`add` while there is time, then call :meth:`finish`.
-    Earlier examples stay unless their box has been marked otherwise, so they outlive their video.
+    Earlier examples stay unless their mark is removed or changed, so they outlive their video.
     *get_model* is called only if a mark concerns a class.
     """
 
@@ -150,14 +157,20 @@ class ExampleLearner:
         ]
         self._result = LearningResult(earlier)
         for revoked_id in revoked_ids:
-            self._result.count(marked_boxes[box_id(revoked_id)], is_corrected=True)
+            mark = marked_boxes[box_id(revoked_id)]
+            if mark.verdict == "none":
+                self._result.forgotten.add(group_id(mark))
+            else:
+                self._result.count(mark, is_corrected=True)
 
         self._skip_reasons: dict[str, list[str]] = {}  # by group
         self._new_classes: list[tuple[_MarkedObject, ClassExample]] = []
         self._new_false: list[tuple[_MarkedObject, FalseObject]] = []
         self._real_objects: list[_MarkedObject] = []
 
-        new_marks = [mark for mark in marks if mark_id(mark) not in learned_ids]
+        new_marks = [
+            mark for mark in marks if mark.verdict != "none" and mark_id(mark) not in learned_ids
+        ]
         self.pending_marks = sorted(new_marks, key=lambda mark: mark.verdict == "right")
 
     def skip(self, reason: str, mark: Verdict) -> None:
@@ -330,8 +343,19 @@ class ExampleLearner:
                 self._result.count(real.mark, is_corrected=not real.is_false_by(examples))
 
         for marked, _ in self._new_false:
-            self._result.count(marked.mark, is_corrected=marked.is_false_by(examples))
+            is_corrected = marked.is_false_by(examples)
+            self._result.count(marked.mark, is_corrected=is_corrected)
+            if not is_corrected:
+                self._explain_contradiction(marked, candidates)
         return examples
+
+    def _explain_contradiction(self, marked: _MarkedObject, examples: list[FalseObject]) -> None:
+        """Names the mark of a real object that keeps *marked* from being removed."""
+        matching = [example for example in examples if marked.is_false_by([example])]
+        for real in self._real_objects:
+            if real.is_false_by(matching):
+                self.skip(_CONTRADICTED.format(format_time(real.mark.utc_ns)), marked.mark)
+                return
 
 
 def _in_pixels(box: NDArray[Any], image: NDArray[np.uint8]) -> NDArray[np.float32]:

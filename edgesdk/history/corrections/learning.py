@@ -19,10 +19,10 @@ from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.clips import held_out_frames
 from edgesdk.history.corrections.comparison import UpdateComparison
 from edgesdk.history.corrections.examples import ExampleLearner, LearningResult
-from edgesdk.history.corrections.marks import marked_image
+from edgesdk.history.corrections.marks import group_id, marked_image, revoked_marks
 from edgesdk.history.corrections.report import StoredReport, write_report
 from edgesdk.history.corrections.review import review
-from edgesdk.history.corrections.updates import confirm_update
+from edgesdk.history.corrections.updates import confirm_update, withdraw_marks
 from edgesdk.history.replay.configured import applications_on, recording_plan
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict
@@ -114,6 +114,9 @@ def learn_from_marks(
             _cheapest_settings(node, detector.all_cards), span, detector, marks, progress
         )
         write_report(state, camera, stored)
+        if revoked := revoked_marks(span.archive, camera, marks):
+            withdraw_marks(state, camera, [group_id(mark) for mark in revoked])
+            raise UsageError("a mark was taken back or changed meanwhile; learn again")
         return stored if stored.report.concerns else confirm_update(state, camera)
 
 

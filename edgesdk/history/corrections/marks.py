@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from edgesdk.errors import CaptureError, UsageError
-from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
+from edgesdk.history.store.frame_annotations import Verdict, read_verdicts, remove_verdicts
 from edgesdk.history.video.frames import pixels_of
 from edgesdk.support.time_units import MILLISECOND
 
@@ -23,16 +23,26 @@ if TYPE_CHECKING:
 _SAME_FRAME_NS = 100 * MILLISECOND
 
 
-def marks_of(archive: Archive, camera: str, start_ns: int, end_ns: int) -> list[Verdict]:
-    """Returns the marks on the frames of *camera* in a period, the newest frame first."""
-    marks = read_verdicts(archive.verdicts(camera))
+def marks_of(
+    archive: Archive, camera: str, start_ns: int, end_ns: int, learned_ids: Iterable[str] = ()
+) -> list[Verdict]:
+    """Returns the marks on the frames of *camera* in a period, the newest frame first.
+
+    A removed mark is included, as ``none``, only if an update has it among its *learned_ids*.
+    """
+    learned_boxes = set(map(box_id, learned_ids))
+    marks = [
+        mark
+        for mark in read_verdicts(archive.verdicts(camera), with_removed=True)
+        if mark.verdict != "none" or box_id(mark_id(mark)) in learned_boxes
+    ]
     # A renamed folder has marks with its former name.
     in_period = [replace(mark, camera=camera) for mark in marks if start_ns <= mark.utc_ns < end_ns]
     return sorted(in_period, key=lambda mark: -mark.utc_ns)
 
 
 def unmark(archive: Archive, camera: str, group_ids: Sequence[str]) -> None:
-    """Annotates the wrong boxes of the marks *group_ids* as right. Raises EdgeError and OSError."""
+    """Removes the marks *group_ids*. Raises EdgeError and OSError."""
     archive.check_version([camera])
     marks = read_verdicts(archive.verdicts(camera))
     if unknown_ids := set(group_ids) - set(map(group_id, marks)):
@@ -41,10 +51,19 @@ def unmark(archive: Archive, camera: str, group_ids: Sequence[str]) -> None:
             "and use an id from the new report"
         )
 
-    for mark in marks:
-        if mark.verdict == "wrong" and group_id(mark) in group_ids:
-            annotation = replace(mark, camera=camera, verdict="right", correct_label="")
-            keep_verdict(archive.root, annotation)
+    remove_verdicts(archive.root, camera, [mark for mark in marks if group_id(mark) in group_ids])
+
+
+def revoked_marks(archive: Archive, camera: str, marks: Iterable[Verdict]) -> list[Verdict]:
+    """Returns those *marks* of *camera* that have been removed or replaced since they were read."""
+    stored = read_verdicts(archive.verdicts(camera), with_removed=True)
+    current_ids = {box_id(id_of_mark): id_of_mark for id_of_mark in map(mark_id, stored)}
+    # A mark that has expired still holds.
+    return [
+        mark
+        for mark in marks
+        if current_ids.get(box_id(mark_id(mark))) not in (None, mark_id(mark))
+    ]
 
 
 def marked_image(archive: Archive, mark: Verdict) -> NDArray[np.uint8] | None:

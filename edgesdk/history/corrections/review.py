@@ -20,6 +20,8 @@ def review(learned: LearningResult, changes: EventChanges | None, now_ns: int) -
         f"{format_count(count, 'mark')} could not be used: {reason}."
         for reason, count in learned.unused_marks.items()
     ]
+    if learned.forgotten:
+        notes.append(f"The update drops {format_count(len(learned.forgotten), 'removed mark')}.")
     if changes is None:
         concerns = ["The marks teach the detector nothing new."]
         changes = EventChanges(marks=())
@@ -82,7 +84,7 @@ def _concerns(learned: LearningResult, changes: EventChanges) -> list[str]:
         )
 
     corrected_marks = _corrected_marks(learned)
-    if not corrected_marks:
+    if not corrected_marks and (learned.outcomes or not learned.forgotten):
         concerns.append("The update corrects none of the marks.")
     elif corrected_marks < len(learned.outcomes) / 2:
         concerns.append("The update corrects fewer than half of the marks.")

@@ -8,7 +8,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from edgesdk.errors import UsageError
-from edgesdk.history.corrections.report import StoredReport, read_report, write_report
+from edgesdk.history.corrections.report import (
+    CorrectionReport,
+    StoredReport,
+    read_report,
+    write_report,
+)
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, check_heads, read_heads, write_heads
 
 
@@ -33,22 +38,31 @@ def confirm_update(state: Path, camera: str) -> StoredReport:
     return stored
 
 
-def withdraw_suspects(state: Path, camera: str, group_ids: Sequence[str]) -> None:
-    """Removes suspects that were unmarked from the report of *camera*. Raises OSError.
+def withdraw_marks(state: Path, camera: str, group_ids: Sequence[str]) -> None:
+    """Brings the report of *camera* up to date with marks that were taken back. Raises OSError.
 
-    An update that awaits confirmation has learned from them, so it is discarded.
+    An update that awaits confirmation may have learned from them, so it is discarded.
     """
     stored = read_report(state, camera)
-    if stored is None:
-        return
-    suspects = [suspect for suspect in stored.report.suspects if suspect.id not in group_ids]
-    if suspects == stored.report.suspects:
+    if stored is None or not group_ids:
         return
 
+    suspects = [suspect for suspect in stored.report.suspects if suspect.id not in group_ids]
     concerns = ["A mark has been taken back since this result. Learn from the marks again."]
-    report = replace(stored.report, suspects=suspects, concerns=concerns)
-    outcome = stored.outcome if stored.proposal is None else "refused"
-    write_report(state, camera, replace(stored, report=report, outcome=outcome, proposal=None))
+    if stored.proposal is not None:
+        report = CorrectionReport(
+            created_ns=stored.report.created_ns,
+            marks=0,
+            corrected_marks=0,
+            concerns=concerns,
+            suspects=suspects,
+        )
+        write_report(
+            state, camera, replace(stored, report=report, outcome="refused", proposal=None)
+        )
+    elif suspects != stored.report.suspects or stored.outcome == "accepted":
+        report = replace(stored.report, suspects=suspects, concerns=concerns)
+        write_report(state, camera, replace(stored, report=report))
 
 
 def undo_update(state: Path, camera: str, card_digest: str | None = None) -> str:

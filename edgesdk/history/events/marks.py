@@ -15,7 +15,13 @@ from edgesdk.history.events.result_columns import columns_of
 from edgesdk.history.events.summary import StoredEvent
 from edgesdk.history.operation_body import BoundedName
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.store.frame_annotations import MAX_NAME, Verdict, keep_verdict, read_verdicts
+from edgesdk.history.store.frame_annotations import (
+    MAX_NAME,
+    Verdict,
+    keep_verdict,
+    read_verdicts,
+    remove_verdicts,
+)
 from edgesdk.history.video.overlay import results_between
 from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
 
@@ -31,8 +37,8 @@ _WRITING_NS = 30 * SECOND  # newer video may not be on the disk yet
 class EventMark(msgspec.Struct, frozen=True, kw_only=True):
     """Marks the listed event that has these fields.
 
-    *correct_label* is its real class, or empty if it shows no object. The *verdict* ``right`` takes
-    a mark back.
+    *correct_label* is its real class, or empty if it shows no object. The *verdict* ``right``
+    removes the event's mark.
     """
 
     camera: BoundedName
@@ -73,10 +79,13 @@ def mark_event(archive: Archive, index: EventIndex, mark: EventMark, detector: s
     # A further mark uses the same boxes, and so overrides all annotations of the first.
     stored = read_verdicts(archive.verdicts(mark.camera))
     verdicts = [verdict for verdict in stored if verdict.event == event_id]
-    verdicts = verdicts or _choose_frames(archive, mark, track)
+    if mark.verdict == "right":
+        remove_verdicts(archive.root, mark.camera, verdicts)
+        return MarkedTrack(event_id, 0, track.start_us, track.end_us)
 
+    verdicts = verdicts or _choose_frames(archive, mark, track)
     for verdict in verdicts:
-        is_right = mark.verdict == "right" or verdict.label == mark.correct_label
+        is_right = verdict.label == mark.correct_label
         annotation = replace(
             verdict,
             camera=mark.camera,  # its folder may have been renamed

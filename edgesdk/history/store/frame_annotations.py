@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.support.locks import locked_folder
@@ -18,7 +19,8 @@ _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """Annotates a detection as right or wrong, or marks a missing one.
+    """Annotates a detection as right or wrong, or marks a missing one. The *verdict* ``none``
+    removes the annotation of its box.
 
     *box* is x1, y1, x2, y2 in [0, 1] of the frame. *operator* is the detector, or empty for a
     missing detection. The frame is identified as in results.
@@ -31,7 +33,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     utc_ns: int
     incarnation: int
     sequence: int
-    verdict: Literal["right", "wrong", "missing"]
+    verdict: Literal["right", "wrong", "missing", "none"]
     label: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME)]
     box: tuple[_Share, _Share, _Share, _Share]
     operator: _Name = ""
@@ -48,8 +50,17 @@ def keep_verdict(root: Path, verdict: Verdict) -> None:
         file.write(msgspec.json.encode(verdict) + b"\n")
 
 
-def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
-    """Returns the latest annotation of each box in *files*."""
+def remove_verdicts(root: Path, camera: str, verdicts: Iterable[Verdict]) -> None:
+    """Removes *verdicts* from the folder *camera*, which may have been renamed. Raises OSError.
+
+    The removal is recorded, because an update must tell it from a mark that has expired.
+    """
+    for verdict in verdicts:
+        keep_verdict(root, replace(verdict, camera=camera, verdict="none", correct_label=""))
+
+
+def read_verdicts(files: Iterable[Path], *, with_removed: bool = False) -> list[Verdict]:
+    """Returns the latest annotation of each box in *files*, unless that has been removed."""
     latest: dict[Any, Verdict] = {}
     for file in files:
         for line in file.read_bytes().splitlines():
@@ -59,4 +70,4 @@ def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
                 continue  # half a line of a killed process
             frame = file.parent, annotation.incarnation, annotation.sequence
             latest[frame, annotation.box] = annotation
-    return list(latest.values())
+    return [one for one in latest.values() if with_removed or one.verdict != "none"]

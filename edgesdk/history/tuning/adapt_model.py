@@ -20,7 +20,7 @@ from edgesdk.history.corrections.report import (
     StoredReport,
     SuspectMark,
 )
-from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_suspects
+from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_marks
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict
@@ -110,9 +110,9 @@ def adapt_model(
     span = Span(Archive(history_root(settings, history)), *parse_span(since, until))
     if unmarked:
         unmark(span.archive, camera, unmarked)
-        withdraw_suspects(state, camera, unmarked)
+        withdraw_marks(state, camera, unmarked)
 
-    marks = marks_of(span.archive, camera, span.start_ns, span.end_ns)
+    marks = marks_of(span.archive, camera, span.start_ns, span.end_ns, _learned_ids(state, camera))
     uses_marks = teacher in (None, "none") and (
         card is None or _teach_more_than_scores(marks, card)
     )
@@ -144,6 +144,13 @@ def adapt_model(
         )
     samples = recorded_samples(span.archive, camera, span.start_ns, span.end_ns, max_frames)
     return _calibrate(settings, card, camera, samples, max_frames, teacher, progress)
+
+
+def _learned_ids(state: Path, camera: str) -> set[str]:
+    """Returns the ids of the marks from which the updates in use have their examples."""
+    heads = [model.head for model in read_heads(state, camera).values() if model.head]
+    ids = {example.mark for head in heads for example in head.examples.classes}
+    return ids | {example.mark for head in heads for example in head.examples.false_objects}
 
 
 def _teach_more_than_scores(marks: Sequence[Verdict], card: ModelCard) -> bool:

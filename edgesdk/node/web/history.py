@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.editing import MAY_EDIT, NO_RIGHT, account_of
 from edgesdk.node.web.history_clips import clip_routes
 from edgesdk.node.web.history_counts import count_routes
@@ -24,6 +25,7 @@ from edgesdk.node.web.history_requests import (
     time_ms,
 )
 from edgesdk.node.web.routing import json_response
+from edgesdk.support.node_requests import is_too_old
 from edgesdk.support.web.views import HistoryView
 
 log = logging.getLogger(__name__)
@@ -64,8 +66,8 @@ def history_routes(history: HistoryView) -> list[Route]:
     async def frame_outputs(request: Request) -> Response:
         """Returns each operator's stored output for the frame nearest to ``at`` (milliseconds since
         the Unix epoch), or status 404 if there is none. ``note`` says why the outputs cannot be
-        read. Track ids are those of a short replay; ``boxes`` has the stored ones. ``node=`` names
-        a peer.
+        read. Track ids are those of a short replay; ``boxes`` has the stored ones. ``lines`` has
+        the camera's present counting lines. ``node=`` names a peer.
         """
         reply = await ask_node(history, request, "moment", **request.path_params)
         if reply is None:
@@ -126,12 +128,19 @@ def _mark_routes(history: HistoryView) -> list[Route]:
     async def change(request: Request, operation: str) -> Response:
         body = msgspec.json.decode(await posted(request), type=dict[str, Any])
         node = request.query_params.get("node", "")
+        if operation == "annotate" and body.get("verdict") == "none":
+            operation = "unmark"
         # Released programs annotate single frames of this node with the token.
         is_plain = operation == "annotate" and not (body.get("event") or body.get("correct_label"))
         if node or not is_plain or "user" in request.scope:
             require_editor(request)
 
-        reply = await run_in_threadpool(history.call, operation, body, node)
+        try:
+            reply = await run_in_threadpool(history.call, operation, body, node)
+        except EdgeError as error:
+            if is_too_old(error):
+                raise UsageError(f"{node} runs an older release without this; upgrade it") from None
+            raise
         action = body["action"] if operation == "learn" else f"{operation} as {body['verdict']}"
         where = f"camera {body['camera']} on {node or 'this node'}"
         log.info("%s: %s, requested by %s", where, action, account_of(request))
@@ -142,8 +151,10 @@ def _mark_routes(history: HistoryView) -> list[Route]:
         """Marks a box. The JSON body identifies the frame (``camera``, ``utc_ns``,
         ``incarnation``, ``sequence``) and has a ``verdict`` (``right``, ``wrong`` or ``missing``),
         a ``label``, a ``box`` (x1, y1, x2, y2 as fractions of the frame) and, optionally, the
-        ``operator`` that made the detection. ``node=`` names a peer. An account needs the right to
-        edit. On ``[web] remote``, the token allows no ``node=``, ``event`` or ``correct_label``.
+        ``operator`` that made the detection. The ``verdict`` ``none`` removes the box's mark, and
+        that of its event. A missing object whose class is a misspelling of the detector's gets
+        status 400. ``node=`` names a peer. An account needs the right to edit. On ``[web] remote``,
+        the token allows no ``node=``, ``event``, ``correct_label`` or ``none``.
         """
         return await change(request, "annotate")
 
@@ -151,7 +162,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
     async def mark(request: Request) -> Response:
         """Marks an event in up to eight frames of its track, and replaces its earlier
         mark. The JSON body has the event's ``camera``, ``app``, ``output``, ``label``, ``track``
-        and ``start_us``, a ``verdict`` (``wrong``, or ``right`` to take a mark back) and,
+        and ``start_us``, a ``verdict`` (``wrong``, or ``right`` to remove the mark) and,
         optionally, a ``correct_label``. ``node=`` names the event's node. The status is 403
         without the right to edit, or from another origin.
         """

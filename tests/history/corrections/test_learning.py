@@ -11,7 +11,10 @@ import pytest
 from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import UsageError
 from edgesdk.history.corrections import learning, review
+from edgesdk.history.corrections.marks import group_id_of_event, unmark
 from edgesdk.history.corrections.report import read_report
+from edgesdk.history.corrections.updates import withdraw_marks
+from edgesdk.history.store.archive import Archive
 from edgesdk.models.corrections.classes import RAW_SCORES
 from edgesdk.programs import watch
 from edgesdk.runtime import Node
@@ -139,6 +142,53 @@ def test_an_update_from_an_unmarked_suspect_cannot_be_confirmed(yard, monkeypatc
     with pytest.raises(UsageError, match="memory"):
         yard.run("--unmark", suspect["id"])
 
+    with pytest.raises(UsageError, match="awaits confirmation"):
+        yard.run("--confirm")
+
+
+def unmark_event(yard, minute):
+    """Takes a mark back as the web UI does."""
+    archive = Archive(yard.folder / "history")
+    unmark(archive, "yard", [group_id_of_event(str(minute))])
+    withdraw_marks(yard.state, "yard", [group_id_of_event(str(minute))])
+
+
+def test_a_mark_that_is_taken_back_has_no_effect_unlike_a_correct_one(yard):
+    for minute in (1, 2, 3):
+        yard.record(minute, POSTER)
+        yard.mark(minute, POSTER, "wrong", "person")
+    yard.mark(3, POSTER, "right", "person")  # as Unmark of release 0.10 did
+    report = yard.adapt()["report"]
+    assert (report["corrected_marks"], report["marks"]) == (3, 5)  # the three are of the car
+    assert "2 marks could not be used: the same object is marked as correct" in report["notes"][0]
+
+    unmark_event(yard, 3)
+    report = yard.adapt()["report"]
+    assert (report["corrected_marks"], report["marks"]) == (report["marks"], report["marks"])
+    assert yard.run("--confirm")
+    assert yard.head().examples.false_objects
+
+    unmark_event(yard, 1)
+    unmark_event(yard, 2)
+    document = yard.adapt()
+    assert (document["outcome"], document["report"]["marks"]) == ("accepted", 0)
+    assert not yard.head().examples.false_objects
+
+
+@pytest.mark.parametrize("is_learning", [False, True])
+def test_a_result_is_discarded_with_any_of_its_marks(yard, monkeypatch, is_learning):
+    for minute in (1, 2):
+        yard.record(minute, POSTER)
+        yard.mark(minute, POSTER, "wrong", "person")
+    if is_learning:
+        monkeypatch.setattr(learning, "_require_memory", lambda *_: unmark_event(yard, 1))
+        with pytest.raises(UsageError, match="taken back"):
+            yard.run("--yes")
+    else:
+        assert yard.adapt()["outcome"] == "unconfirmed"
+        unmark_event(yard, 1)
+
+    assert (read_report(yard.state, "yard").report.marks, yard.head()) == (0, None)
     with pytest.raises(UsageError, match="awaits confirmation"):
         yard.run("--confirm")
 

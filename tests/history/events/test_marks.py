@@ -78,8 +78,21 @@ def test_a_mark_is_replaced_and_taken_back_while_its_track_goes_on(history, tmp_
     assert listed(history)[0]["correct_label"] == "car"
 
     history.call("mark", mark_of(event, verdict="right"))
-    assert [(one.verdict, one.correct_label) for one in stored(tmp_path)] == [("right", "")] * 3
+    assert stored(tmp_path) == []
     assert not listed(history)[0]["is_wrong"]
+
+
+def test_unmarking_stores_nothing_and_removes_an_event_from_any_of_its_frames(history, tmp_path):
+    store(tmp_path, seen(FIRST, 3, {1: "phone"}))
+    (event,) = listed(history)
+    history.call("mark", mark_of(event, verdict="right"))
+    assert not list(tmp_path.rglob("verdicts"))
+
+    history.call("mark", mark_of(event))
+    box = msgspec.to_builtins(stored(tmp_path)[1]) | {"verdict": "none", "event": ""}
+    for _ in range(2):  # as after a lost answer
+        history.call("unmark", box)
+    assert stored(tmp_path) == []
 
 
 def test_an_event_without_video_or_boxes_is_refused(history, tmp_path):
