@@ -201,7 +201,7 @@ def request_previews(contract: Contract) -> None:
 
 def request_recording(client: httpx.Client, camera: str, at_ms: int) -> None:
     period = {"from": at_ms - 10_000, "to": at_ms + 10_000}
-    for name in ("timeline", "events", "events.csv", f"{camera}/boxes"):
+    for name in ("timeline", "events", "events.csv", f"{camera}/boxes", f"{camera}/step"):
         client.get(f"/past/{name}", params=period).raise_for_status()
     for name in (f"{at_ms}.jpg", f"{at_ms}.json", f"thumbnails/{at_ms}.jpg"):
         client.get(f"/past/{camera}/{name}")

@@ -171,6 +171,12 @@ class FrameOutputs(Struct):
     verdicts: list[Verdict]
     note: str
     explainable: bool
+    lines: (
+        Annotated[
+            dict[str, list[tuple[float, float]]], Meta(description="By `application.output`.")
+        ]
+        | UnsetType
+    ) = UNSET
     node: Annotated[str, Meta(description="The peer that recorded it.")] | UnsetType = UNSET
 
 
@@ -249,6 +255,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "POST /past/clips": {200: Clip | None},
     "GET /past/{camera}/clips/{clip}.mp4": {200: "video/mp4", 206: "video/mp4", 416: []},
     "GET /past/{camera}/boxes": {200: Overlay | None},
+    "GET /past/{camera}/step": {200: float | None},
     "GET /past/timeline": {200: Timeline},
     "GET /past/{camera}/{at}.jpg": {200: "image/jpeg"},
     "GET /past/{camera}/{at}.json": {200: FrameOutputs},

@@ -19,7 +19,7 @@ from edgesdk.history.replay.diagnosis import Finding, explain
 from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
-from edgesdk.history.video.frames import jpeg_of, pixels_of
+from edgesdk.history.video.frames import jpeg_of, pixels_of, written_frame_ns
 from edgesdk.history.video.overlay import (
     Overlay,
     OverlayBox,
@@ -59,7 +59,8 @@ class FrameDetails:
         nearest_ns = self._archive.nearest(camera, utc_ns)
         if nearest_ns is None:
             return None
-        rows = self._archive.video_rows(camera, nearest_ns, nearest_ns + 1)
+        frame_ns = written_frame_ns(self._archive, camera, nearest_ns)
+        rows = self._archive.video_rows(camera, frame_ns, frame_ns + 1)
         with self._decoders:
             return jpeg_of(self._archive.root / camera, rows[0]) if len(rows) else None
 
@@ -106,6 +107,7 @@ class FrameDetails:
             **facts,
             "operators": operators or self._stored_outputs(camera, frame_ns),
             "verdicts": self._annotations(camera, frame_ns),
+            "lines": _lines(plan, camera) if plan is not None and has_applications else {},
             "note": note,
             "explainable": has_applications and not note,
         }
@@ -233,6 +235,16 @@ def _crop_around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
         top_left, bottom_right = ((corners - origin) * zoom).round().astype(int).tolist()
         cv2.rectangle(crop, top_left, bottom_right, _OUTLINE_BGR, 2)
     return crop
+
+
+def _lines(plan: ExecutionPlan, camera: str) -> dict[str, Any]:
+    """Returns the end points of the counting lines of *camera*, by ``application.output``."""
+    lines = {}
+    for app in plan.applications_on(camera):
+        for name, index in plan.outputs[app, camera].items():
+            if plan.operators[index].kind == "line_count":
+                lines[f"{app}.{name}"] = plan.operators[index].params["line"]
+    return lines
 
 
 def _operators(plan: ExecutionPlan, frame: EvaluatedFrame) -> list[dict[str, Any]]:

@@ -92,6 +92,7 @@ class HistoryPage:
             "csv": self._csv,
             "learning": self._learning,
             "search": self._search,
+            "step": lambda body: self._step(node, body),
             "places": lambda body: self._places(node, body.get("correction")),
         }
         if operation in reports:
@@ -110,6 +111,14 @@ class HistoryPage:
 
         self._require_cluster(node)
         return self.ask(node, request, request.read_body(body))
+
+    def _step(self, node: str, body: Mapping[str, Any]) -> float | None:
+        from edgesdk.history.video.steps import step_target
+
+        def locate(at_ms: float, seek: bool) -> Any:
+            return self.call("locate", {"camera": body["camera"], "at": at_ms, "seek": seek}, node)
+
+        return step_target(locate, body["from_ms"], body["to_ms"])
 
     def _shared(self) -> SharedRecordings:
         from edgesdk.history.shared_recordings import SharedRecordings

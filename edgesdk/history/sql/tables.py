@@ -175,7 +175,8 @@ def query_error(error: Exception, tables: Iterable[str]) -> UsageError:
             f"the query needs more memory than the {format_size(query_memory_bytes())} that it may "
             "use here; select a shorter period or fewer columns, or group by fewer values"
         )
-    return UsageError(f"{str(error).strip()}\navailable tables: {', '.join(tables)}")
+    names = (name if name.isidentifier() else sql_name(name) for name in tables)
+    return UsageError(f"{str(error).strip()}\navailable tables: {', '.join(names)}")
 
 
 def _exclude_damaged(catalog: ResultCatalog, groups: list[FileGroup], error: Exception) -> bool:

@@ -112,7 +112,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             previous_times = frame_times
 
             is_in_period = (file_rows["utc_ns"] >= start_ns) & (file_rows["utc_ns"] < end_ns)
-            if is_in_period.any():
+            if is_in_period.any() and not _is_just_begun(hour.folder, file_rows):
                 segments.append(_segment(hour.folder, file_rows[is_in_period], frame_times))
 
     if not segments:
@@ -126,6 +126,14 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"{format_time(end_ns)}: {hint}"
         )
     return sorted(segments, key=lambda segment: segment.times.captured_us(segment.first_us))
+
+
+def _is_just_begun(folder: Path, file_rows: NDArray[np.void]) -> bool:
+    """Returns whether the only frame of a file is still in the recorder's muxer."""
+    with suppress(OSError):
+        file = folder / video_name(int(file_rows[0]["file_ms"]))
+        return len(file_rows) == 1 and not file.stat().st_size
+    return False
 
 
 def _reason_for_no_video(folder: Path) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import cache
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +20,44 @@ from edgesdk.capture.recording.files import unpadded_size
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.errors import CaptureError
 from edgesdk.history.video.reader import open_video, presentation_us, upright_pixels
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.history.store.archive import Archive
+
+# The muxer holds one frame back, which with B-frames is not the last that is shown.
+_MAX_UNWRITTEN_FRAMES = 8
+_TAIL_NS = 60 * SECOND
+
+
+def written_frame_ns(archive: Archive, camera: str, frame_ns: int) -> int:
+    """Returns the time of the recorded frame *frame_ns*, or of an earlier one if it is not on disk.
+
+    The index is ahead of a file that is being written, and stays so if the node is killed.
+    """
+    rows = archive.video_rows(camera, frame_ns - _TAIL_NS, frame_ns + _TAIL_NS)
+    rows = rows[rows["utc_ns"].argsort(kind="stable")]
+    earlier_rows = rows[rows["utc_ns"] <= frame_ns]
+    if not len(earlier_rows):
+        return frame_ns
+    later_rows = rows[len(earlier_rows) :]
+    if (later_rows["file_ms"] == earlier_rows[-1]["file_ms"]).sum() >= _MAX_UNWRITTEN_FRAMES:
+        return frame_ns
+
+    written_times = cache(_written_times_us)
+    for row in earlier_rows[::-1][:_MAX_UNWRITTEN_FRAMES]:
+        if row["file_us"] in written_times(file_of(archive.root / camera, row)):
+            return int(row["utc_ns"])
+    return frame_ns  # more is missing, so the file is damaged
+
+
+def _written_times_us(file: Path) -> set[int]:
+    times_us = set()
+    with suppress(CaptureError), open_video(file) as (container, stream):
+        for packet in container.demux(stream):
+            if packet.size and packet.pts is not None and not packet.is_corrupt:
+                times_us.add(presentation_us(packet, stream))
+    return times_us
 
 
 def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:

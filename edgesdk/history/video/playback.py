@@ -22,6 +22,7 @@ from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.operation_body import ClipChunk, OperationBody, PreparedClip
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clips import VideoSegment, find_segments, stream_format, write_clip
+from edgesdk.history.video.frames import written_frame_ns
 from edgesdk.support.durations import format_size
 from edgesdk.support.time_units import HOUR, SECOND
 
@@ -180,7 +181,7 @@ class ClipStore(HeldClips):
         It begins at the first frame from the requested time on or, for a seek, at the nearest one.
         ``next_ms`` is where the following clip begins.
         """
-        nearest_ns = self._archive.playback_start(body.camera, body.at_ns, seek=body.seek)
+        nearest_ns = self._first_frame_ns(body)
         if nearest_ns is None:
             return None
         stretch = find_segments(self._archive, body.camera, nearest_ns, nearest_ns + _WINDOW_NS)
@@ -199,6 +200,16 @@ class ClipStore(HeldClips):
         last = segments[-1]
         next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
         return replace(clip, start_ms=nearest_ns / 1e6, next_ms=next_ms)
+
+    def _first_frame_ns(self, body: OperationBody) -> int | None:
+        """Returns where a playback begins, which is at a frame that has reached the disk."""
+        frame_ns = self._archive.playback_start(body.camera, body.at_ns, seek=body.seek)
+        while frame_ns is not None:
+            written_ns = written_frame_ns(self._archive, body.camera, frame_ns)
+            if body.seek or written_ns == frame_ns:
+                return written_ns
+            frame_ns = self._archive.playback_start(body.camera, frame_ns + 1, seek=False)
+        return None
 
     def export(self, body: OperationBody, boxes: Callable[[int, int], Any] | None) -> PreparedClip:
         """Returns the clip of a period, as ``edgesdk export`` writes it."""

@@ -106,10 +106,24 @@ def clip_routes(history: HistoryView) -> list[Route]:
             await ask_node(history, request, "overlay", **request.path_params, **span)
         )
 
+    @reporting
+    async def step(request: Request) -> Response:
+        """Returns the time of the frame at which a step from ``from=`` to ``to=`` ends, all in
+        milliseconds since the Unix epoch, or null if there is no video. A step into a gap ends on
+        its other side. ``node=`` names a peer.
+        """
+        span = {"from_ms": time_ms(request, "from"), "to_ms": time_ms(request, "to")}
+        if None in span.values():
+            return PlainTextResponse("expected from= and to= in milliseconds\n", 400)
+        return json_response(
+            await ask_node(history, request, "step", **request.path_params, **span)
+        )
+
     return [
         Route("/past/clips", cut, methods=["POST"]),
         Route("/past/{camera}/clips/{clip}.mp4", clip),
         Route("/past/{camera}/boxes", boxes),
+        Route("/past/{camera}/step", step),
     ]
 
 

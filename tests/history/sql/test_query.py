@@ -112,6 +112,12 @@ def test_other_days_and_tables_are_not_listed_or_opened(history, monkeypatch):
 
 
 @pytest.mark.slow
+def test_an_error_lists_tables_as_a_query_must_name_them(tmp_path):
+    store(tmp_path, [{"n": 1}], app="front-door")
+    with pytest.raises(UsageError, match='available tables: "front-door"'):
+        rows(tmp_path, "FROM people")
+
+
 def test_a_column_or_table_that_the_span_lacks_is_null_or_empty(tmp_path):
     pack_hour(store(tmp_path, [{"alarm": "on", "cars": detections(plate="X"), "n": "text"}]))
     store(tmp_path, [{"n": 1}], app="retired")

@@ -33,7 +33,7 @@ ROUTES = {
         GET /past/learning, GET /past/events, GET /past/search, GET /past/events.csv,
         GET /past/{camera}/thumbnails/{at:int}.jpg, POST /past/clips,
         GET /past/{camera}/clips/{clip}.mp4, GET /past/{camera}/boxes, GET /past/counts,
-        GET /past/counts.csv, GET /past/places""",
+        GET /past/counts.csv, GET /past/places, GET /past/{camera}/step""",
     "annotate": "POST /past/verdicts",
     "edit": "PUT /cameras/{camera}/watch, POST /past/marks, POST /past/learning, POST /past/places",
 }
