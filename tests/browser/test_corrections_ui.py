@@ -106,5 +106,12 @@ def test_marks_are_learnt_confirmed_undone_and_corrected(tabs, url):
     expect(panel).to_contain_text("Marks corrected: 2 of 2")
     expect(visitor.get_by_role("button", name="Mark as wrong")).to_be_visible()
     expect(panel).not_to_contain_text(re.compile("suspect|Apply anyway"))
+    other_alarm.get_by_role("button", name="Unmark").click()
+    expect(panel).to_contain_text("A mark has been taken back")
+    expect(panel).not_to_contain_text(re.compile("Marks corrected|None is real"))
+
+    other_alarm.get_by_role("button", name="Mark as wrong").click()
+    expect(other_alarm).to_contain_text("Marked as wrong")
+    panel.get_by_role("button", name="Learn from marks").click()
     panel.get_by_role("button", name="None is real: apply").click()
     expect(panel).to_contain_text("Update in use")

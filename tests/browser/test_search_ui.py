@@ -56,6 +56,11 @@ def test_a_description_orders_the_events_with_the_filters_and_stays_in_the_addre
     with page.expect_response("**/past/search*"):
         description.press("Enter")
     expect(events).to_have_count(2)
+    page.get_by_label("Class", exact=True).fill("zebra")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("No indexed events")).to_be_visible()
+    expect(page.get_by_text("are indexed")).to_be_hidden()
+    page.get_by_label("Class", exact=True).fill("")
     description.fill("")
     expect(page.get_by_role("heading", name="Best matches")).to_be_hidden()
     expect(events).to_contain_text(["bus", "car"])

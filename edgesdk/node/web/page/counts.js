@@ -1,13 +1,16 @@
 // The page Counts: totals and charts of every line and zone, for the days that the URL names.
+// Its days= is a number of days up to today, which moves on at midnight.
 //
 // Times are shown as the node writes them, in the site's time zone and not in the browser's.
 
 import { svg } from "/chart.js";
-import { element, readJson, showNavigation } from "/common.js";
-import { drawCounts } from "/counts_chart.js";
+import { element, showNavigation } from "/common.js";
+import { drawCounts, forgetChoices } from "/counts_chart.js";
 import { countText, drawPlace, figure, showPlaces } from "/counts_places.js";
 import { showTable } from "/counts_table.js";
-import { whenVisible } from "/live_images.js";
+import { checkBeforeDownload, isInvalidRequest, pollJson } from "/recordings.js";
+import { Poller } from "/shared/polling.js";
+import { keepingPlace } from "/shared/user_work.js";
 
 /** @typedef {import("/counts_chart.js").Figures} Figures */
 
@@ -49,9 +52,9 @@ const PENDING_GROWTH = 1.25;
 // Each refresh sends a request to every node.
 const REFRESH_PER_NODE_MS = 400;
 const PENDING_REFRESH_PER_NODE_MS = 250;
-const TIMEOUT_MS = 60000;
 const DAY_MS = 86400000;
 const WEEK_MS = 7 * DAY_MS;
+const MAX_DAYS = 1900;
 const MAX_MISSING_SHARE = 0.05; // of a period that is compared, so that a restart does not exclude a day
 const FIELD_NAMES = ["from", "to", "step", "camera"];
 
@@ -65,12 +68,12 @@ const longDayFormat = new Intl.DateTimeFormat("en", { dateStyle: "full", timeZon
 let query = new URLSearchParams(location.search);
 /** @type {Report | null} */
 let report = null;
-let siteToday = "";
-let requestNumber = 0;
-let timer = 0;
+let shownQuery = ""; // that of the report
+let siteToday = new Date().toISOString().slice(0, 10); // a guess, until the node has answered
 let pendingRefreshes = 0;
 /** @type {Set<string>} */
 const knownNodes = new Set();
+const poller = new Poller(refresh);
 
 const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
 const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
@@ -186,10 +189,10 @@ function totalsOf(counter, shown) {
  * Returns a counter's card, and the function that draws its chart once the card is on the page.
  * @param {Counter} counter
  * @param {Report} shown
- * @param {string[]} labels
+ * @param {{labels: string[], starts: string[]}} axis
  * @returns {[HTMLElement, () => void]}
  */
-function cardOf(counter, shown, labels) {
+function cardOf(counter, shown, axis) {
   const heading = element("h2", "", `${counter.title}: ${counter.name} `);
   heading.append(element("span", "", counter.kind));
   const doubts = marksText(counter.total);
@@ -200,16 +203,15 @@ function cardOf(counter, shown, labels) {
   const summary = `${shown.from === shown.today ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}${beginning}`;
   const reading = element("p", "reading quiet", summary);
   const chart = svg("svg", { role: "img", tabindex: 0, "aria-label": summary });
-  chart.addEventListener("pointerleave", (/** @type {PointerEvent} */ event) => {
-    if (event.pointerType === "mouse") reading.textContent = summary;
-  });
 
-  const showPeriod = (/** @type {number} */ index) => {
-    reading.textContent = `${periodText(shown, index)}: ${comparison(counter.periods[index], counter.previous[index])}`;
+  const showPeriod = (/** @type {number | null} */ index) => {
+    reading.textContent = index === null ? summary : `${periodText(shown, index)}: ${comparison(counter.periods[index], counter.previous[index])}`;
   };
+  const key = JSON.stringify([counter.node, counter.camera, counter.name, counter.kind]);
   const card = element("article", "counter");
+  card.dataset.key = key;
   card.append(heading, totalsOf(counter, shown), element("p", "unreliable", doubts && `${doubts[0].toUpperCase()}${doubts.slice(1)}.`), chart, reading);
-  return [card, () => drawCounts(chart, counter, labels, showPeriod)];
+  return [card, () => drawCounts(chart, { ...counter, key }, axis, showPeriod)];
 }
 
 function showCounters() {
@@ -219,34 +221,49 @@ function showCounters() {
     const isClock = shown.step === "hour" && shown.from === shown.to;
     return isClock ? clockOf(start) : dayFormat.format(dateOf(start));
   });
+  const axis = { labels, starts: shown.periods.map(([start]) => start) };
   for (const place of shown.places) {
     const names = labels.map((_, index) => periodText(shown, index));
-    drawPlace(place, { labels, names, isToday: shown.from === shown.today, query }, marksText);
+    drawPlace(place, { ...axis, names, isToday: shown.from === shown.today, query: nodeQuery() }, marksText);
   }
 
-  const cards = shown.counters.map((counter) => cardOf(counter, shown, labels));
-  byId("counters").replaceChildren(...cards.map(([card]) => card));
+  const cards = shown.counters.map((counter) => cardOf(counter, shown, axis));
+  keepingPlace(byId("counters"), () => {
+    byId("counters").replaceChildren(...cards.map(([card]) => card));
+    for (const [, drawChart] of cards) drawChart();
+  });
   showTable(shown.counters.map(({ title, name, kind, node, total }, index) => ({
     values: [`${title}: ${name}`, total.in, kind === "line" ? total.out : null, node || "shared", marksText(total) || null],
     card: cards[index][0],
   })));
-  for (const [, drawChart] of cards) drawChart();
 
   byId("key").hidden = cards.length === 0;
   byId("empty").hidden = cards.length + shown.places.length > 0 || !shown.complete;
   byId("zone").textContent = `Time zone: ${shown.time_zone}`;
 }
 
+/** @param {{camera: string, title: string, node: string}[]} counters */
+function offerCameras(counters) {
+  const cameras = field("camera");
+  for (const { camera, title } of counters) {
+    // An option selects the cameras of that name on all nodes.
+    const hasNamesake = new Set(counters.filter((one) => one.camera === camera).map((one) => one.node)).size > 1;
+    const option = [...cameras.options].find(({ value }) => value === camera) ?? cameras.appendChild(new Option("", camera));
+    const label = hasNamesake ? `${camera} (all nodes)` : title;
+    if (option.text !== label) option.text = label;
+  }
+}
+
+// A report of one camera does not name the others.
+async function offerAllCameras() {
+  offerCameras((await pollJson("/past/counts?step=day")).counters);
+  return Infinity;
+}
+
 /** @param {Report} shown */
 function showFilters(shown) {
-  const cameras = field("camera");
+  offerCameras(shown.counters);
   const selectedCamera = query.get("camera") ?? "";
-  for (const { camera, title } of [...shown.counters, { camera: selectedCamera, title: selectedCamera }]) {
-    // An option selects the cameras of that name on all nodes.
-    const hasNamesake = new Set(shown.counters.filter((one) => one.camera === camera).map((one) => one.node)).size > 1;
-    const label = hasNamesake ? `${camera} (all nodes)` : title;
-    if (![...cameras.options].some((option) => option.value === camera)) cameras.add(new Option(label, camera));
-  }
   /** @type {Record<string, string>} */
   const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera };
   for (const name of FIELD_NAMES) {
@@ -289,39 +306,64 @@ function refreshPauseMs(shown) {
   return Math.min(usualMs, firstMs * PENDING_GROWTH ** pendingRefreshes);
 }
 
-async function refresh() {
-  clearTimeout(timer);
-  requestNumber += 1;
-  const ownNumber = requestNumber;
-  let pauseMs = REFRESH_MS;
-  try {
-    await whenVisible();
-    /** @type {Report} */
-    const response = await readJson(`/past/counts?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (ownNumber !== requestNumber) return;
+// Returns the page's parameters, with a first day in place of days.
+function nodeQuery() {
+  const { days, ...others } = Object.fromEntries(query);
+  const daysBack = Math.min(Number(days), MAX_DAYS) - 1;
+  if (!(daysBack > 0)) return new URLSearchParams(others);
+  const from = new Date(dateOf(siteToday).getTime() - daysBack * DAY_MS).toISOString().slice(0, 10);
+  return new URLSearchParams({ from, ...others });
+}
 
-    unmarkBeforeSetUp(response);
-    report = response;
-    siteToday = response.today;
-    showFilters(response);
-    showPlaces(response.places);
-    showCounters();
-    const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
-    showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
+// Old figures must not pass for those of another period or camera.
+function dropReport() {
+  report = null;
+  byId("counters").replaceChildren();
+  showPlaces([]);
+  showTable([]);
+  showNotes([]);
+  for (const id of ["csv", "key", "empty"]) byId(id).hidden = true;
+}
 
-    for (const { node } of response.counters) knownNodes.add(node);
-    pauseMs = refreshPauseMs(response);
-    pendingRefreshes = response.complete ? 0 : pendingRefreshes + 1;
-  } catch (error) {
-    if (ownNumber !== requestNumber) return;
-    report = null; // old figures must not pass for those of the new period
-    byId("counters").replaceChildren();
-    showPlaces([]);
-    showTable([]);
-    showNotes([/** @type {Error} */ (error).message]);
-  }
+/** @param {Report} response */
+function showReport(response) {
+  unmarkBeforeSetUp(response);
+  report = response;
+  shownQuery = String(query);
+  byId("csv").setAttribute("href", `/past/counts.csv?${nodeQuery()}`);
+  byId("csv").hidden = false;
+  showFilters(response);
+  showPlaces(response.places);
+  showCounters();
+  const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
+  showNotes([...pending, ...absentNotes(response.absent), ...response.notes]);
   byId("counters").removeAttribute("aria-busy");
-  timer = setTimeout(refresh, pauseMs);
+}
+
+/** @param {() => boolean} isCurrent */
+async function refresh(isCurrent) {
+  const asked = String(nodeQuery());
+  /** @type {Report} */
+  let response;
+  try {
+    response = await pollJson(`/past/counts?${asked}`);
+  } catch (error) {
+    if (!isCurrent()) return 0;
+    if (shownQuery !== String(query) || isInvalidRequest(error)) dropReport();
+    byId("counters").removeAttribute("aria-busy");
+    if (!isInvalidRequest(error)) throw error;
+    showNotes([/** @type {Error} */ (error).message]);
+    return REFRESH_MS; // a day in the future becomes valid
+  }
+  if (!isCurrent()) return 0;
+  siteToday = response.today;
+  if (asked !== String(nodeQuery())) return 0; // another day has begun
+
+  showReport(response);
+  for (const { node } of response.counters) knownNodes.add(node);
+  const pauseMs = refreshPauseMs(response);
+  pendingRefreshes = response.complete ? 0 : pendingRefreshes + 1;
+  return pauseMs;
 }
 
 /** @param {Record<string, string>} values Parameters to set; an empty one is removed. */
@@ -329,26 +371,37 @@ function change(values) {
   const entries = Object.entries({ ...Object.fromEntries(query), ...values });
   query = new URLSearchParams(entries.filter(([, value]) => value));
   history.replaceState(null, "", `${location.pathname}?${query}`.replace(/\?$/, ""));
-  byId("csv").setAttribute("href", `/past/counts.csv?${query}`);
+  byId("csv").setAttribute("href", `/past/counts.csv?${nodeQuery()}`);
   pendingRefreshes = 0;
-  refresh();
+  forgetChoices();
+  poller.refresh();
 }
 
 for (const button of dayButtons) {
   button.addEventListener("click", () => {
-    const daysBack = Number(button.getAttribute("data-days")) - 1;
-    const today = siteToday ? dateOf(siteToday) : new Date();
-    const firstDay = new Date(today.getTime() - daysBack * DAY_MS).toISOString().slice(0, 10);
-    change({ from: daysBack ? firstDay : "", to: "", step: "" });
+    const days = button.getAttribute("data-days") ?? "";
+    change({ days: days === "1" ? "" : days, from: "", to: "", step: "" });
   });
 }
 form.addEventListener("change", (event) => {
-  const { name, value } = /** @type {HTMLInputElement} */ (event.target);
-  const isDate = name === "from" || name === "to";
-  change(isDate ? { from: field("from").value, to: field("to").value, step: "" } : { [name]: value });
+  const { name, value, validity } = /** @type {HTMLInputElement} */ (event.target);
+  if (name !== "from" && name !== "to") {
+    change({ [name]: value });
+  } else if (validity.valid) { // not while a year is being typed
+    const [from, to] = [field("from"), field("to")];
+    if (from.value && to.value && from.value > to.value) from.value = to.value = value;
+    change({ days: "", from: from.value, to: to.value, step: "" });
+  }
 });
 form.addEventListener("submit", (event) => event.preventDefault());
 addEventListener("resize", showCounters);
 
+checkBeforeDownload(byId("csv"), (/** @type {string} */ message) => showNotes([message]));
+
 showNavigation();
+const linkedCamera = query.get("camera");
+if (linkedCamera) {
+  field("camera").add(new Option(linkedCamera, linkedCamera));
+  new Poller(offerAllCameras).refresh();
+}
 change({});

@@ -18,6 +18,13 @@ const LABEL_WIDTH_PX = 60;
 const BAR_SHARE = 0.8;
 const MIN_SLOTS = 7; // a few periods do not fill the width
 
+/** @type {Map<string, string>} The start of each chart's chosen period, which outlasts a refresh. */
+const chosenStarts = new Map();
+
+export function forgetChoices() {
+  chosenStarts.clear();
+}
+
 /**
  * Returns a round, even number for the top of the axis.
  * @param {number} highest
@@ -30,11 +37,11 @@ function axisTop(highest) {
 /**
  * Draws the chart at the present size of its element.
  * @param {SVGElement} target
- * @param {{kind: string, periods: Figures[], previous: Figures[]}} counter
- * @param {string[]} labels One per period.
- * @param {(index: number) => void} onChoice Receives the period under the pointer or the keys.
+ * @param {{key: string, kind: string, periods: Figures[], previous: Figures[]}} counter
+ * @param {{labels: string[], starts: string[]}} axis One of each per period.
+ * @param {(index: number | null) => void} onChoice Receives the period under the pointer or the keys, or null for none.
  */
-export function drawCounts(target, counter, labels, onChoice) {
+export function drawCounts(target, counter, { labels, starts }, onChoice) {
   const { width, height } = target.getBoundingClientRect();
   const { periods, previous } = counter;
   const highest = Math.max(...periods.flatMap((one) => [one.in ?? 0, one.out ?? 0]), ...previous.map((one) => one.in ?? 0));
@@ -75,13 +82,24 @@ export function drawCounts(target, counter, labels, onChoice) {
   const choose = (/** @type {number} */ index) => {
     chosenIndex = Math.min(periods.length - 1, Math.max(0, index));
     highlight.setAttribute("d", box(xOf(chosenIndex), slotWidth, top));
+    chosenStarts.set(counter.key, starts[chosenIndex]);
     onChoice(chosenIndex);
   };
+  const keptIndex = starts.indexOf(chosenStarts.get(counter.key) ?? "");
+  if (keptIndex >= 0) choose(keptIndex);
+  else onChoice(null);
+
   const point = (/** @type {PointerEvent} */ event) => {
     choose(Math.floor((event.clientX - target.getBoundingClientRect().left - MARGIN.left) / slotWidth));
   };
   target.onpointerdown = point;
   target.onpointermove = point;
+  target.onpointerleave = (event) => {
+    if (event.pointerType !== "mouse" || target === document.activeElement) return; // a tap or a click keeps its bar
+    chosenStarts.delete(counter.key);
+    highlight.removeAttribute("d");
+    onChoice(null);
+  };
   target.onkeydown = (event) => {
     if (event.key === "ArrowLeft") choose(chosenIndex - 1);
     if (event.key === "ArrowRight") choose(chosenIndex + 1);

@@ -3,7 +3,7 @@
 import { svg } from "/chart.js";
 import { element, readJson } from "/common.js";
 import { drawCounts } from "/counts_chart.js";
-import { whenVisible } from "/live_images.js";
+import { Poller } from "/shared/polling.js";
 
 /**
  * @typedef {import("/counts_chart.js").Figures & {peak: number | null}} PlaceFigures
@@ -106,10 +106,10 @@ export function showPlaces(places) {
 /**
  * Shows the totals and the chart of a place that has a card.
  * @param {Place} place
- * @param {{labels: string[], names: string[], isToday: boolean, query: URLSearchParams}} periods
+ * @param {{labels: string[], starts: string[], names: string[], isToday: boolean, query: URLSearchParams}} periods
  * @param {(figures: PlaceFigures) => string} marksText
  */
-export function drawPlace(place, { labels, names, isToday, query }, marksText) {
+export function drawPlace(place, { labels, starts, names, isToday, query }, marksText) {
   const card = /** @type {HTMLElement} */ (cards.get(keyOf(place)));
   const totals = [".occupancy", ".visitors", ".peak"].map((selector) => part(card, selector));
   if (!isToday && (place.kind === "doors" || place.total.in !== null)) totals.push(figure(countText(place.total.in), "visitors this period"));
@@ -118,10 +118,13 @@ export function drawPlace(place, { labels, names, isToday, query }, marksText) {
   part(card, "a").setAttribute("href", `/past/counts.csv?${new URLSearchParams({ ...Object.fromEntries(query), place: place.name })}`);
 
   const reading = part(card, ".reading");
-  reading.textContent = "The bars show the peak occupancy.";
   const peaks = place.periods.map((figures) => ({ ...figures, in: figures.peak, out: null }));
-  const bars = { kind: "place", periods: peaks, previous: peaks.map((figures) => ({ ...figures, in: null })) };
-  drawCounts(/** @type {SVGElement} */ (card.querySelector("svg")), bars, labels, (index) => {
+  const bars = { key: keyOf(place), kind: "place", periods: peaks, previous: peaks.map((figures) => ({ ...figures, in: null })) };
+  drawCounts(/** @type {SVGElement} */ (card.querySelector("svg")), bars, { labels, starts }, (index) => {
+    if (index === null) {
+      reading.textContent = "The bars show the peak occupancy.";
+      return;
+    }
     const figures = place.periods[index];
     const texts = [figures.peak === null ? "" : `peak ${figures.peak}`, figures.in === null ? "" : `${figures.in} in, ${figures.out} out`, marksText(figures)];
     reading.textContent = `${names[index]}: ${texts.filter(Boolean).join("; ") || "before the first stored result"}.`;
@@ -130,7 +133,6 @@ export function drawPlace(place, { labels, names, isToday, query }, marksText) {
 
 // The whole report asks every node, so only the places' own nodes are asked this often.
 async function poll() {
-  await whenVisible();
   for (const node of new Set([...cards.values()].map((card) => card.dataset.node ?? ""))) {
     try {
       (await readJson(addressOf(node))).forEach(showStatus);
@@ -142,7 +144,7 @@ async function poll() {
       }
     }
   }
-  setTimeout(poll, POLL_MS);
+  return POLL_MS;
 }
 
-poll();
+new Poller(poll).refresh();

@@ -2,10 +2,11 @@
 
 import { element } from "/common.js";
 import { classesOf, refreshLearning } from "/learning.js";
-import { postJson } from "/recordings.js";
+import { address, getJson, postJson } from "/recordings.js";
 
 /**
  * @typedef {object} ListedEvent
+ * @property {string} id
  * @property {string} node
  * @property {string} camera
  * @property {string} app
@@ -22,6 +23,20 @@ import { postJson } from "/recordings.js";
 const controls = new WeakMap();
 
 /**
+ * Returns whether event has this mark now; null if the node does not say.
+ * @param {ListedEvent} event
+ * @param {string} verdict
+ * @param {string} label
+ */
+async function hasMark(event, verdict, label) {
+  const from = Math.floor(event.start_us / 1000);
+  const page = await getJson(address("/past/events", { camera: event.camera, from, to: from + 1 })).catch(() => null);
+  /** @type {ListedEvent | undefined} */
+  const stored = page?.events.find((/** @type {ListedEvent} */ other) => other.id === event.id && other.node === event.node);
+  return stored ? stored.is_wrong === (verdict === "wrong") && stored.correct_label === label : null;
+}
+
+/**
  * Stores a mark, and shows it on all listed events of the track.
  * @param {ListedEvent} event
  * @param {string} verdict
@@ -29,7 +44,12 @@ const controls = new WeakMap();
  */
 async function storeMark(event, verdict, correct_label) {
   const { node, camera, app, output, label, track, start_us } = event;
-  const marked = await postJson("/past/marks", { camera, app, output, label, track, start_us, verdict, correct_label }, node);
+  const body = { camera, app, output, label, track, start_us, verdict, correct_label };
+  const marked = await postJson("/past/marks", body, node).catch(async (error) => {
+    const isStored = await hasMark(event, verdict, correct_label); // only the answer may have been lost
+    if (!isStored) throw new Error(`${isStored === null ? "Perhaps not" : "Not"} saved: ${error.message}`);
+    return { start_us, end_us: start_us };
+  });
 
   for (const tools of document.querySelectorAll(".marking")) {
     const control = controls.get(tools);
@@ -65,7 +85,7 @@ export function markTools(event) {
     status.textContent = "Saving…";
     saving = saving.then(() => storeMark(event, verdict, label)).catch((error) => {
       show();
-      status.textContent = `Not saved: ${error.message}`;
+      status.textContent = error.message;
     });
   }
 

@@ -48,7 +48,7 @@ export class EventPlayer {
     this.#end = end - start < SECOND ? end + MARGIN_MS : end; // a crossing has no duration to play
     this.#bar.min = 0;
     this.#bar.max = (this.#period[1] - this.#period[0]) / SECOND;
-    this.#seek(start, true);
+    this.#seek(source.line ? this.#period[0] : start, true); // a crossing begins with its approach
   }
 
   refuse(source, ms, reason) {
@@ -68,7 +68,7 @@ export class EventPlayer {
   #seek(ms, play) {
     this.#timer = 0;
     this.#pausesAtEnd = ms < this.#end;
-    this.#look.open(this.#source, ms, this.#period);
+    this.#look.open(this.#source, ms, { period: this.#period });
     if (!play) this.#look.release();
   }
 

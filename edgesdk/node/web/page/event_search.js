@@ -4,10 +4,10 @@ export const MAX_MATCHES = 500;
 
 /**
  * Returns what the page says beside the best matches.
- * @param {{unindexed: number, is_estimate: boolean}} answer
+ * @param {{events: unknown[], unindexed: number, is_estimate: boolean}} answer
  */
-export function indexingText({ unindexed, is_estimate: isEstimate }) {
-  if (!unindexed && !isEstimate) return "All events of the searched cameras are indexed.";
+export function indexingText({ events, unindexed, is_estimate: isEstimate }) {
+  if (!unindexed && !isEstimate) return events.length ? "All events of the searched cameras are indexed." : "";
   if (!unindexed) return "Older events may not be indexed yet.";
 
   const number = `${isEstimate ? "About " : ""}${unindexed.toLocaleString()}`;

@@ -6,7 +6,8 @@ import { markTools } from "/event_marks.js";
 import { EventPlayer } from "/event_player.js";
 import { MAX_MATCHES, indexingText } from "/event_search.js";
 import { refreshLearning } from "/learning.js";
-import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, missingText, nameOf } from "/recordings.js";
+import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, inputTime, isInvalidRequest, localTime, missingText, nameOf, pollJson } from "/recordings.js";
+import { Poller } from "/shared/polling.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const MAX_MISSING_NOTES = 10;
@@ -25,8 +26,8 @@ const byId = (id) => document.getElementById(id);
 const form = byId("filters");
 const fields = form.elements;
 const player = new EventPlayer(byId("look"));
+const loader = new Poller(loadPage);
 
-let request = 0;
 let applied = {}; // the filters of the displayed list
 let next = null; // the position of the next page, or the limit of the next search by description
 let day = null; // { name, list } of the last event
@@ -78,12 +79,13 @@ function offerChoices(page) {
 
 const absentNotes = (page) => Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`);
 
-function showNotes(added) {
+// failure is shown only until the next call.
+function showNotes(added, failure = "") {
   for (const note of added) notes.add(note);
-  byId("notes").replaceChildren(...[...notes].map((note) => element("p", "advice", note)));
+  byId("notes").replaceChildren(...[...notes, failure].filter(Boolean).map((note) => element("p", "advice", note)));
 }
 
-const crossingOf = (event) => `crossed ${event.output}${event.direction && ` (${event.direction})`}`;
+const directionOf = (event) => event.direction && ` (${event.direction})`;
 
 function durationOf(event) {
   const ms = (event.end_us - event.start_us) / 1000;
@@ -93,7 +95,7 @@ function durationOf(event) {
 
 function summaryOf(event) {
   const name = `${event.label || "object"} #${event.track}`;
-  if (event.kind === "crossing") return `${name} ${crossingOf(event)}`;
+  if (event.kind === "crossing") return `${name} crossed ${event.output}${directionOf(event)}`;
   return `${name}, ${durationOf(event)}${event.zones.length ? `, entered ${event.zones.join(", ")}` : ""}`;
 }
 
@@ -109,7 +111,9 @@ function thumbnail(event, source) {
     loadThumbnail(image, cameraAddress(source, `thumbnails/${Math.round(event.best_us / 1000)}.jpg`, { box: event.box?.join(",") }));
     area.append(image);
   }
-  area.append(element("span", "badge", event.kind === "crossing" ? crossingOf(event) : durationOf(event)));
+  const badge = element("span", "badge", event.kind === "crossing" ? directionOf(event) : durationOf(event));
+  if (event.kind === "crossing") badge.prepend(element("span", "name", `crossed ${event.output}`));
+  area.append(badge);
   return area;
 }
 
@@ -143,9 +147,11 @@ function open(event, source, page) {
   byId("related").replaceChildren(...relatedLinks(event, page));
   byId("marking").replaceChildren(event.video === "recorded" ? markTools(event) : "");
   byId("event").showModal();
+  history.pushState({ isEventOpen: true }, ""); // so that Back closes it
   pauseThumbnails(true);
   if (event.video === "recorded") {
-    player.open({ ...source, subject: event.box && event }, start, end);
+    const line = event.kind === "crossing" ? `${event.app}.${event.output}` : "";
+    player.open({ ...source, subject: event.box && event, line }, start, end);
     byId("look").focus();
   } else if (event.video === "private") {
     player.refuse(source, start, `The frames of this camera may not leave its node or site, or the camera is no longer configured. Open the web UI of ${event.node} to see them.`);
@@ -186,8 +192,7 @@ function showMatches(page, limit) {
 }
 
 // Loads a page. A slow search returns it in parts.
-async function loadPage() {
-  const mine = ++request;
+async function loadPage(isCurrent) {
   byId("events").setAttribute("aria-busy", "true");
   byId("searching").textContent = "Searching…";
   try {
@@ -195,8 +200,8 @@ async function loadPage() {
     let wanted = PAGE_SIZE;
     do {
       const limit = (applied.q && next) || wanted;
-      page = await getJson(applied.q ? address("/past/search", { ...applied, limit }) : address("/past/events", { ...applied, before: next, limit }));
-      if (mine !== request) return;
+      page = await pollJson(applied.q ? address("/past/search", { ...applied, limit }) : address("/past/events", { ...applied, before: next, limit }));
+      if (!isCurrent()) return Infinity;
       if (applied.q) {
         showMatches(page, limit);
         break;
@@ -212,9 +217,16 @@ async function loadPage() {
     } while (next && wanted > 0);
     showEmpty(page);
   } catch (error) {
-    if (mine !== request) return;
-    showNotes([error.message]);
+    if (!isCurrent()) return Infinity;
+    showNotes([], error.message);
+    if (!isInvalidRequest(error)) throw error;
+  } finally {
+    if (isCurrent()) showLoaded();
   }
+  return Infinity;
+}
+
+function showLoaded() {
   byId("events").setAttribute("aria-busy", "false");
   byId("searching").textContent = "";
   byId("more").hidden = !next;
@@ -232,7 +244,7 @@ function search() {
   showNotes(applied.identity ? [IDENTITY_NOTE] : []);
   next = day = null;
   refreshLearning(applied.camera);
-  loadPage();
+  loader.refresh();
 }
 
 function searchIfChanged() {
@@ -252,16 +264,18 @@ form.addEventListener("submit", (event) => {
 byId("more").addEventListener("click", async () => {
   if (byId("events").getAttribute("aria-busy") === "true") return;
   const shown = document.querySelectorAll(".event").length;
-  await loadPage();
+  await loader.refresh();
   document.querySelectorAll(".event")[shown]?.focus({ preventScroll: true });
 });
 document.addEventListener("unmarked", search);
-checkBeforeDownload(byId("csv"), (message) => showNotes([message]));
+checkBeforeDownload(byId("csv"), (message) => showNotes([], message));
 byId("close").addEventListener("click", () => byId("event").close());
 byId("event").addEventListener("close", () => {
   player.close();
   pauseThumbnails(false);
+  if (history.state?.isEventOpen) history.back();
 });
+addEventListener("popstate", () => byId("event").close());
 
 restoreFilters();
 search();

@@ -2,7 +2,7 @@
 
 import { captions, describe, rectangle } from "/boxes.js";
 import { element } from "/common.js";
-import { postJson } from "/recordings.js";
+import { cameraAddress, getJson, postJson } from "/recordings.js";
 
 const OUTCOMES = new Map([[true, ["kept", "good"]], [false, ["lost", "bad"]], [null, ["unclear", "warn"]]]);
 const ARROWS = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
@@ -11,6 +11,7 @@ const LEAST_SIDE = 0.01;
 const clamp = (value, least = 0, most = 1) => Math.min(most, Math.max(least, value));
 const centre = ([x1, y1, x2, y2]) => [clamp((x1 + x2) / 2), clamp((y1 + y2) / 2)];
 const isSame = (one, other) => one.every((value, at) => Math.abs(clamp(value) - clamp(other[at])) < 1e-9);
+const wordOf = ({ verdict }) => (verdict === "right" ? "correct" : verdict);
 
 function focusable(shape, name) {
   shape.setAttribute("tabindex", 0);
@@ -33,7 +34,7 @@ export class Inspector {
   #source = null;
   #moment = null; // the response of /past/CAMERA/TIME.json
   #operator = Infinity; // the last one
-  #chosen = null; // { box, label, operator, text }; a missing object has only a box
+  #chosen = null; // { box, label, operator, text }; a new missing object has only a box
   #corner = null;
   #question = 0;
 
@@ -79,8 +80,17 @@ export class Inspector {
     return x[1] - x[0] > LEAST_SIDE && y[1] - y[0] > LEAST_SIDE ? [x[0], y[0], x[1], y[1]] : null;
   }
 
+  // A finger scrolls the page, unless a missing object is being added.
+  #mayDraw(event) {
+    return event.pointerType !== "touch" || this.#isAdding;
+  }
+
+  get #isAdding() {
+    return this.#chosen !== null && !this.#chosen.text;
+  }
+
   #drag(event) {
-    const box = this.#corner && this.#dragged(event);
+    const box = this.#corner && this.#mayDraw(event) && this.#dragged(event);
     if (!box) return;
     this.#board.setPointerCapture(event.pointerId); // a touch would end with the shape that it began on
     this.#chosen = { box };
@@ -93,7 +103,7 @@ export class Inspector {
     const [x, y] = this.#corner;
     this.#corner = null;
     if (box) {
-      this.#choose({ box });
+      if (this.#mayDraw(event)) this.#choose({ box });
       return;
     }
     const area = ({ box: [x1, y1, x2, y2] }) => (x2 - x1) * (y2 - y1);
@@ -103,7 +113,7 @@ export class Inspector {
 
   // Arrow keys move the box of a missing object, and resize it with Shift.
   #adjust(event) {
-    if (!ARROWS[event.key] || !this.#chosen || this.#chosen.operator) return;
+    if (!ARROWS[event.key] || !this.#isAdding) return;
     event.preventDefault();
     const [dx, dy] = ARROWS[event.key].map((step) => step * 0.02);
     const [x1, y1, x2, y2] = this.#chosen.box;
@@ -112,10 +122,15 @@ export class Inspector {
     this.#choose({ box: [x, y, clamp(far[0], x + LEAST_SIDE), clamp(far[1], y + LEAST_SIDE)] }, true);
   }
 
+  // Returns the operator's boxes with their marks, and then the marks that are on none of them.
   #items() {
-    return (this.#shown?.items ?? []).map(({ box, label, score, track_id: track = null }) => (
-      { box, label, score, track, operator: this.#shown.name, text: describe(label, score, track) }
-    ));
+    const { verdicts } = this.#moment;
+    const items = (this.#shown?.items ?? []).map(({ box, label, score, track_id: track = null }) => {
+      const mark = verdicts.find((other) => isSame(other.box, box));
+      return { box, label, score, track, mark, operator: this.#shown.name, text: describe(label, score, track) };
+    });
+    const others = verdicts.filter((mark) => !items.some((item) => item.mark === mark));
+    return [...items, ...others.map((mark) => ({ box: mark.box, score: 1, mark, text: `${wordOf(mark)}: ${mark.label}` }))];
   }
 
   #choose(one, focus = false, place = one && centre(one.box)) {
@@ -127,41 +142,37 @@ export class Inspector {
 
   #draw() {
     const chosen = this.#chosen;
-    const isMissing = chosen !== null && !chosen.operator;
+    const isMissing = this.#isAdding;
     const parts = (this.#shown?.regions ?? []).map(({ box }) => rectangle(box, "region"));
     const named = [];
     for (const item of this.#items()) {
-      const made = rectangle(item.box, this.#moment.verdicts.find(({ box }) => isSame(box, item.box))?.verdict);
+      const made = rectangle(item.box, item.mark?.verdict);
       made.classList.toggle("chosen", chosen !== null && isSame(chosen.box, item.box));
       made.style.strokeOpacity = 0.2 + 0.8 * item.score; // detectors output many low-confidence boxes
       made.addEventListener("keydown", ({ key }) => key === "Enter" && this.#choose(item, true));
       parts.push(focusable(made, item.text));
-      made.classList.toggle("subject", item.track === this.#source.subject?.track);
-      if (made.matches(".chosen, .subject")) named.unshift(item);
+      made.classList.toggle("subject", Boolean(this.#source.subject) && item.track === this.#source.subject.track);
+      if (made.matches(".chosen, .subject, .missing")) named.unshift(item);
       else if (item.score >= 0.3) named.push(item);
-    }
-    for (const { box, label } of this.#moment.verdicts.filter(({ verdict }) => verdict === "missing")) {
-      parts.push(rectangle(box, "missing"));
-      named.unshift({ box, text: `missing: ${label}` });
     }
     if (isMissing) parts.push(focusable(rectangle(chosen.box, "missing chosen"), "Missing object"));
     this.#board.replaceChildren(...parts, ...captions(named, this.#board));
+    this.#board.classList.toggle("adding", isMissing);
     this.#drawTools(isMissing);
   }
 
   #hint() {
     const explains = this.#moment.explainable ? "Click an object to see what each operator did with it. " : "";
-    if (!this.#chosen) return `${explains}Select a box to mark it, or draw one around a missed object.`;
-    return this.#chosen.text ?? "Enter the class of the missed object. Arrow keys move its box, and resize it with Shift.";
+    if (!this.#chosen) return `${explains}Select a box to mark or unmark it, or add a missing object.`;
+    return this.#chosen.text ?? "Draw a box around the missed object, and enter its class. Arrow keys move the box, and resize it with Shift.";
   }
 
   #drawTools(isMissing) {
     this.#part("#add").hidden = this.#chosen !== null;
     this.#part("#label").hidden = !isMissing;
-    for (const verdict of ["right", "wrong", "missing"]) {
-      const applies = this.#chosen !== null && (verdict === "missing") === isMissing;
-      this.#part(`[data-verdict="${verdict}"]`).hidden = !applies;
-    }
+    const isDetection = Boolean(this.#chosen?.operator);
+    const offered = { right: isDetection, wrong: isDetection, missing: isMissing, none: this.#chosen?.mark };
+    for (const [verdict, applies] of Object.entries(offered)) this.#part(`[data-verdict="${verdict}"]`).hidden = !applies;
     this.#part("#hint").textContent = this.#hint();
     this.#part("#operators").replaceChildren(...this.#moment.operators.map((one, index) => {
       const button = Object.assign(element("button", "", `${one.name} ${one.items.length}`), { type: "button" });
@@ -195,23 +206,32 @@ export class Inspector {
 
   async #annotate(verdict) {
     const moment = this.#moment;
-    const { box, operator = "" } = this.#chosen;
-    const label = operator ? this.#chosen.label : this.#part("#label").value.trim();
+    const source = this.#source;
+    const { box, operator = "", label = this.#part("#label").value.trim() } = verdict === "none" ? this.#chosen.mark : this.#chosen;
     if (!label) {
       this.#part("#label").focus();
       return;
     }
     const { utc_ns, incarnation, sequence } = moment;
-    const frame = { camera: this.#source.camera, utc_ns, incarnation, sequence };
+    const frame = { camera: source.camera, utc_ns, incarnation, sequence };
     const annotation = { ...frame, verdict, label, operator, box: box.map((value) => clamp(value)) };
+    this.#report("");
     try {
-      await postJson("/past/verdicts", annotation, moment.node ?? this.#source.node);
-      moment.verdicts = [...moment.verdicts.filter((other) => !isSame(other.box, box)), annotation];
-      this.#choose(null);
-      this.#part("#hint").textContent = `Saved: ${label} is ${verdict === "right" ? "correct" : verdict}.`;
-      this.#part("#add").focus({ preventScroll: true });
+      await postJson("/past/verdicts", annotation, moment.node ?? source.node);
     } catch (error) {
-      this.#report(error.message);
+      // The mark may have been stored although its answer was lost.
+      const stored = await getJson(cameraAddress(source, `${Math.round(moment.ms)}.json`)).catch(() => null);
+      const mark = stored?.verdicts.find((other) => isSame(other.box, box)) ?? { verdict: "none", label };
+      if (!stored || mark.verdict !== verdict || mark.label !== label) {
+        this.#report(`${stored ? "Not saved" : "Perhaps not saved"}: ${error.message}`);
+        return;
+      }
     }
+    moment.verdicts = moment.verdicts.filter((other) => !isSame(other.box, box));
+    if (verdict !== "none") moment.verdicts.push(annotation);
+    if (moment !== this.#moment) return;
+    this.#choose(null);
+    this.#part("#hint").textContent = verdict === "none" ? "The mark is removed." : `Saved: ${label} is ${wordOf(annotation)}.`;
+    this.#part("#add").focus({ preventScroll: true });
   }
 }

@@ -1,7 +1,9 @@
 // The panel of each camera that has marks: it starts learning, and shows its progress and report.
 
 import { element } from "/common.js";
-import { SECOND, address, cameraAddress, duration, getJson, localTime, nameOf, postJson } from "/recordings.js";
+import { SECOND, address, cameraAddress, duration, localTime, nameOf, pollJson, postJson, withLocalTimes } from "/recordings.js";
+import { Poller } from "/shared/polling.js";
+import { keepingPlace } from "/shared/user_work.js";
 import { loadThumbnail } from "/thumbnails.js";
 
 /**
@@ -33,8 +35,9 @@ let cameras = [];
 let panels = new Map();
 let refusal = "";
 let filter = "";
-let loading = Promise.resolve();
-let timer = 0;
+
+const poller = new Poller(load);
+const firstLoad = new Promise((resolve) => container.addEventListener("loaded", resolve, { once: true }));
 
 /** @param {number} count @param {string} noun */
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
@@ -118,7 +121,8 @@ function reportView(camera, report) {
   details.open = isUnconfirmed || (camera.outcome !== "undone" && Date.now() - createdMs < RECENT_MS);
 
   // Release 0.7 counted boxes in place of marks.
-  let figures = `${report.boxes === null ? "Marked boxes" : "Marks"} corrected: ${report.corrected_marks} of ${report.marks}.`;
+  const unit = report.boxes === null ? "Marked boxes" : "Marks";
+  let figures = report.marks ? `${unit} corrected: ${report.corrected_marks} of ${report.marks}.` : "";
   if (report.tested_seconds) {
     const changed = counted(report.changes.length, "event");
     figures += ` In ${duration(report.tested_seconds * SECOND)} of other video, ${changed} changed and ${report.unchanged_events} did not.`;
@@ -130,7 +134,7 @@ function reportView(camera, report) {
     report.suspects.length ? suspectsView(camera, report.suspects) : "",
     element("p", "", figures),
     ...report.concerns.map((text) => element("p", "advice", text)),
-    ...report.notes.map((text) => element("p", "", text)),
+    ...report.notes.map((text) => element("p", "", withLocalTimes(text))),
     list,
   );
   if (isUnconfirmed) details.append(row(actionButton(camera, "confirm", confirmationText(report))));
@@ -142,6 +146,7 @@ function panel(camera) {
   const place = cameras.some(({ node }) => node !== camera.node) ? ` on ${camera.node}` : "";
   const marks = element("span", "quiet", `${counted(camera.marks, "mark")}${place}`);
   const section = element("section");
+  section.dataset.key = `${camera.node}/${camera.camera}`;
   section.append(row(element("h2", "", nameOf(camera)), marks, actionButton(camera, "learn", "Learn from marks")));
   section.append(element("p", "hint", WARNING));
   if (refusal) section.append(element("p", "hint", `You cannot mark events or learn, because ${refusal}`));
@@ -175,40 +180,39 @@ function draw() {
     const content = JSON.stringify([camera, refusal]);
     panels.set(content, previous.get(content) ?? panel(camera));
   }
-  if (String([...panels.keys()]) !== String([...previous.keys()])) container.replaceChildren(...panels.values());
+  if (String([...panels.keys()]) !== String([...previous.keys()])) {
+    keepingPlace(container, () => container.replaceChildren(...panels.values()));
+  }
   document.body.classList.toggle("may-not-edit", Boolean(refusal));
 }
 
-async function load() {
-  clearTimeout(timer);
-  failure.textContent = "";
-  try {
-    /** @type {{nodes: Record<string, Camera[]>, absent: Record<string, string>, refusal: string}} */
-    const status = await getJson("/past/learning");
-    // A node that is learning may be too busy to answer once.
-    const silent = cameras.filter(({ node, step }) => step && node in status.absent);
-    failure.textContent = silent.map(({ node }) => `The progress on ${node} is unknown: ${status.absent[node]}.`).join(" ");
-    cameras = Object.entries(status.nodes).flatMap(([node, list]) => list.map((camera) => ({ ...camera, node })));
-    cameras.push(...silent);
-    refusal = status.refusal;
-    draw();
-  } catch (error) {
-    if (panels.size) failure.textContent = /** @type {Error} */ (error).message;
-  }
+/** @param {() => boolean} isCurrent */
+async function load(isCurrent) {
+  /** @type {{nodes: Record<string, Camera[]>, absent: Record<string, string>, refusal: string}} */
+  const status = await pollJson("/past/learning");
+  if (!isCurrent()) return 0;
+
+  // A node that is learning may be too busy to answer once.
+  const silent = cameras.filter(({ node, step }) => step && node in status.absent);
+  cameras = Object.entries(status.nodes).flatMap(([node, list]) => list.map((camera) => ({ ...camera, node })));
+  cameras.push(...silent);
+  refusal = status.refusal;
+  draw();
+  failure.textContent = silent.map(({ node }) => `The progress on ${node} is unknown: ${status.absent[node]}.`).join(" ");
   failure.hidden = !failure.textContent;
   container.append(failure);
-  timer = setTimeout(() => refreshLearning(), cameras.some(({ step }) => step) ? SECOND : IDLE_POLL_MS);
+  container.dispatchEvent(new Event("loaded"));
+  return cameras.some(({ step }) => step) ? SECOND : IDLE_POLL_MS;
 }
 
 // Loads the panels again: those of one camera, or of all if its name is empty.
 export function refreshLearning(camera = filter) {
   filter = camera;
-  loading = loading.then(load);
-  return loading;
+  return poller.refresh();
 }
 
 /** @param {string} node @param {string} camera */
 export async function classesOf(node, camera) {
-  await loading;
+  await firstLoad;
   return cameras.find((one) => one.node === node && one.camera === camera)?.classes ?? [];
 }

@@ -1,6 +1,7 @@
 // The viewer of both pages: plays a recording from a given time, and inspects the paused frame.
 
 import { adoptTrackIds, boxesAt } from "/boxes.js";
+import { svg } from "/chart.js";
 import { clipForm } from "/download.js";
 import { Inspector } from "/inspector.js";
 import { Player } from "/player.js";
@@ -12,6 +13,7 @@ const MARKUP = `
   <div class="frame">
     <img alt="">
     <video playsinline muted disablepictureinpicture></video>
+    <svg class="crossed" viewBox="0 0 1 1" preserveAspectRatio="none" aria-hidden="true"></svg>
     <svg class="board" role="group" aria-label="Detections"></svg>
     <svg class="moving" aria-hidden="true"></svg>
   </div>
@@ -42,6 +44,7 @@ const MARKUP = `
       <button type="button" data-verdict="right">Mark as correct</button>
       <button type="button" data-verdict="wrong">Mark as wrong</button>
       <button type="button" data-verdict="missing">Mark as missing</button>
+      <button type="button" data-verdict="none">Unmark</button>
     </div>
     <ul id="why" class="steps" aria-label="Explanation" aria-live="polite"></ul>
   </div>`;
@@ -58,14 +61,15 @@ async function renumber(source, moment) {
 // The section has the class "playing" while playback is wanted, "rolling" while the video covers
 // the still image, and "loading" until the details of that image have arrived.
 export class Look {
-  #section; #part; #player; #inspector; #fillForm; #moved;
+  #section; #part; #player; #inspector; #form; #moved;
   #source = null;
   #period = null;
   #at = 0;
   #isFollowed = true;
   #request = 0;
+  #visit = 0; // changes when the user moves, pauses or closes
 
-  // moved is called with the source and the time whenever the displayed frame changes.
+  // moved is called with the source, the time and whether it plays, whenever the displayed frame changes.
   constructor(section, moved = () => {}) {
     section.innerHTML = MARKUP;
     this.#section = section;
@@ -73,7 +77,7 @@ export class Look {
     const part = (selector) => section.querySelector(selector);
     this.#part = part;
     this.#inspector = new Inspector(section, (message) => this.#note(message));
-    this.#fillForm = clipForm(part("#export"));
+    this.#form = clipForm(part("#export"));
     const video = part("video");
     this.#player = new Player(video, part(".moving"), {
       started: () => section.classList.add("rolling"),
@@ -85,11 +89,11 @@ export class Look {
     // The analysed frames may have another aspect ratio than the recording.
     part("img").addEventListener("load", () => this.#setAspect(part("img").naturalWidth / part("img").naturalHeight));
     part("img").addEventListener("load", () => this.#player.isPlaying || section.classList.remove("rolling"));
-    part("img").addEventListener("error", () => this.#note("This frame cannot be read: its file is damaged or has expired."));
+    part("img").addEventListener("error", () => this.#explainMissingImage());
     for (const target of [part("#play"), video]) target.addEventListener("click", () => this.#toggle());
     part("#clip").addEventListener("click", () => this.#showForm(part("#export").hidden));
     for (const button of section.querySelectorAll("[data-step]")) {
-      button.addEventListener("click", () => this.#go(this.#at + Number(button.dataset.step), this.#player.isPlaying));
+      button.addEventListener("click", () => this.#step(Number(button.dataset.step)));
     }
     section.addEventListener("keydown", (event) => {
       if (event.key !== " " || event.target !== section) return;
@@ -98,15 +102,18 @@ export class Look {
     });
   }
 
-  // Shows the frame at ms and plays from there. period is the default of the download form.
-  open(source, ms, period = null) {
+  // Shows the frame at ms. period is the default of the download form; without one, an open form takes ms.
+  open(source, ms, { period = null, play = true } = {}) {
+    if (source !== this.#source) this.#showForm(false);
+    if (!period && !this.#part("#export").hidden) this.#form.pick(ms);
     this.#source = source;
     this.#period = period;
     this.#section.hidden = false;
     this.#section.classList.remove("rolling", "unavailable");
     this.#part("img").removeAttribute("src");
-    this.#showForm(false);
-    this.#go(ms, true);
+    this.#part(".crossed").replaceChildren();
+    if (!play) this.#player.pause();
+    this.#go(ms, play);
   }
 
   // Shows why there is no video.
@@ -126,12 +133,25 @@ export class Look {
   }
 
   close() {
+    this.#visit += 1;
     this.#request += 1;
     this.#player.pause();
     this.#section.hidden = true;
+    this.#showForm(false);
+  }
+
+  // The nearest frame is shown at once. In a gap, that may be on the side where the step began.
+  async #step(distance) {
+    const [from, to] = [this.#at, this.#at + distance].map(Math.round);
+    const play = this.#player.isPlaying;
+    this.#go(to, play);
+    const visit = this.#visit;
+    const target = await getJson(cameraAddress(this.#source, "step", { from, to })).catch(() => null);
+    if (visit === this.#visit && target && Math.abs(target - to) >= Math.abs(distance) / 2) this.#go(target, play);
   }
 
   #go(ms, play) {
+    this.#visit += 1;
     this.#isFollowed = true;
     this.#note("");
     if (play) this.#player.play(this.#source, ms);
@@ -142,6 +162,7 @@ export class Look {
 
   #toggle() {
     if (this.#player.isPlaying) {
+      this.#visit += 1;
       this.#pause("");
     } else {
       this.#go(this.#at, true);
@@ -163,6 +184,7 @@ export class Look {
       const moment = await getJson(cameraAddress(source, `${Math.round(ms)}.json`));
       if (request !== this.#request) return;
       moment.ms = Number(BigInt(moment.utc_ns) / 1000n) / 1000;
+      this.#showLine(moment.lines?.[source.line]);
       // Request exactly the frame that the operators processed.
       const image = this.#part("img");
       image.src = cameraAddress(source, `${Math.round(moment.ms)}.jpg`);
@@ -178,6 +200,19 @@ export class Look {
     }
   }
 
+  async #explainMissingImage() {
+    const request = this.#request;
+    const status = await fetch(this.#part("img").src, { method: "HEAD" }).then((answer) => answer.status, () => 0);
+    if (request !== this.#request) return;
+    this.#note(status === 404 ? "This frame cannot be read: its file is damaged or has expired." : "This frame was not loaded from the node. Try again.");
+  }
+
+  #showLine(points) {
+    if (!points) return;
+    const [[x1, y1], [x2, y2]] = points;
+    this.#part(".crossed").replaceChildren(svg("line", { x1, y1, x2, y2 }));
+  }
+
   #showState() {
     this.#section.classList.toggle("playing", this.#player.isPlaying);
     this.#part("#play").textContent = this.#player.isPlaying ? "Pause" : "Play";
@@ -187,13 +222,13 @@ export class Look {
     this.#at = ms;
     const format = this.#player.isPlaying ? EXACT : { ...EXACT, fractionalSecondDigits: 3 };
     this.#part("#taken").textContent = `${nameOf(this.#source)}, ${localTime(ms, format)}`;
-    if (this.#isFollowed) this.#moved(this.#source, ms);
+    if (this.#isFollowed) this.#moved(this.#source, ms, this.#player.isPlaying);
   }
 
   #showForm(visible) {
     this.#part("#export").hidden = !visible;
     this.#part("#clip").setAttribute("aria-expanded", String(visible));
-    if (visible) this.#fillForm(this.#source, ...(this.#period ?? [this.#at - 10 * SECOND, this.#at + 20 * SECOND]));
+    if (visible) this.#form.fill(this.#source, ...(this.#period ?? [this.#at - 10 * SECOND, this.#at + 20 * SECOND]));
   }
 
   #setAspect(aspect) {

@@ -1,12 +1,15 @@
 // The recordings page: timelines, the viewer and SQL queries. ?node=&camera=&at= opens a frame.
+// The address follows the viewer and the range (span, end, paused), so that a reload returns there.
 
 import { showNavigation } from "/common.js";
 import { Look } from "/look.js";
 import { queryForm } from "/query.js";
-import { HOUR, address, checkBeforeDownload, getJson, inputTime, localTime, missingText, showText } from "/recordings.js";
+import { HOUR, address, checkBeforeDownload, inputTime, localTime, missingText, pollJson, showText } from "/recordings.js";
+import { Poller } from "/shared/polling.js";
 import { Timelines } from "/timeline.js";
 
 const LOAD_DELAY_MS = 120; // while the user pans or zooms
+const ADDRESS_DELAY_MS = 400; // browsers limit how often it may change
 const MAX_MISSING_NOTES = 4;
 const REFRESH_MS = 15e3;
 const NO_RECORDINGS = 'No recordings yet. A camera is recorded if it has a retention period, such as keep = "7d".';
@@ -15,25 +18,30 @@ const byId = (id) => document.getElementById(id);
 const link = new URLSearchParams(location.search);
 
 let node = link.get("node") ?? "";
-let timer = 0;
-let request = 0;
 let followsNow = true;
+let position = {}; // of the viewer: { camera, at, paused }
+let isLinkPending = Number(link.get("at")) > 0;
+let addressTimer = 0;
 
-const look = new Look(byId("look"), (source, ms) => timelines.setCursor(source.camera, ms));
+const poller = new Poller(load);
+const look = new Look(byId("look"), (source, ms, isPlaying) => {
+  timelines.setCursor(source.camera, ms);
+  position = { camera: source.camera, at: Math.round(ms), paused: isPlaying ? "" : "1" };
+  keepInAddress();
+});
 const timelines = new Timelines(byId("timelines"), {
   changed() {
     followsNow = Math.abs(timelines.end - Date.now()) < 2000;
     showRange();
-    request += 1;
-    clearTimeout(timer);
-    timer = setTimeout(load, LOAD_DELAY_MS);
+    keepInAddress();
+    poller.refreshIn(LOAD_DELAY_MS);
   },
   aimed: () => look.release(),
-  picked(source, ms, refusal) {
+  picked(source, ms, refusal, play) {
     if (refusal) {
       look.refuse(source, ms, refusal);
     } else {
-      look.open(source, ms);
+      look.open(source, ms, { play });
     }
     byId("look").querySelector(refusal ? ".advice" : ".transport").scrollIntoView({ block: "nearest" });
   },
@@ -50,35 +58,41 @@ function showRange() {
   byId("shown").textContent = `${localTime(start, times)} to ${localTime(end, times)}`;
 }
 
-async function load() {
-  const mine = ++request;
+function keepInAddress() {
+  addressTimer ||= setTimeout(() => {
+    addressTimer = 0;
+    if (isLinkPending) return;
+    history.replaceState(null, "", address("/past", { node, ...position, span: timelines.span, end: !followsNow && timelines.end }));
+  }, ADDRESS_DELAY_MS);
+}
+
+async function load(isCurrent) {
+  if (followsNow) timelines.followNow();
+  showRange();
   const { start, end } = timelines;
-  clearTimeout(timer);
-  try {
-    const found = await getJson(address("/past/timeline", { from: String(start), to: end, node }));
-    if (mine !== request) return;
-    timelines.update(node, found, start);
-    const empty = Object.keys(found.cameras).length ? "" : NO_RECORDINGS;
-    const missing = Object.values(found.cameras).flatMap((row) => (row.missing ?? []).map((period) => missingText(period, row.title || period.camera)));
-    showText(byId("note"), found.note || empty || missing.slice(-MAX_MISSING_NOTES).join(" ") || (found.complete ? "" : "Reading older results…"));
-    timer = setTimeout(refresh, found.complete ? REFRESH_MS : 0);
-  } catch (error) {
-    if (mine === request) showText(byId("note"), error.message);
+  const found = await pollJson(address("/past/timeline", { from: String(start), to: end, node }));
+  if (!isCurrent()) return 0;
+  timelines.update(node, found, start);
+  const empty = Object.keys(found.cameras).length ? "" : NO_RECORDINGS;
+  const missing = Object.values(found.cameras).flatMap((row) => (row.missing ?? []).map((period) => missingText(period, row.title || period.camera)));
+  showText(byId("note"), found.note || empty || missing.slice(-MAX_MISSING_NOTES).join(" ") || (found.complete ? "" : "Reading older results…"));
+  if (isLinkPending) timelines.pick(link.get("camera"), Number(link.get("at")), !link.has("paused"));
+  isLinkPending = false;
+  return found.complete ? REFRESH_MS : 0;
+}
+
+function showLinkedRange() {
+  const [at, span, end] = ["at", "span", "end"].map((name) => Math.max(0, Number(link.get(name)) || 0));
+  const last = end || Date.now();
+  if (span && (!at || (last - span <= at && at <= last))) {
+    timelines.show(last - span, span, end > 0);
+  } else if (at) {
+    timelines.show(at - (span || HOUR) / 2, span || HOUR);
   }
 }
 
 function showNow(span = timelines.span) {
   timelines.show(Date.now() - span, span);
-}
-
-function refresh() {
-  if (document.hidden) {
-    timer = setTimeout(refresh, REFRESH_MS);
-  } else if (followsNow) {
-    showNow();
-  } else {
-    load();
-  }
 }
 
 // Keeps the present at the right edge if it is visible, and otherwise the middle where it is.
@@ -102,14 +116,16 @@ function showDay(value) {
 
 // An empty period lists the nodes that have a history, without searching it.
 async function offerNodes() {
-  const { node: own, nodes } = await getJson("/past/events?to=0");
+  const { node: own, nodes } = await pollJson("/past/events?to=0");
   const select = byId("node");
   const choose = () => {
     node = select.value === own ? "" : select.value;
     look.close();
     byId("ask").hidden = byId("annotations").hidden = Boolean(node);
-    history.replaceState(null, "", address("/past", { node }));
-    load();
+    position = {};
+    keepInAddress();
+    timelines.update(node, { cameras: {} }, 0); // the former node's must not pass for this one's
+    poller.refresh();
   };
   const offered = [...new Set([...nodes, node])].filter(Boolean); // a linked node may be offline
   select.replaceChildren(...offered.map((name) => new Option(name, name, false, name === (node || own))));
@@ -117,6 +133,7 @@ async function offerNodes() {
   select.addEventListener("change", choose);
   byId("ask").hidden = byId("annotations").hidden = Boolean(node) || !nodes.includes(own);
   if (!node && nodes.length && !nodes.includes(own)) choose();
+  return Infinity;
 }
 
 for (const button of document.querySelectorAll("[data-hours]")) {
@@ -131,10 +148,6 @@ byId("date").addEventListener("change", () => showDay(byId("date").value));
 checkBeforeDownload(byId("annotations").querySelector("a"), (message) => showText(byId("note"), message));
 queryForm(byId("ask"));
 showNavigation();
-offerNodes().catch((error) => showText(byId("note"), error.message));
-
-const linked = Number(link.get("at"));
-if (linked > 0) timelines.show(linked - HOUR / 2, HOUR);
-showRange();
-await load();
-if (linked > 0) timelines.pick(link.get("camera"), linked);
+new Poller(offerNodes).refresh();
+showLinkedRange();
+poller.refresh();

@@ -18,6 +18,7 @@ export function queryForm(section) {
 
   async function ask() {
     const began = Date.now();
+    sql.value = sql.value.trim() ? sql.value : sql.placeholder;
     const statement = sql.value;
     const clock = setInterval(() => { status.textContent = `running, ${Math.round((Date.now() - began) / 1000)} s`; }, 500);
     run.disabled = true;
@@ -34,6 +35,8 @@ export function queryForm(section) {
       chart(section.querySelector("#chart"), columns, rows);
     } catch (error) {
       status.textContent = error.message;
+      table.hidden = csv.hidden = true; // they are of another statement
+      chart(section.querySelector("#chart"), [], []);
     }
     clearInterval(clock);
     run.disabled = false;

@@ -1,6 +1,6 @@
 // Requests, names and times that the events page and the recordings page share.
 // A source is { node, camera, title }; an empty node is this one. Its optional subject, { app, track },
-// is highlighted. Times are UTC milliseconds.
+// is highlighted, and its optional line, APPLICATION.OUTPUT, is drawn. Times are UTC milliseconds.
 
 import { readJson } from "/common.js";
 
@@ -21,6 +21,12 @@ export function cameraAddress(source, rest, parameters = {}) {
 // Without a timeout: the node limits how long these requests take, and some need minutes.
 export const getJson = (path) => readJson(path, { signal: null });
 
+// For what a Poller repeats, which a connection that hangs would otherwise end.
+export const pollJson = (path) => readJson(path, { signal: AbortSignal.timeout(2 * MINUTE) });
+
+// Returns whether the node has rejected a request as invalid, so that repeating it is useless.
+export const isInvalidRequest = (error) => error.status === 400;
+
 export const jsonPost = (body) => ({
   method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal: null,
 });
@@ -35,6 +41,11 @@ export function localTime(ms, options = { dateStyle: "medium", timeStyle: "mediu
   const key = JSON.stringify(options);
   if (!formats.has(key)) formats.set(key, new Intl.DateTimeFormat([], options));
   return formats.get(key).format(ms);
+}
+
+// Converts the times in a node's message from its time zone to the browser's.
+export function withLocalTimes(message) {
+  return message.replace(/(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d[+-]\d\d:\d\d)/g, (_, day, time) => localTime(Date.parse(`${day}T${time}`)));
 }
 
 // Returns the value of a datetime-local input, in the browser's time zone.

@@ -31,7 +31,7 @@ export class Timelines {
   #cursor = { camera: "", ms: 0 };
 
   // listener has changed() for a new range, aimed() when a key moves the cursor, and
-  // picked(source, ms, refusal).
+  // picked(source, ms, refusal, play).
   constructor(target, listener) {
     this.#target = target;
     this.#listener = listener;
@@ -55,6 +55,14 @@ export class Timelines {
     this.end = this.start + length;
     this.#draw();
     this.#listener.changed();
+  }
+
+  // Moves the present to the right edge, without telling the listener.
+  followNow() {
+    const { span } = this;
+    this.end = Date.now();
+    this.start = this.end - span;
+    this.#draw();
   }
 
   pan(share) {
@@ -95,7 +103,7 @@ export class Timelines {
     }
   }
 
-  pick(camera, ms) {
+  pick(camera, ms, play = true) {
     const found = this.#rows.get(camera);
     if (!found) return;
     const { source, data } = found;
@@ -103,7 +111,7 @@ export class Timelines {
     const gap = data.missing?.find(({ from, to }) => from <= ms && ms < to);
     const isRecorded = data.video.some(([from, to]) => from <= ms && ms <= to);
     const onAbsentNode = gap && !isRecorded ? missingText(gap, nameOf(source)) : "";
-    this.#listener.picked(source, ms, data.refusal || onAbsentNode || (data.video.length ? "" : empty));
+    this.#listener.picked(source, ms, data.refusal || onAbsentNode || (data.video.length ? "" : empty), play);
   }
 
   #isVisible(ms) {
