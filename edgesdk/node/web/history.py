@@ -139,7 +139,7 @@ def _mark_routes(history: HistoryView) -> list[Route]:
             reply = await run_in_threadpool(history.call, operation, body, node)
         except EdgeError as error:
             if is_too_old(error):
-                raise UsageError(f"{node} runs an older release without this; upgrade it") from None
+                raise UsageError(f"the release on {node} cannot do this; upgrade it") from None
             raise
         action = body["action"] if operation == "learn" else f"{operation} as {body['verdict']}"
         where = f"camera {body['camera']} on {node or 'this node'}"

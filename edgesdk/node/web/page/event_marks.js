@@ -64,6 +64,20 @@ async function storeMark(event, verdict, correct_label) {
   refreshLearning();
 }
 
+// Unmarking a paused frame also removes the mark of its event.
+document.addEventListener("framemarked", async (change) => {
+  refreshLearning();
+  const { camera, verdict } = /** @type {CustomEvent} */ (change).detail;
+  if (verdict !== "none") return;
+
+  const listed = [...document.querySelectorAll(".marking")].flatMap((tools) => controls.get(tools) ?? []);
+  const marked = listed.filter(({ event }) => event.is_wrong && event.camera === camera);
+  for (const { event, show } of marked) {
+    if (await hasMark(event, "right", "")) Object.assign(event, { is_wrong: false, correct_label: "" });
+    show();
+  }
+});
+
 /** @param {ListedEvent} event */
 export function markTools(event) {
   if (!event.box) return element("p", "hint", `To mark such events, let the application ${event.app} return its tracks.`);

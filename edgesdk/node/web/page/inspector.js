@@ -229,6 +229,7 @@ export class Inspector {
     }
     moment.verdicts = moment.verdicts.filter((other) => !isSame(other.box, box));
     if (verdict !== "none") moment.verdicts.push(annotation);
+    document.dispatchEvent(new CustomEvent("framemarked", { detail: annotation }));
     if (moment !== this.#moment) return;
     this.#choose(null);
     this.#part("#hint").textContent = verdict === "none" ? "The mark is removed." : `Saved: ${label} is ${wordOf(annotation)}.`;
