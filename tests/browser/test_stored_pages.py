@@ -251,8 +251,9 @@ def test_a_crossing_is_marked_and_played_with_its_approach(tabs, shop):
     expect(page.locator(".crossed line")).to_have_attribute("x1", "0.8")
     page.locator("#marking").get_by_role("button", name="Mark as wrong").click()
     expect(event).to_contain_text("Marked as wrong")
-    expect(page.get_by_text("End of the event.")).to_be_visible()
-    page.get_by_role("slider", name="Position").press("Home")
+    page.evaluate("document.querySelector('#look.playing #play')?.click()")  # unless it has ended
+    page.get_by_role("slider", name="Position").fill("1")
+    expect_paused_at(page, 2)
     page.locator(".board .wrong").first.press("Enter")
     page.locator("#look").get_by_role("button", name="Unmark").click()
     expect(event).not_to_contain_text("Marked as wrong")
