@@ -18,10 +18,12 @@ process per camera. See ``docs/applications/programs-and-scripts.md``.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import socket
 import struct
+import threading
 from typing import Any
 
 import msgspec
@@ -37,6 +39,7 @@ __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 SOCKET = "EDGESDK_CAMERA"
 """The environment variable that holds the file descriptor of the socket to the node."""
 LENGTH = struct.Struct("<I")
+_AFTER_RELEASE_S = 2.0
 
 
 class FrameHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -67,6 +70,8 @@ class Video:
         self._header: FrameHeader | None = None
         self._next: NDArray[np.uint8] | None = None
         self._fields: dict[str, Any] = {}
+        self._is_released = False
+        self._finishing = threading.Lock()
 
     @property
     def time(self) -> float:
@@ -96,7 +101,7 @@ class Video:
         return self.isOpened()
 
     def isOpened(self) -> bool:
-        return self._connection is not None
+        return self._connection is not None and not self._is_released
 
     def get(self, property: int) -> float:
         """Returns the frame's width, height, rate, number or time for an OpenCV property id, and 0
@@ -124,9 +129,13 @@ class Video:
         return False
 
     def release(self) -> None:
-        """Stops reading frames."""
-        if self._connection is not None:
-            self.finish()
+        """Stops reading frames. What the script saves in the next 2 s belongs to the last one."""
+        if self.isOpened():
+            self._is_released = True
+            atexit.register(self.finish)
+            timer = threading.Timer(_AFTER_RELEASE_S, self.finish)
+            timer.daemon = True
+            timer.start()
 
     def save(self, fields: dict[str, Any]) -> None:
         """Adds *fields* to the frame's result."""
@@ -134,13 +143,16 @@ class Video:
 
     def finish(self) -> None:
         """Sends the last results to the node and closes the connection."""
-        if self._connection is not None:
-            self._send_answer(ended=True)
-            self._connection.close()
-            self._connection = None
+        with self._finishing:
+            if self._connection is not None:
+                self._send_answer(ended=True)
+                self._connection.close()
+                self._connection = None
 
     def _prefetch(self) -> None:
         """Prefetches the next frame, unless the stream has ended."""
+        if self._is_released:
+            self.finish()
         if self._next is not None or self._connection is None:
             return
         self._send_answer(ended=False)
@@ -203,6 +215,11 @@ def save(**fields: Any) -> None:
     """
     storable_fields = {name: _storable(name, value) for name, value in fields.items()}
     open().save(storable_fields)
+
+
+def is_saved(name: str) -> bool:
+    """Returns whether the result of the most recently read frame has the field *name*."""
+    return name in open()._fields
 
 
 def finish() -> None:

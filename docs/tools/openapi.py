@@ -24,7 +24,7 @@ from edgesdk.integrations.codeproject import make_codeproject_app
 from edgesdk.node.web.app import make_app
 
 _BEARER = {"token": {"type": "http", "scheme": "bearer"}}
-_PARAMETER = re.compile(r"\{(\w+)(:int)?\}")
+_PARAMETER = re.compile(r"\{(\w+)(?:(:int)|:path)?\}")
 _GUARD_ERRORS = "Only 414 (path too long) and 421 (wrong host name) are plain text."
 
 

@@ -43,6 +43,7 @@ class Program(ProgramName):
 
     words: str
     parameters: dict[str, str]
+    may_delete: bool
 
 
 class PortalOverview(Struct):
@@ -91,10 +92,11 @@ class DeletedCount(Struct):
 
 
 class PreviewRow(CameraDescription):
-    """`tags` are separated by spaces."""
+    """`tags` is `tag_list`, joined by spaces."""
 
     row: int
     tags: str
+    tag_list: list[str]
     snapshot: str
 
 
@@ -197,12 +199,13 @@ class JobCamera(Struct):
 
 
 class Job(JobSummary):
-    """`eta` is the fraction of the requested frame rate that was recently achieved, and `bytes` the
+    """`eta` is the fraction of the requested frame rate that the job has achieved, and `bytes` the
     size of the results. `shown` has up to 300 cameras, failing ones first.
     """
 
     frames: FrameCounts
     eta: float | None
+    has_images: bool
     bytes: int
     camera_ids: list[int]
     series: TimeSeries | None
@@ -212,10 +215,11 @@ class Job(JobSummary):
 
 
 class UserStatus(User, frozen=True, kw_only=True):
-    """`active` is true once the user has set a password."""
+    """`active` is true once the user has set a password. `cameras` is the number that it sees."""
 
     active: bool
     has_token: bool
+    cameras: int
 
 
 class UserList(Struct):
@@ -271,6 +275,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "POST /api/imports": {200: ImportReport},
     "DELETE /api/imports": {200: DeletedCount},
     "POST /api/programs": {200: ProgramName},
+    "DELETE /api/programs": {200: Empty},
     "POST /api/estimates": {200: JobEstimate},
     "GET /api/jobs": {200: JobList},
     "POST /api/jobs": {200: JobId},

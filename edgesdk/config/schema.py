@@ -120,6 +120,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         programs: Accept and run programs that the cluster's administrators upload.
         time_zone: The time zone of notification hours, reports and commands, such as
             ``"Europe/Berlin"``. Default: the machine's; with shared cameras, their editor's.
+        keep_totals: ``edgesdk run`` continues the totals in *state*, as an agent always does.
     """
 
     name: Name | None = None
@@ -138,6 +139,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     cache: Folder | None = None
     programs: Annotated[Flag, OnReload.AT_ONCE] = False
     time_zone: Annotated[Annotated[str, _text("a time zone", 100)] | None, OnReload.AT_ONCE] = None
+    keep_totals: Flag = False
 
 
 class WebConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -213,6 +213,7 @@ class PipelineManager:
         source = spec.sources[camera]
         state = state_directory(spec.config.node) if source.live else None
         self.identities.connect(graph, state)
+        keeps_totals = self._standing or spec.config.node.keep_totals
 
         old_graph = None if previous is None else previous.graph
         self.operators.start(graph, old_graph)
@@ -225,7 +226,7 @@ class PipelineManager:
             self._inference,
             lossless=source.lossless,
             queue=spec.cameras[camera].queue,
-            totals=self.totals if source.live and self._standing else None,
+            totals=self.totals if source.live and keeps_totals else None,
             may_pause=source.kind in (Kind.CLIENT, Kind.RECORDING),
         )
 

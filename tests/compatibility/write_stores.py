@@ -694,7 +694,7 @@ def portal() -> dict[str, Any]:
         token = call("POST", "token", json={}).json()["token"]
         scene = "file:../../../door.mp4?loop=1"  # from the folder of a job
         listed = (
-            f"id,name,url,lat,lon,tags\n1,Süd 門,{scene},48.1,11.5,a b\n2,Yard,{scene},-3,7,b\n"
+            f"id,name,url,lat,lon,tags\n1,Süd 門,{scene},48.1,11.5,a;b\n2,Yard,{scene},-3,7,b\n"
         )
         call("POST", "imports?source=town&store=1", content=listed.encode())
         call("POST", "users", json={"name": "guard", "role": "runner"})

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from importlib.resources import files
 from string import Template
 from typing import Any
+from urllib.parse import urlencode
 
 from starlette import routing
 from starlette.applications import Starlette
@@ -60,7 +61,9 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         async def answer(request: Request) -> Response:
             """Returns a page of the portal, or redirects to ``/login`` if there is no session."""
             if await run_in_threadpool(_user, portal, request) is None:
-                return RedirectResponse("/login", 303)
+                link = f"{request.url.path}?{request.url.query}".rstrip("?")
+                query = "" if link == "/" else f"?{urlencode({'next': link})}"
+                return RedirectResponse(f"/login{query}", 303)
             headers = {}
             if name == "cameras":
                 tiles = await run_in_threadpool(load_tiles, portal.accounts.database)

@@ -113,7 +113,7 @@ class DemoCameras:
                 "lat": site.lat,
                 "lon": site.lon,
                 "key": key,
-                "tags": f"demo {site.tags}",
+                "tags": ["demo", *site.tags.split()],
                 "width": WIDTH,
                 "height": HEIGHT,
                 "fps": FPS,

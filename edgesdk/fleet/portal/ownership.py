@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from edgesdk.errors import PortalError
-from edgesdk.fleet.portal.accounts import User
-from edgesdk.fleet.portal.database import Database
-from edgesdk.fleet.portal.programs import Programs
+from edgesdk.fleet.portal.accounts import Accounts, User
+from edgesdk.fleet.portal.cameras.tags import tag_name
+from edgesdk.fleet.portal.programs import Program, Programs
 
 if TYPE_CHECKING:
     from edgesdk.fleet.portal.cameras.store import Cameras
@@ -33,8 +33,9 @@ class Ownership:
     belongs to the admins until one of them assigns it.
     """
 
-    def __init__(self, database: Database, cameras: Cameras, programs: Programs) -> None:
-        self._database = database
+    def __init__(self, accounts: Accounts, cameras: Cameras, programs: Programs) -> None:
+        self._accounts = accounts
+        self._database = accounts.database
         self._cameras = cameras
         self._programs = programs
 
@@ -85,6 +86,26 @@ class Ownership:
                 )
             rows.execute("INSERT OR REPLACE INTO owner VALUES (?, ?, ?)", [*target, user])
 
+    def programs_for(self, user: User) -> list[Program]:
+        """Returns the programs that *user* may run. An account with a tag gets only the scripts of
+        admins and of accounts with the same tag, because others may be another customer's."""
+
+        def is_offered(program: Program) -> bool:
+            if not program.script or not user.tag:
+                return True
+            owner = self._accounts.of_id(self._owner(Owned("script", program.name)))
+            if owner is None:
+                return False
+            return owner.has_role("admin") or tag_name(owner.tag) == tag_name(user.tag)
+
+        return list(filter(is_offered, self._programs.all_programs()))
+
+    def may_delete(self, user: User, program: Program) -> bool:
+        """Returns whether *program* is a script that *user* may delete."""
+        if not program.script or not user.has_role("author"):
+            return False
+        return user.has_role("admin") or self._owner(Owned("script", program.name)) == user.id
+
     def describe_all(self) -> list[dict[str, Any]]:
         """Describes every list and script: ``kind``, ``name``, and the id of its ``owner``."""
         targets = [Owned("list", name) for name in self._cameras.summary()["sources"]]
@@ -113,7 +134,8 @@ class Ownership:
         # An import sets tags, so it would bring back a camera that an admin has hidden.
         if target.kind == "list" and self._cameras.tagged(user.tag).hides_some_of(str(target.key)):
             raise PortalError(
-                f"{subject} has cameras without your tag {user.tag!r}: choose another name",
+                f"{subject} has cameras without your tag {tag_name(user.tag)!r}: choose another "
+                "name",
                 status=403,
             )
 

@@ -9,15 +9,16 @@ import json
 import os
 import re
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from edgesdk.errors import PortalError, UsageError
-from edgesdk.graph import Application
+from edgesdk.errors import EdgeError, PortalError, UsageError
+from edgesdk.graph import Application, compile_applications
 from edgesdk.graph.application_params import keyword_parameters
+from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.scripts.sandbox import check_sandbox
 from edgesdk.support.model_references import is_address, is_path, split_size
@@ -29,6 +30,12 @@ __all__ = ["Program", "Programs", "script_name"]
 _BUILT_IN = "edgesdk.programs"
 _MAX_PARAMS_BYTES = 32 << 10
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,40}")
+# The file and line of a graph's error are the server's, and do not help a user.
+_PLACE = re.compile(r"/[^:]*\.py:\d+: ")
+
+
+class _NotAName(Exception):
+    """A model is a file or an address, which only the job itself may open."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +66,38 @@ class Program:
                     dict(default) if isinstance(default, Mapping) else default
                 )
         defaults.pop("**", None)
+        if self._is_built_in:
+            defaults.pop("fps", None)  # the job's frame rate replaces it
         return defaults
+
+    @property
+    def _is_built_in(self) -> bool:
+        return self.address.startswith(f"{_BUILT_IN}:")
+
+    def check_rate(self, params: Mapping[str, Any], fps: float) -> None:
+        """Raises PortalError if *params* contradict the job's frame rate *fps*."""
+        if self._is_built_in and params.get("fps", fps) != fps:
+            raise PortalError(
+                f"parameter fps = {format_value(params['fps'])}: the job's frame rate, {fps:g}, "
+                "replaces it; leave it out, and set that rate"
+            )
+
+    def check_models(self, params: Mapping[str, Any]) -> None:
+        """Raises PortalError if *params* name a model or a class that this machine lacks."""
+        registry = ModelRegistry()
+
+        def resolve(reference: str) -> ModelCard:
+            model = split_size(reference)[0]
+            if is_path(model) or is_address(model):
+                raise _NotAName
+            return registry.resolve(reference)
+
+        try:
+            if self.application is not None and params:
+                with suppress(_NotAName):
+                    compile_applications([(self.application.with_params(**params), "c")], resolve)
+        except EdgeError as error:
+            raise PortalError(_PLACE.sub("", str(error))) from None
 
     def check_params(self, params: Mapping[str, Any], *, allows_locations: bool) -> None:
         """Raises PortalError unless the program can be built with *params*. Without
@@ -84,7 +122,7 @@ class Program:
             if self.application is not None and params:
                 self.application.with_params(**params).build()
         except UsageError as error:
-            raise PortalError(str(error)) from None
+            raise PortalError(_PLACE.sub("", str(error))) from None
 
 
 class Programs:
@@ -123,9 +161,9 @@ class Programs:
         scripts = sorted(self._folder.glob("*.py")) if self._folder.is_dir() else []
         return [*self._by_name.values(), *map(_script, scripts)]
 
-    def find(self, name: str) -> Program:
-        """Returns the program *name*. Raises PortalError."""
-        by_name = {program.name: program for program in self.all_programs()}
+    def find(self, name: str, among: Sequence[Program] = ()) -> Program:
+        """Returns the program *name*, by default *among* all. Raises PortalError."""
+        by_name = {program.name: program for program in among or self.all_programs()}
         if name not in by_name:
             available = ", ".join(by_name)
             raise PortalError(
@@ -161,6 +199,14 @@ class Programs:
         temporary = self._folder / f"{name}.new"
         temporary.write_bytes(text)
         temporary.replace(self._folder / f"{name}.py")
+
+    def delete_script(self, name: str) -> None:
+        """Deletes the script *name*. Raises PortalError if there is none."""
+        scripts = {program.name: program.script for program in self.all_programs()}
+        file = scripts.get(name)
+        if file is None:
+            raise PortalError(f"there is no script {name[:60]!r}", status=404)
+        file.unlink()
 
 
 def _single_values(params: Mapping[str, Any]) -> Iterator[tuple[str, object]]:

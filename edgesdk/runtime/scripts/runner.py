@@ -24,6 +24,7 @@ from edgesdk.support.images.opencv import missing_class_message
 MEMORY_BYTES = 2 << 30
 _MAX_THREADS = 64
 _MAX_OPEN_FILES = 256
+_MAX_IMAGE_NAME = 50  # leaves room for a number, where file names are cut
 
 # The arguments of prctl.
 _PR_SET_SECCOMP = 22
@@ -189,9 +190,22 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             image = (image.clip(0, 1) * 255).astype("uint8")
         camera.save(**{name: image})
 
+    path_by_name: dict[str, str | None] = {}
+
+    def add_image(path: str, image: Any, *, replaces: bool) -> None:
+        """Names an image after its file, without the frame's number. Further ones of that frame are
+        numbered, unless one *replaces* the same file."""
+        stem = os.path.splitext(os.path.basename(path))[0].strip("0123456789_- ")
+        first_name = name = stem[:_MAX_IMAGE_NAME] or "picture"
+        number = 1
+        while camera.is_saved(name) and path_by_name.get(name) != path:
+            number += 1
+            name = f"{first_name}_{number}"
+        path_by_name[name] = path if replaces else None
+        show(name, image)
+
     def write(path: str, image: Any, *rest: Any) -> bool:
-        name = os.path.splitext(os.path.basename(path))[0]
-        show(name.strip("0123456789_- ") or "picture", image)  # without the frame's number
+        add_image(path, image, replaces=True)
         return True
 
     class Writer:
@@ -210,7 +224,7 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             return True
 
         def write(self, image: Any) -> None:
-            write(self._path, image)
+            add_image(self._path, image, replaces=False)
 
         def release(self) -> None:
             """Does nothing."""

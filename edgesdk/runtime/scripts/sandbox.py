@@ -202,6 +202,9 @@ class ScriptProcess:
         self._reading = threading.Lock()
         self._last_frame_us = 0
         self._exit_by: float | None = None
+        # Another thread may call finish() as soon as the script runs.
+        self.ended = False
+        self._pid = 0
         with child_end:
             start = partial(
                 subprocess.Popen,

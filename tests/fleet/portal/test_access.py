@@ -78,10 +78,10 @@ def test_the_property_of_a_removed_account_waits_for_an_admin(portal: RunningPor
     number = id_of(first)
     admin.delete(f"/api/users/{number}")
     heir = sign_up(portal, "heir", "author")
-    assert id_of(heir) == number, "SQLite reuses the id"
+    assert admin.delete(f"/api/users/{number}").status_code == 404, "the id is not reused"
     assert (store(heir, "list"), upload(heir)) == (403, 403)
     for one in admin.get("/api/owners").json()["owners"]:
-        assert admin.post("/api/owners", json={**one, "owner": number}).is_success
+        assert admin.post("/api/owners", json={**one, "owner": id_of(heir)}).is_success
     assert (store(heir, "list"), upload(heir)) == (200, 200)
 
 
@@ -95,7 +95,7 @@ def test_a_rejected_upload_reserves_no_name(portal: RunningPortal) -> None:
 def test_a_confined_author_imports_within_the_tag(portal: RunningPortal) -> None:
     admin = portal.client("admin")
     shop, school = sign_up(portal, "a", "author", "shop"), sign_up(portal, "b", "viewer", "school")
-    assert store(shop, "list", "school outdoor") == 200
+    assert store(shop, "list", "school;outdoor") == 200
     assert (tags(shop), tags(school)) == ([["outdoor", "shop"]], [])
     assert shop.get("/api/points").content[0] == 1
     admin.post("/api/cameras/1", json={"tags": ["school"]})

@@ -68,6 +68,7 @@ RULES = {
     # 409: the owner's job is using the list's camera.
     "DELETE /api/imports": Rule("author", "/api/imports?source=theirs", owned=True, status=409),
     "POST /api/programs": Rule("author", "/api/programs?name=script", "pass", owned=True),
+    "DELETE /api/programs": Rule("author", "/api/programs?name=script", owned=True, status=409),
     "POST /api/estimates": Rule("runner", body=JOB, hidden=True),
     "GET /api/jobs": Rule("viewer"),
     "POST /api/jobs": Rule("runner", body=JOB, hidden=True),
@@ -77,7 +78,7 @@ RULES = {
     "GET /api/jobs/{id:int}/results.csv": Rule("viewer", hidden=True),
     "GET /api/jobs/{id:int}/results.jsonl": Rule("viewer", hidden=True),
     "GET /api/jobs/{id:int}/pictures.zip": Rule("viewer", hidden=True),
-    "GET /api/jobs/{id:int}/newest/{camera:int}/{name}.jpg": Rule(
+    "GET /api/jobs/{id:int}/newest/{camera:int}/{name:path}.jpg": Rule(
         "viewer", "/api/jobs/1/newest/1/frame.jpg", hidden=True
     ),
     "GET /api/users": Rule("admin"),
@@ -142,6 +143,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             made = Site(parts, app, client)
             made.ask("POST /api/programs", "owner").raise_for_status()
             made.ask("POST /api/jobs", "owner").raise_for_status()
+            database.read.execute("UPDATE job SET program = 'script'")
             yield made
 
 

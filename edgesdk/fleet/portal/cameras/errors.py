@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cached_property
 from typing import NamedTuple
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.network.reachability import UNREACHABLE
 from edgesdk.errors import EdgeError
 
-__all__ = ["LOCAL", "Reasons", "camera_error", "without_addresses"]
+__all__ = ["LOCAL", "Reasons", "camera_error", "is_script_error", "without_addresses"]
 
 LOCAL = ("file:", "v4l2:", "gst:")
 """The schemes of the addresses that errors quote without their scheme."""
@@ -26,6 +27,13 @@ _ADDRESS = re.compile(rf"{_URL}.*?(?=: |:?$)", re.IGNORECASE | re.MULTILINE)
 # "the camera" is what stored messages have in place of an address, or of its first part.
 _MENTION = re.compile(
     rf"{_URL}|\b(?:file|gst|v4l2|ring|synthetic):\S|\bthe camera(?:[;,]\S|[^:]*: )", re.IGNORECASE
+)
+# A frame's reason begins with its node. The sandbox has no address, so it cannot quote a camera.
+_SCRIPT_ERROR = re.compile(r"[\w.-]+: (?:restarted \d+ times and failed again: )?script\.py: ")
+# But an author may have written one into the script. Between quotes, it may contain blanks.
+_SCRIPT_URL = re.compile(
+    rf"""(?P<quote>["'])?(?P<scheme>{_URL})(?(quote).*?(?=(?P=quote)(?:[\s,)]|$)|$)|\S*)""",
+    re.IGNORECASE,
 )
 _STATUS = re.compile(
     r"the (?:server|camera) (?:says|responded): ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])"
@@ -88,6 +96,11 @@ def without_addresses(text: str) -> str:
     return _ADDRESS.sub("the camera", text)
 
 
+def is_script_error(text: str) -> bool:
+    """Returns whether the reason *text* comes from an uploaded script."""
+    return _SCRIPT_ERROR.match(text) is not None
+
+
 def camera_error(text: str, *, admin: bool) -> str:
     """Returns the version of the camera error *text* that an account may see."""
     if admin or not text:
@@ -105,31 +118,36 @@ class Reasons:
     """Filters the reasons of a job and its frames, which come from a camera or from the program.
 
     addresses: of the job's cameras; read only if a reason needs them. A reason that mentions no
-        address passes unchanged, since authors debug their scripts by it.
-    strict: treat every reason as one that mentions an address.
+        address passes unchanged, and a script's loses only the addresses in it.
+    strict: treat every other reason as one that mentions an address.
     """
 
     def __init__(self, addresses: Iterable[str], *, admin: bool, strict: bool = False) -> None:
         self._strict = strict
         self._addresses = addresses
         self._admin = admin
-        self._paths: list[str] | None = None
 
     def __call__(self, text: str) -> str:
+        if is_script_error(text):
+            for address in [*self._own_addresses, *self._local_paths]:
+                text = text.replace(address, "the camera")
+            return _SCRIPT_URL.sub(r"\g<quote>\g<scheme>…", text)
         if text and (
-            self._strict
-            or _MENTION.search(text)
-            or any(path in text for path in self._local_paths())
+            self._strict or _MENTION.search(text) or any(path in text for path in self._local_paths)
         ):
             return camera_error(text, admin=self._admin)
         return text
 
+    @cached_property
+    def _own_addresses(self) -> list[str]:
+        return sorted(filter(None, self._addresses), key=len, reverse=True)
+
+    @cached_property
     def _local_paths(self) -> list[str]:
         """Returns the files, devices and pipelines, which errors name without a scheme."""
-        if self._paths is None:
-            self._paths = []
-            for address in self._addresses:
-                if address.lower().startswith(LOCAL):
-                    with suppress(EdgeError):
-                        self._paths.append(parse_source(address).location)
-        return self._paths
+        paths = []
+        for address in self._own_addresses:
+            if address.lower().startswith(LOCAL):
+                with suppress(EdgeError):
+                    paths.append(parse_source(address).location)
+        return paths

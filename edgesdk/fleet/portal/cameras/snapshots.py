@@ -31,7 +31,7 @@ class Snapshots:
 
     def __init__(self, cameras: Cameras) -> None:
         self._cameras = cameras
-        self._cache: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
+        self._cache: OrderedDict[tuple[int, str], tuple[float, bytes]] = OrderedDict()
         self._lock = threading.Lock()
         self._host_locks: dict[str, threading.Lock] = {}
         self._decoder_slots = threading.Semaphore(2)
@@ -53,39 +53,44 @@ class Snapshots:
         Raises PortalError if the camera does not exist or may not be opened, and CaptureError if it
         delivers no frame.
         """
-        cached = self._fresh_snapshot(camera)
-        if cached:
-            return cached
         camera_addresses = self._cameras.addresses([camera]).get(camera)
         if camera_addresses is None:
             raise PortalError(f"there is no camera {camera}", status=404)
         uri, snapshot, trusted = camera_addresses
         address = snapshot or uri
+        cached = self._fresh_snapshot(camera, address)
+        if cached:
+            return cached
+
+        def record_check(cause: str = "") -> None:
+            # An import may have corrected the address meanwhile.
+            if self._cameras.addresses([camera]).get(camera) == camera_addresses:
+                self._cameras.record_check(camera, cause)
 
         # A camera's web server handles one request at a time.
         with self._lock:
             host = urlsplit(address).netloc.rpartition("@")[2]
             host_lock = self._host_locks.setdefault(host, threading.Lock())
         with host_lock:
-            cached = self._fresh_snapshot(camera)
+            cached = self._fresh_snapshot(camera, address)
             if cached:
                 return cached
             try:
                 data = self._fetch(address, trusted=trusted)
             except EdgeError as error:
-                self._cameras.record_check(camera, str(error))
+                record_check(str(error))
                 raise
 
-        self._cameras.record_check(camera)
+        record_check()
         with self._lock:
-            self._cache[camera] = time.monotonic(), data
+            self._cache[camera, address] = time.monotonic(), data
             while sum(len(data) for _, data in self._cache.values()) > _CACHE_BYTES:
                 self._cache.popitem(last=False)
         return data
 
-    def _fresh_snapshot(self, camera: int) -> bytes:
+    def _fresh_snapshot(self, camera: int, address: str) -> bytes:
         with self._lock:
-            fetched_s, data = self._cache.get(camera, (0.0, b""))
+            fetched_s, data = self._cache.get((camera, address), (0.0, b""))
         return data if time.monotonic() < fetched_s + _FRESH_S else b""
 
     def _fetch(self, address: str, *, trusted: bool) -> bytes:

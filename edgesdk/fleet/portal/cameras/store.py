@@ -15,6 +15,7 @@ from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.cameras.addresses import public_name, public_origin
 from edgesdk.fleet.portal.cameras.errors import LOCAL, Reasons, camera_error, without_addresses
 from edgesdk.fleet.portal.cameras.merge import EDITABLE, ListMerge, merge
+from edgesdk.fleet.portal.cameras.tags import HAS_TAG_SQL, tag_names, tag_patterns
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.jobs.rows import ACTIVE
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
@@ -74,10 +75,16 @@ class Cameras:
         (visible,) = self._database.read.execute(
             "SELECT count(*) FROM (SELECT id, tags FROM camera UNION ALL "
             f"SELECT id, tags FROM deleted_camera) WHERE id IN {_IDS} "
-            "AND instr(' ' || tags || ' ', ?)",
-            [json.dumps([*camera_ids]), f" {self._tag} "],
+            f"AND {HAS_TAG_SQL}",
+            [json.dumps([*camera_ids]), *tag_patterns(self._tag)],
         ).fetchone()
         return bool(visible == len(camera_ids))
+
+    def count(self) -> int:
+        """Returns the number of visible cameras."""
+        where, values = _where_clause({}, self._tag)
+        query = f"SELECT count(*) FROM camera {where}"
+        return int(self._database.read.execute(query, values).fetchone()[0])
 
     def store(
         self, source: str, camera_list: CameraList, *, trusted: bool, overwrite: bool = False
@@ -102,6 +109,11 @@ class Cameras:
                     (id_, camera.uri, camera.snapshot)
                     for id_, camera in [*new_cameras, *readdressed_cameras]
                 ),
+            )
+            connection.executemany(
+                f"UPDATE camera SET state = CASE state WHEN {_FAILED} THEN {_NEW} ELSE state END, "
+                "cause = '', failures = 0, check_at = 0 WHERE id = ?",
+                ((id_,) for id_, _ in readdressed_cameras),
             )
             connection.executemany(
                 f"UPDATE camera SET state = {_GONE} WHERE id = ?",
@@ -257,7 +269,7 @@ class Cameras:
 
         tag_counts: dict[str, int] = {}
         for text, count in tags:
-            for tag in text.split():
+            for tag in tag_names(text):
                 tag_counts[tag] = tag_counts.get(tag, 0) + count
         frequent_tags = sorted(tag_counts, key=lambda tag: -tag_counts[tag])[:30]
         return {"sources": {row[0]: row[1] for row in sources}, "tags": sorted(frequent_tags)}
@@ -455,8 +467,7 @@ def _where_clause(query: Mapping[str, str], required_tag: str) -> tuple[str, lis
     for tag in filter(None, (query.get("tag"), required_tag)):
         # Cameras share few distinct values, which are searched instead of every camera's tags.
         distinct_tags = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
-        tags_sql = f"SELECT tags FROM {distinct_tags} WHERE instr(' ' || tags || ' ', ?)"
-        add(f"tags IN ({tags_sql})", f" {tag} ")
+        add(f"tags IN (SELECT tags FROM {distinct_tags} WHERE {HAS_TAG_SQL})", *tag_patterns(tag))
 
     if query.get("height"):
         add("height >= ?", _integer(query["height"], "height"))
@@ -492,7 +503,7 @@ def _describe_camera(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, An
     return {
         **{name: row[name] for name in names},
         "name": public_name(row["name"], uri),  # earlier releases stored it unfiltered
-        "tags": row["tags"].split(),
+        "tags": tag_names(row["tags"]),
         "licence": row["licence"],
         "source": row["source"],
         "state": STATES[row["state"]],

@@ -184,6 +184,8 @@ class ClusterJob(JobProcess):
     need: cores per camera.
     """
 
+    result_delay_s = _LAST_FETCH_TIMEOUT_S
+
     def __init__(self, folder: Path, cluster: JobCluster, need: float) -> None:
         super().__init__(folder)
         self.name = f"{_PREFIX}{folder.name}"

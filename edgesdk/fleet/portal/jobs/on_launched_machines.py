@@ -48,6 +48,8 @@ class LaunchedJob(JobProcess):
     usd: the job's budget.
     """
 
+    result_delay_s = 15.0
+
     def __init__(
         self, folder: Path, launch_settings: LaunchSettings | None, need: Need, usd: float
     ) -> None:
@@ -124,7 +126,7 @@ class LaunchedJob(JobProcess):
         if not isinstance(result, ManageDocument):
             return JobOutcome(error=result or "")
         # A manager that left its instances running counts as killed.
-        return JobOutcome(is_complete=result.released)
+        return JobOutcome(is_complete=result.released, seconds=result.seconds)
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         state = "streaming" if running else "ended"

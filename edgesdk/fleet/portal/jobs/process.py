@@ -6,6 +6,7 @@ The process outlives the portal, and a restarted portal adopts it.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -57,10 +58,15 @@ class Usage:
 
 
 class JobOutcome(NamedTuple):
-    """Holds how a job's process ended: it *is_complete*, has an *error*, or else was killed."""
+    """Holds how a job's process ended: it *is_complete*, has an *error*, or else was killed.
+
+    A process also completes its work when a signal stops it. *seconds* is for how long it ran;
+    infinite if its cameras ended, or if only the portal can end it.
+    """
 
     is_complete: bool = False
     error: str = ""
+    seconds: float = math.inf
 
     @property
     def was_killed(self) -> bool:
@@ -69,6 +75,9 @@ class JobOutcome(NamedTuple):
 
 class JobProcess:
     """Runs one job in *folder*. Not thread-safe."""
+
+    result_delay_s = 3.0
+    """The usual upper limit of the time from a frame's capture until its record is stored."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -92,7 +101,7 @@ class JobProcess:
         )
         self._process.configure(
             Config(
-                node=NodeConfig(name=f"job-{self.folder.name}", state="state"),
+                node=NodeConfig(name=f"job-{self.folder.name}", state="state", keep_totals=True),
                 # The portal's accounts decide who sees these cameras.
                 web=WebConfig(listen=ListenAddress("127.0.0.1:0"), require_token=True),
                 apps={program.name: app},
@@ -171,8 +180,16 @@ class JobProcess:
     def outcome(self) -> JobOutcome:
         result = self._read_outcome(RunSummary)
         if isinstance(result, RunSummary):
-            return JobOutcome(is_complete=True)
+            have_ended = {camera.state for camera in result.cameras.values()} == {"ended"}
+            return JobOutcome(is_complete=True, seconds=math.inf if have_ended else result.seconds)
         return JobOutcome(error=result or "")
+
+    def ended_at(self) -> float:
+        """Returns when the process left its outcome, in seconds since 1970; infinite for none."""
+        with contextlib.suppress(OSError):
+            if (status := self._summary.stat()).st_size:
+                return status.st_mtime
+        return math.inf
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         """Returns the job's cameras: state, reason, and how their frames ended."""

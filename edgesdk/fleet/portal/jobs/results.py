@@ -12,6 +12,7 @@ import zipfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ import msgspec
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 __all__ = [
+    "CameraProgress",
     "FrameCounter",
     "Names",
     "course",
@@ -43,6 +45,9 @@ _MAX_COLUMNS = 1000
 _MAX_INTERVALS = 60  # of a time series
 _RECORDS_PER_CHUNK = 200
 _ZIP_CHUNK_BYTES = 256 << 10
+_FIXED_COLUMNS = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
+_IMAGE = re.compile(rb'"type": ?"picture"')
+_JITTER = 0.25  # the fraction of a period by which a frame may be early
 
 
 def records(file: Path, begin: int = 0) -> Iterator[dict[str, Any]]:
@@ -63,36 +68,93 @@ def records(file: Path, begin: int = 0) -> Iterator[dict[str, Any]]:
         return
 
 
-class FrameCounter:
-    """Counts frames by final state in the growing *file*. Thread-safe."""
-
-    def __init__(self, file: Path) -> None:
-        self._file = file
-        self._offset = 0
-        self._counts: dict[str, Counter[str]] = {}
-        self._lock = threading.Lock()
-
-    def frames(self) -> dict[str, dict[str, int]]:
-        """Returns the frame counts by camera and state."""
-        with self._lock, suppress(FileNotFoundError), self._file.open("rb") as lines:
-            lines.seek(self._offset)
-            for line in lines:
-                if not line.endswith(b"\n"):
-                    break
-                self._offset += len(line)
-                with suppress(msgspec.DecodeError):
-                    record = _FINAL_STATE_DECODER.decode(line)
-                    counts = self._counts.setdefault(record.camera, Counter())
-                    counts[record.state] += 1
-        return {camera: dict(counts) for camera, counts in self._counts.items()}
+class _CaptureTime(msgspec.Struct):
+    utc_ns: int
 
 
 class _FinalState(msgspec.Struct):
     camera: str
     state: str
+    captured: _CaptureTime
+    sequence: int = 0
+    incarnation: int = 0
+    reason: str | None = None
 
 
 _FINAL_STATE_DECODER = msgspec.json.Decoder(_FinalState)
+
+
+@dataclass
+class CameraProgress:
+    """Sums up the records of one camera. Times are seconds since 1970.
+
+    frames: the number of records by state.
+    held: the frames that arrived and were due between records. A gate has held them.
+    failure: the reason, if the program failed on the last frame that it got.
+    """
+
+    first_s: float
+    last_s: float
+    frames: Counter[str] = field(default_factory=Counter)
+    held: int = 0
+    failure: str = ""
+    _previous: _FinalState | None = None
+
+    def add(self, record: _FinalState, fps: float) -> None:
+        time_s = record.captured.utc_ns / 1e9
+        if self._previous is not None and self._previous.incarnation == record.incarnation:
+            arrived = record.sequence - self._previous.sequence
+            due = int((time_s - self.last_s) * fps + _JITTER)
+            self.held += max(0, min(arrived, due) - 1)
+        self._previous = record
+        self.last_s = max(self.last_s, time_s)
+        self.frames[record.state] += 1
+        if record.state != "dropped":
+            self.failure = (record.reason or "") if record.state == "failed" else ""
+
+
+class FrameCounter:
+    """Sums up the growing results *file* by camera. Thread-safe.
+
+    fps: the job's frame rate; set it before the first call.
+    has_images: whether a record that has been counted has an image.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self.fps = 0.0
+        self.has_images = False
+        self._file = file
+        self._offset = 0
+        self._cameras: dict[str, CameraProgress] = {}
+        self._lock = threading.Lock()
+
+    def frames(self) -> dict[str, dict[str, int]]:
+        """Returns the frame counts by camera and state."""
+        return {camera: dict(progress.frames) for camera, progress in self.progress().items()}
+
+    def progress(self) -> dict[str, CameraProgress]:
+        """Returns the progress of each camera that has a record."""
+        with self._lock:
+            with suppress(FileNotFoundError), self._file.open("rb") as lines:
+                lines.seek(self._offset)
+                for line in lines:
+                    if not line.endswith(b"\n"):
+                        break
+                    self._offset += len(line)
+                    with suppress(msgspec.DecodeError):
+                        self._count(line)
+            return {
+                camera: replace(progress, frames=progress.frames.copy())
+                for camera, progress in self._cameras.items()
+            }
+
+    def _count(self, line: bytes) -> None:
+        record = _FINAL_STATE_DECODER.decode(line)
+        if record.camera not in self._cameras:
+            time_s = record.captured.utc_ns / 1e9
+            self._cameras[record.camera] = CameraProgress(time_s, time_s)
+        self._cameras[record.camera].add(record, self.fps)
+        self.has_images = self.has_images or _IMAGE.search(line) is not None
 
 
 def newest(file: Path) -> list[dict[str, Any]]:
@@ -197,8 +259,8 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
                 *(values.get(column) for column in columns),
             ]
 
-    known_columns = ("camera_id", "camera", "latitude", "longitude", "time", "state", "reason")
-    yield from csv_chunks([*known_columns, *columns], rows())
+    header = [f"output.{name}" if name in _FIXED_COLUMNS else name for name in columns]
+    yield from csv_chunks([*_FIXED_COLUMNS, *header], rows())
 
 
 def images_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
@@ -261,20 +323,26 @@ def _find_images(value: Any, name: str = "") -> Iterator[tuple[str, dict[str, An
                 yield from _find_images(inner, key)
 
 
-def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
-    """Returns the numbers and texts in a record's outputs; of detections, how many there are."""
+def _numbers(outputs: Any, name: str = "", *, is_saved: bool = False) -> dict[str, Any]:
+    """Returns the numbers and texts in a record's outputs; of detections, how many there are.
+
+    is_saved: a script has saved *outputs*, so every key is a field, and lists become JSON.
+    """
+    if is_saved and isinstance(outputs, list):
+        outputs = msgspec.json.encode(outputs).decode()
     if not isinstance(outputs, dict):
         return {name or "value": outputs} if isinstance(outputs, (int, float, str)) else {}
-    if outputs.get("type") in ("picture", "log"):
+    kind = outputs.get("type")
+    if kind in ("picture", "log"):
         return {}
-    if isinstance(outputs.get("items"), list):
+    if kind in ("detections", "classification") and isinstance(outputs.get("items"), list):
         return {name: len(outputs["items"])}
     values: dict[str, Any] = {}
     for key, value in outputs.items():
-        if key != "type":
+        if key != "type" or is_saved:
             # The default name of a single output, "output", adds no information.
-            inner = key if name in ("", "output") else f"{name}.{key}"
-            values.update(_numbers(value, inner))
+            inner = key if name in ("", "output") and not is_saved else f"{name}.{key}"
+            values.update(_numbers(value, inner, is_saved=is_saved or kind == "script"))
     return values
 
 

@@ -20,8 +20,8 @@ import msgspec
 
 from edgesdk.core.limits import memory_bytes
 from edgesdk.errors import PortalError
-from edgesdk.fleet.portal.accounts import User
-from edgesdk.fleet.portal.cameras.errors import without_addresses
+from edgesdk.fleet.portal.accounts import Accounts, User
+from edgesdk.fleet.portal.cameras.errors import is_script_error, without_addresses
 from edgesdk.fleet.portal.cameras.fetch import with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
@@ -35,6 +35,7 @@ from edgesdk.fleet.portal.jobs.results import failures, newest
 from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.planner.prices import builtin_prices
+from edgesdk.runtime.scripts.application import has_given_up
 from edgesdk.support.background import BackgroundLoop, loop_time
 from edgesdk.support.redaction import redact
 
@@ -45,6 +46,9 @@ _log = logging.getLogger("edgesdk.fleet.portal")
 TRIAL_S = 20.0
 _POLL_S = 0.5
 _MAX_STARTS = 5
+_MAX_LISTED = 200
+_DURATION_ROUNDING_S = 0.1
+_CONNECT_S = 60.0  # a camera without a result after this long does not keep a failed job running
 _KILL_AFTER_S = 15.0  # for a job that was asked to stop
 _FIRST_RESULT_TIMEOUT_S = 1800.0  # instances are terminated after this long without a result
 _CLEANUP_INTERVAL_S = 3600
@@ -84,6 +88,7 @@ class Jobs:
         launch_settings: LaunchSettings | None = None,
     ) -> None:
         self._database = database
+        self._accounts = Accounts(database)
         self._cameras = cameras
         self._programs = programs
         self._folder = folder
@@ -127,7 +132,7 @@ class Jobs:
         self._check(new_job)
         busy = sum(self._needs.local_cores(row) for row in self._active())
         need = self._needs.measured(new_job.program, json.dumps(new_job.params))
-        return estimate(
+        job_estimate = estimate(
             need or assumed(new_job.program),
             measured=need is not None,
             cameras=1 if new_job.trial else len(new_job.cameras),
@@ -140,6 +145,9 @@ class Jobs:
             may_launch=self._launch_settings is not None and not new_job.trial,
             prices=self._prices,
         )
+        if new_job.trial or job_estimate.place == "here":  # other machines have their own models
+            self._programs.find(new_job.program).check_models(new_job.params)
+        return job_estimate
 
     def add(self, new_job: NewJob, user: User) -> int:
         """Starts a job and returns its id. Raises PortalError if it exceeds a limit or fits
@@ -182,15 +190,29 @@ class Jobs:
         self._loop.wake()
         return cursor.lastrowid or 0
 
-    def stop(self, job: int) -> None:
+    def stop(self, job: int, reason: str = "") -> None:
         """Requests that a job stops. Its results are retained."""
         with self._database.write() as connection:
             connection.execute(
-                "UPDATE job SET state = 'stopping', ended = ? WHERE id = ? "
+                "UPDATE job SET state = 'stopping', ended = ?, reason = ? WHERE id = ? "
                 "AND state IN ('starting', 'running')",
-                [time.time(), job],
+                [time.time(), reason, job],
             )
         self._loop.wake()
+
+    def stop_all_of(self, user: int, reason: str) -> None:
+        """Requests that the jobs of the account *user* stop."""
+        for row in self._active():
+            if row["user"] == user:
+                self.stop(row["id"], reason)
+
+    def check_unused(self, program: str) -> None:
+        """Raises PortalError (409) if a job is using *program*."""
+        for row in self._active():
+            if row["program"] == program:
+                raise PortalError(
+                    f"job {row['id']} is using {program}: stop the job first", status=409
+                )
 
     def delete(self, job: int) -> None:
         """Hides a job and deletes its files. A running one is stopped first, in the background.
@@ -211,19 +233,28 @@ class Jobs:
             raise PortalError(f"there is no job {job}", status=404)
         return job_row
 
-    def describe_all(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
-        """Describes the latest 200 jobs, except those on cameras that *cameras* hides.
+    def describe_all(
+        self, cameras: Cameras, *, user: int | None = None, admin: bool = False
+    ) -> list[dict[str, Any]]:
+        """Describes the latest 200 jobs, the latest 200 of the account *user*, and the active
+        ones, except those on cameras that *cameras* hides.
 
         admin: include the details of camera errors.
         """
         rows = self._database.read.execute(
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
-            "WHERE NOT hidden ORDER BY job.id DESC LIMIT 200"
+            "WHERE NOT hidden ORDER BY job.id DESC"
         )
-        jobs = []
-        for row in rows.fetchall():
+        jobs: list[dict[str, Any]] = []
+        own_count = 0
+        for row in rows:
+            is_own = row["user"] == user
+            position = own_count if is_own else len(jobs)
+            if position >= _MAX_LISTED and row["state"] not in ACTIVE:
+                continue
             camera_ids = json.loads(row["cameras"])
             if cameras.are_visible(camera_ids):
+                own_count += is_own
                 filter_reason = cameras.reasons(camera_ids, admin=admin)
                 jobs.append({**described(row), "reason": filter_reason(row["reason"])})
         return jobs
@@ -242,6 +273,7 @@ class Jobs:
                     )
                 elif row["on_nodes"] and self._cluster is not None:
                     self._processes[job] = ClusterJob(folder, self._cluster, need.cpu(row["fps"]))
+                self._processes[job].frame_counter.fps = row["fps"]
             return self._processes[job]
 
     def _check(self, new_job: NewJob) -> None:
@@ -281,7 +313,9 @@ class Jobs:
         job = row["id"]
         now = time.time()
         process = self.process(job)
-        if process.running():
+        if row["state"] != "stopping" and self._is_hidden_from_owner(row):
+            self.stop(job, "its owner lost access to one of its cameras")
+        elif process.running():
             self._advance_running(row, process, now)
         elif process.has_billed_instances():
             if failure := process.outcome().error:
@@ -290,9 +324,16 @@ class Jobs:
                 )
             self._start_process(row, process, now)
         elif row["state"] == "stopping":
-            self._end(job, "stopped", row["reason"])
+            self._end(job, "failed" if is_script_error(row["reason"]) else "stopped", row["reason"])
         else:
             self._end_or_restart(row, process, now)
+
+    def _is_hidden_from_owner(self, row: sqlite3.Row) -> bool:
+        """Returns whether tags have changed so that the owner could not see or stop the job."""
+        owner = self._accounts.of_id(row["user"])
+        if owner is None or not owner.tag:
+            return False
+        return not self._cameras.tagged(owner.tag).are_visible(json.loads(row["cameras"]))
 
     def _advance_running(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
         job = row["id"]
@@ -310,6 +351,8 @@ class Jobs:
         elif _is_full(self._folder):
             message = "the disk is nearly full: download the results and free some space"
             self._set(job, state="stopping", ended=now, reason=message)
+        elif failure := _lasting_failure(row, process, now):
+            self.stop(job, failure)
         else:
             self._needs.measure(row, process)
 
@@ -319,16 +362,16 @@ class Jobs:
         outcome = process.outcome() if row["starts"] else JobOutcome()
         if outcome.error:
             self._end(job, "failed", outcome.error)
-        elif outcome.is_complete:
+        elif outcome.is_complete and _ran_to_its_end(row, outcome, process.ended_at()):
             # Judge by all results: after a restart, this run may have covered only a second.
             self._end(job, *_final_state(newest(process.results)))
         elif row["on_nodes"]:
             # The nodes kept running it while the portal was down.
             self._start_process(row, process, now)
         elif row["started"] and now >= row["started"] + row["seconds"]:
-            self._end(job, "done", "it was interrupted before its end")
+            self._end(job, "stopped", "it was interrupted, and its time ran out before it resumed")
         elif row["starts"] >= _MAX_STARTS:
-            self._end(job, "failed", f"its process crashed {_MAX_STARTS} times")
+            self._end(job, "failed", f"its process crashed or was stopped {_MAX_STARTS} times")
         else:
             self._start_process(row, process, now)
 
@@ -357,7 +400,7 @@ class Jobs:
 
     def _end(self, job: int, state: str, reason: str = "") -> None:
         self._needs.end_measurement(job)
-        message = without_addresses(reason)[:1000]
+        message = (reason if is_script_error(reason) else without_addresses(reason))[:1000]
         spent = self.process(job).spent()
         self._set(job, state=state, reason=message, ended=time.time(), rented_usd=spent)
         self._delete_expired_files()  # it may have been deleted while it ran
@@ -381,6 +424,25 @@ class Jobs:
             self._set(job, state="deleted", reason="", ended=ended if hidden else None)
             with self._lock:
                 self._processes.pop(job, None)
+
+
+def _ran_to_its_end(row: sqlite3.Row, outcome: JobOutcome, ended_at: float) -> bool:
+    """Returns whether a process that exited in order did so by itself, and not for a signal."""
+    if outcome.seconds + _DURATION_ROUNDING_S >= row["seconds"]:
+        return True
+    return (
+        bool(row["started"]) and ended_at + _DURATION_ROUNDING_S >= row["started"] + row["seconds"]
+    )
+
+
+def _lasting_failure(row: sqlite3.Row, process: JobProcess, now: float) -> str:
+    """Returns the error of a script that has failed for good on every camera; otherwise empty."""
+    reasons = [camera.failure for camera in process.frame_counter.progress().values()]
+    awaits_cameras = len(reasons) < len(json.loads(row["cameras"]))
+    if not reasons or (awaits_cameras and now < row["started"] + _CONNECT_S):
+        return ""
+    is_lasting = all(is_script_error(reason) and has_given_up(reason) for reason in reasons)
+    return reasons[0] if is_lasting else ""
 
 
 def _final_state(last_records: Sequence[Mapping[str, Any]]) -> tuple[str, str]:

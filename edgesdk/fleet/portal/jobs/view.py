@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 import sqlite3
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Mapping
 from typing import Any
 
 from edgesdk.fleet.portal.cameras.errors import camera_error, without_addresses
@@ -72,7 +73,7 @@ def job_document(
 ) -> dict[str, Any]:
     """Describes the job, its frame counts and up to 300 of its cameras, failing ones first.
 
-    ``eta`` is the fraction of the requested frame rate that was recently achieved. With *admin*,
+    ``eta`` is the fraction of the requested frame rate that the job has achieved. With *admin*,
     camera errors include their details.
     """
     names = names_of(cameras, row)
@@ -110,7 +111,8 @@ def job_document(
         **described(row),
         "reason": reasons(row["reason"]),
         "frames": counts,
-        "eta": _eta(with_outputs, row["fps"], len(names)),
+        "eta": _eta(row, process, camera_states, len(names)),
+        "has_images": process.frame_counter.has_images,
         "bytes": process.result_bytes(),
         "camera_ids": [facts["id"] for facts in names.values()],
         "series": course(with_outputs),
@@ -118,21 +120,35 @@ def job_document(
     }
 
 
-def _eta(job_records: Sequence[Mapping[str, Any]], fps: float, cameras: int) -> float | None:
-    """Returns the fraction of the requested frame rate that the records achieve, counting each
-    camera from its first record. Returns None if there are too few.
-    """
-    times: dict[str, list[float]] = {}
-    for record in job_records:
-        if record["state"] == "ok":
-            times.setdefault(record["camera"], []).append(record["captured"]["utc_ns"] / 1e9)
-    count = sum(map(len, times.values()))
-    if count < 2 * cameras:
-        return None
+def _eta(
+    row: sqlite3.Row,
+    process: JobProcess,
+    camera_states: Mapping[str, Mapping[str, Any]],
+    cameras: int,
+) -> float | None:
+    """Returns the fraction of the requested frames that were analysed in time, counting each
+    camera from its first record. Returns None if there is no record.
 
-    first_times = [min(camera_times) for camera_times in times.values()]
-    end_s = max(max(camera_times) for camera_times in times.values())
-    # A camera without records counts from the first record of any camera.
-    first_times += [min(first_times)] * (cameras - len(times))
-    expected_count = sum(int((end_s - first_s) * fps) + 1 for first_s in first_times)
+    A frame that a gate held needed no analysis, so it counts like the camera's other frames.
+    """
+    progress = process.frame_counter.progress()
+    if not progress:
+        return None
+    first_times = [camera.first_s for camera in progress.values()]
+    start_s = min(first_times)
+    first_times += [start_s] * (cameras - len(progress))  # the cameras without records
+
+    end_s = min(row["ended"] or time.time(), process.ended_at(), start_s + row["seconds"])
+    last_s = max(camera.last_s for camera in progress.values())
+    if end_s - last_s < process.result_delay_s + 1 / row["fps"]:
+        end_s = last_s  # the next frame is not overdue
+    expected_count = sum(int(max(0, end_s - first_s) * row["fps"]) + 1 for first_s in first_times)
+
+    count = 0.0
+    for name, camera in progress.items():
+        # Only the running node knows of the frames held since the last record, and of overruns.
+        frames = {**camera.frames, **camera_states.get(name, {}).get("frames", {})}
+        finished = sum(frames.get(state, 0) for state in _FINAL_STATES)
+        held = max(camera.held, frames.get("held", 0))
+        count += frames.get("ok", 0) * (1 + held / max(1, finished))
     return round(min(1.0, count / expected_count), 4)

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
-from urllib.parse import urljoin
+from urllib.parse import quote, urljoin, urlsplit
 
 from edgesdk.fleet.portal.cameras.addresses import (
     AddressFault,
@@ -15,6 +15,7 @@ from edgesdk.fleet.portal.cameras.addresses import (
     public_name,
     public_text,
 )
+from edgesdk.fleet.portal.cameras.tags import stored_tags
 from edgesdk.fleet.portal.lists import values
 from edgesdk.fleet.portal.lists.columns import ColumnChoice
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
@@ -71,6 +72,8 @@ class RowConverter:
             for name, column in self._columns.items()
             if (text := row.cells.get(column))
         }
+        if "tags" in cells:
+            cells["tags"] = ",".join(row.cells[self._columns["tags"]].strip().splitlines())
         try:
             camera = self._camera(row, cells)
         except _Invalid as error:
@@ -102,8 +105,8 @@ class RowConverter:
 
         return ListedCamera(
             row=row.number,
-            uri=uri,
-            snapshot=snapshot,
+            uri=self._with_login(uri, uri, row),
+            snapshot=self._with_login(snapshot, uri, row),
             name=name,
             heading=self._number(cells, "heading"),
             place=public_text(self._text(cells, "place")),
@@ -111,10 +114,20 @@ class RowConverter:
             width=int(self._number(cells, "width") or 0),
             height=int(self._number(cells, "height") or 0),
             fps=self._number(cells, "fps"),
-            tags=" ".join(re.split(r"[\s,;|]+", public_text(self._text(cells, "tags")))).strip(),
+            tags=stored_tags(public_text(self._text(cells, "tags"))),
             licence=redact(self._text(cells, "licence")) if "licence" in cells else "",
             key=self._key(cells.get("key", "")[:_MAX_ADDRESS] or uri, uri, row),
         )
+
+    def _with_login(self, address: str, uri: str, row: ListRow) -> str:
+        """Adds the row's credentials to an *address* on the host of *uri* that has none."""
+        if self._choice.login is None or "@" in address or "://" not in address:
+            return address
+        user, password = (row.cells.get(column, "").strip() for column in self._choice.login)
+        host = urlsplit(address).hostname
+        if not user or not host or host != urlsplit(uri).hostname:
+            return address
+        return address.replace("://", f"://{quote(user, safe='')}:{quote(password, safe='')}@", 1)
 
     def _key(self, key: str, uri: str, row: ListRow) -> str:
         """Returns a unique key for a camera. Raises _Invalid if the camera is listed twice."""

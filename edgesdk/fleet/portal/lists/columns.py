@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from edgesdk.errors import PortalError
+from edgesdk.fleet.portal.cameras.addresses import public_text
+from edgesdk.fleet.portal.cameras.tags import stored_tags, tag_names
 from edgesdk.fleet.portal.lists import values
 from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, normalised_name, rank, tokenise
 
@@ -35,6 +37,8 @@ _LON_FIRST_NAME = re.compile(r"(?:lon|lng|long|longitude)lat|^xy$")
 _VIDEO_FILE = re.compile(r"http[^?]*\.(?:mp4|webm)(?:$|\?)")
 _TWO_FRACTIONS = re.compile(r"\d[.,°] ?\d.*[ ,;/|].*\d[.,°] ?\d")
 _TWO_LETTERS = re.compile(r"[^\W\d_]{2}")
+_USER_NAME = re.compile(r"(?:cam(?:era)?|rtsp)?(?:user(?:name)?|login|benutzer(?:name)?)")
+_PASSWORD_NAME = re.compile(r"(?:cam(?:era)?|rtsp)?(?:pass(?:wor[dt]|wd)?|pwd?|kennwort)")
 _FIELDS_WITH_OWN_RULES = {"uri", "snapshot", "lat", "lon", "position", "name", "key"}
 _INSPECTED_CELLS = 50  # of a column, for the slower tests
 
@@ -61,6 +65,7 @@ class ColumnChoice:
     lon_first: the pairs in the ``position`` column begin with the longitude.
     projected: the coordinates are not degrees, so the cameras get no position.
     cross_street: a column that completes the name, which is only that of the main road.
+    login: the columns of the cameras' user names and passwords.
     """
 
     columns: dict[str, str] = field(default_factory=dict)
@@ -68,6 +73,7 @@ class ColumnChoice:
     lon_first: bool = False
     projected: bool = False
     cross_street: str = ""
+    login: tuple[str, str] | None = None
 
 
 def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> ColumnChoice:
@@ -88,7 +94,34 @@ def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> Col
         choice.cross_street = next(cross_streets, "")
     _inspect_positions(choice, samples)
     _inspect_addresses(choice, samples)
+    _inspect_login(choice, samples)
+    _inspect_tags(choice, samples)
     return choice
+
+
+def _inspect_login(choice: ColumnChoice, samples: Samples) -> None:
+    """Chooses the columns of the credentials: both or neither."""
+    names = {column: normalised_name(leaf(column)) for column in samples if samples[column]}
+    user = next((column for column in names if _USER_NAME.fullmatch(names[column])), "")
+    password = next((column for column in names if _PASSWORD_NAME.fullmatch(names[column])), "")
+    if user and password:
+        choice.login = user, password
+        choice.notes.append(
+            f"Addresses without credentials get those in {user!r} and {password!r}."
+        )
+    elif password:
+        choice.notes.append(f"The column {password!r} is ignored: add a column named user.")
+
+
+def _inspect_tags(choice: ColumnChoice, samples: Samples) -> None:
+    """Notes a tag with a blank, which may be meant as several."""
+    for cell in samples.get(choice.columns.get("tags", ""), ()):
+        for tag in tag_names(stored_tags(public_text(cell))):
+            if " " in tag:
+                choice.notes.append(
+                    f"Blanks do not separate tags, as in {tag[:60]!r}. Use commas to give several."
+                )
+                return
 
 
 def _recognise_columns(

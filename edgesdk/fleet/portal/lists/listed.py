@@ -22,7 +22,7 @@ class ListedCamera:
     width: int = 0
     height: int = 0
     fps: float | None = None
-    tags: str = ""
+    tags: str = ""  # in their stored form
     licence: str = ""
 
 

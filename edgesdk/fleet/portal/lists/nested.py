@@ -209,7 +209,8 @@ def _list_as_value(items: list[Any], path: str, branches: _Branches) -> Any:
         return items[0]  # such as a name in several languages
     texts = [str(item) for item in items if isinstance(item, (str, int, float))]
     is_pair = len(items) == 2 and all(isinstance(item, (int, float)) for item in items)
-    return (", " if is_pair else " ").join(texts)
+    # A line break separates tags, and is a blank in every other field.
+    return (", " if is_pair else "\n").join(texts)
 
 
 def _next_depth(depth: int) -> int:

@@ -1,10 +1,14 @@
 // The dialog of one camera: its snapshot and details, and for admins the forms to edit and delete it.
 
 import { ask, byId, cameras, clock, confirmed, make, post, tell, trying } from "/page/common.js";
+import { askBeforeLeaving } from "/shared/user_work.js";
 
 const dialog = byId("camera");
 const form = byId("edit");
 let current = null;
+
+const editedFields = () => [...form.querySelectorAll("input")].filter((input) => input.value !== input.defaultValue);
+askBeforeLeaving(() => dialog.open && editedFields().length > 0);
 
 // actions: toggle() and analyse() for the buttons, and changed() after an edit or a deletion.
 export function showCamera(camera, { portal, selected, ...actions }) {
@@ -29,19 +33,19 @@ export function showCamera(camera, { portal, selected, ...actions }) {
   dialog.querySelector(".choose").textContent = selected ? "Deselect" : "Select";
   for (const part of dialog.querySelectorAll("details, .delete")) part.hidden = !portal.may("admin");
   dialog.querySelector("details").open = false;
-  for (const name of ["name", "place", "lat", "lon"]) form.elements[name].value = camera[name] ?? "";
-  form.elements.tags.value = camera.tags.join(" ");
+  for (const name of ["name", "place", "lat", "lon"]) form.elements[name].defaultValue = camera[name] ?? "";
+  form.elements.tags.defaultValue = camera.tags.join(", ");
+  form.reset();
   dialog.showModal();
 }
 
-// Asks first, and returns whether the cameras were deleted.
-export async function deleteCameras(ids, title = cameras(ids.length)) {
+// Asks first. It calls changed() also after a failure, because only the answer may have been lost.
+export async function deleteCameras(ids, changed, title = cameras(ids.length)) {
   const consequences = "Addresses and edits are deleted; finished jobs keep their results. Importing the list again adds its cameras anew.";
-  if (!(await confirmed(`Delete ${title}?`, consequences))) return false;
-  const { deleted } = await ask("cameras", { method: "DELETE", body: { cameras: ids } });
+  if (!(await confirmed(`Delete ${title}?`, consequences))) return;
+  const { deleted } = await ask("cameras", { method: "DELETE", body: { cameras: ids } }).finally(changed);
   dialog.close();
   tell(`Deleted ${cameras(deleted)}`);
-  return true;
 }
 
 function coordinate(text, name) {
@@ -53,14 +57,14 @@ function coordinate(text, name) {
 
 form.addEventListener("submit", trying(async () => {
   const { name, place, tags, lat, lon } = Object.fromEntries(new FormData(form));
-  await post(`cameras/${current.camera.id}`, { name, place, tags: tags.split(","), lat: coordinate(lat, "latitude"), lon: coordinate(lon, "longitude") });
+  const values = { name, place, tags: [tags], lat: coordinate(lat, "latitude"), lon: coordinate(lon, "longitude") };
+  // Only the edited fields are sent, so that a stale page does not bring back former tags.
+  const changes = Object.fromEntries(editedFields().map((input) => [input.name, values[input.name]]));
+  await post(`cameras/${current.camera.id}`, changes).finally(current.changed);
   dialog.close();
   tell(`Saved ${name}`);
-  await current.changed();
 }));
-dialog.querySelector(".delete").addEventListener("click", trying(async () => {
-  if (await deleteCameras([current.camera.id], current.camera.name)) await current.changed();
-}));
+dialog.querySelector(".delete").addEventListener("click", trying(() => deleteCameras([current.camera.id], current.changed, current.camera.name)));
 for (const [selector, action] of [[".choose", "toggle"], [".analyse", "analyse"]]) {
   dialog.querySelector(selector).addEventListener("click", () => {
     dialog.close();

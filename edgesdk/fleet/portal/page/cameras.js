@@ -3,9 +3,10 @@
 import { addOutline, addTiles } from "/page/base_map.js";
 import { deleteCameras, showCamera } from "/page/camera_dialog.js";
 import { CameraPoints } from "/page/clusters.js";
-import { ask, begin, byId, cameras, fill, make, number, picture, tell, trying } from "/page/common.js";
+import { begin, byId, cameras, fill, make, number, picture, poll, tell, trying } from "/page/common.js";
 import { newJob, repeatJob, setUpJobForm } from "/page/job_form.js";
 import { CameraMap, STATES } from "/page/map.js";
+import { Poller } from "/shared/polling.js";
 
 const LISTED = 40;
 const MAX_REMEMBERED = 20000;
@@ -29,21 +30,20 @@ async function describe(indices) {
   const ids = indices.map((index) => map.points.ids[index]);
   const missing = ids.filter((id) => !details.has(id));
   if (missing.length) {
-    const answer = await ask(`cameras?limit=${missing.length}&ids=${missing}`);
+    const answer = await poll(`cameras?limit=${missing.length}&ids=${missing}`);
     for (const camera of answer.cameras) details.set(camera.id, camera);
   }
   return ids.map((id) => details.get(id));
 }
 
 // Marks the cameras that match the filters. Only the latest request counts.
-let filtering = null;
-async function filter() {
-  filtering?.abort();
-  filtering = new AbortController();
+const filtering = new Poller(async (isCurrent) => {
+  if (!portal) return Infinity;
   const { points } = map;
   const query = new URLSearchParams([...new FormData(filters)].filter(([, value]) => value.trim()));
   if (query.size) {
-    const ids = new Uint32Array(await ask(`matches?${query}`, { signal: filtering.signal }));
+    const ids = new Uint32Array(await poll(`matches?${query}`));
+    if (!isCurrent()) return Infinity;
     for (let i = 0, at = 0; i < points.count; i += 1) { // both ascend
       while (ids[at] < points.ids[i]) at += 1;
       points.shown[i] = Number(ids[at] === points.ids[i]);
@@ -51,10 +51,10 @@ async function filter() {
   } else points.shown.fill(1);
   map.redraw();
   update();
-}
+  return Infinity;
+});
 
 // Updates the count at once; the cards follow when their details have loaded.
-let listTimer = 0;
 function update() {
   if (!portal) return;
   const inView = map.inView();
@@ -67,15 +67,13 @@ function update() {
   byId("all").textContent = found.length === 1 ? "Select it" : `Select all ${number(found.length)}`;
   byId("more").hidden = found.length <= LISTED;
   byId("more").textContent = `The first ${LISTED} are shown: zoom in, or search.`;
-  clearTimeout(listTimer);
-  listTimer = setTimeout(trying(showList), 20);
+  listing.refreshIn(20);
 }
 
-async function showList() {
-  const mine = listTimer;
+const listing = new Poller(async (isCurrent) => {
   const indices = found.slice(0, LISTED);
   const described = await describe(indices);
-  if (mine !== listTimer) return;
+  if (!isCurrent()) return Infinity;
   // Cards that stay keep their snapshot and the focus.
   const before = new Map([...list.children].map((item) => [Number(item.dataset.index), item]));
   const focused = document.activeElement;
@@ -87,7 +85,8 @@ async function showList() {
     map.points.states[indices[at]] = STATES.indexOf(camera.state); // newer than the cached points
   });
   map.redraw();
-}
+  return Infinity;
+});
 
 function card(camera, index) {
   const state = make("span", { className: `dot ${camera.state}`, role: "img", "aria-label": camera.state });
@@ -119,12 +118,14 @@ const show = trying(async (index) => {
   const [camera] = await describe([index]);
   if (!camera) throw new Error("This camera has been deleted: reload the page");
   const selected = map.points.selected[index];
-  showCamera(camera, { portal, selected, toggle: () => select([index], !selected), analyse: () => newJob([camera.id]), changed: load });
+  showCamera(camera, { portal, selected, toggle: () => select([index], !selected), analyse: () => newJob([camera.id]), changed: () => loading.refresh() });
 });
 
 // Loads the cameras and the filters' choices, at the start and after a change.
-async function load() {
-  const [summary, buffer] = await Promise.all([begin(), ask("points")]);
+const loading = new Poller(async (isCurrent) => {
+  const [summary, buffer] = await Promise.all([begin(), poll("points")]);
+  if (!isCurrent()) return Infinity;
+  const isFirst = !portal;
   portal = summary;
   const points = new CameraPoints(buffer);
   map.points = points;
@@ -140,8 +141,10 @@ async function load() {
   }
   const remembered = new Set((sessionStorage.getItem("chosen") ?? "").split(",").map(Number));
   select(points.indices((index) => remembered.has(points.ids[index])), true);
-  await filter();
-}
+  await filtering.refresh();
+  if (isFirst) setUp();
+  return Infinity;
+});
 
 byId("nearer").addEventListener("click", () => map.leaflet.zoomIn());
 byId("farther").addEventListener("click", () => map.leaflet.zoomOut());
@@ -150,27 +153,26 @@ byId("area").addEventListener("click", ({ currentTarget }) => {
   map.selecting = !map.selecting;
   currentTarget.setAttribute("aria-pressed", String(map.selecting));
 });
-filters.addEventListener("input", trying(filter));
+filters.addEventListener("input", () => filtering.refresh());
 filters.addEventListener("submit", trying(async () => {
-  await filter();
+  await filtering.refresh();
   map.fit();
 }));
 byId("all").addEventListener("click", () => select(found, true));
 byId("clear").addEventListener("click", () => select(map.points.ids.keys(), false));
 byId("analyse").addEventListener("click", () => newJob(selectedIds()));
-byId("delete").addEventListener("click", trying(async () => {
-  if (await deleteCameras(selectedIds())) await load();
-}));
+byId("delete").addEventListener("click", trying(() => deleteCameras(selectedIds(), () => loading.refresh())));
 
-trying(async () => {
-  await load();
+const setUp = trying(async () => {
   map.fit();
-  setUpJobForm(portal.programs);
+  setUpJobForm(portal);
   for (const button of document.querySelectorAll("#analyse, .analyse")) button.hidden = !portal.may("runner");
   byId("delete").hidden = !portal.may("admin");
   if (!portal.may("author")) byId("empty").textContent = "Ask an admin to import cameras.";
   if (portal.tiles.url) addTiles(map.leaflet, portal.tiles, byId("attribution"));
   await addOutline(map.leaflet);
   const again = new URLSearchParams(location.search).get("again");
-  if (again) await repeatJob(again, selectedIds());
-})();
+  if (again) await repeatJob(again, selectedIds(), new Set(map.points.ids));
+});
+
+loading.refresh();

@@ -1,17 +1,31 @@
 // Shared by all pages: API requests, element creation, the header and text formatting.
 
+const POLL_TIMEOUT_MS = 30000;
+
+// The error of a request without an answer from the portal. It may have been carried out.
+export class NoAnswer extends Error {}
+
+// Throws an Error with the answer's *status*, or NoAnswer.
 export async function ask(path, { method = "GET", body, signal } = {}) {
   const raw = body instanceof Blob || body === undefined;
-  const answer = await fetch(`/api/${path}`, { method, signal, body: raw ? body : JSON.stringify(body) }).catch((error) => {
+  let answer;
+  let found;
+  try {
+    answer = await fetch(`/api/${path}`, { method, signal, body: raw ? body : JSON.stringify(body) });
+    const binary = answer.headers.get("content-type") === "application/octet-stream";
+    found = binary ? await answer.arrayBuffer() : await answer.json();
+  } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Error(body instanceof File ? "The upload failed: if the file has changed, choose it again" : "The portal cannot be reached");
-  });
-  if (answer.status === 401) location.assign("/login");
-  const binary = answer.headers.get("content-type") === "application/octet-stream";
-  const found = binary ? await answer.arrayBuffer() : await answer.json();
-  if (!answer.ok) throw new Error(found.error);
-  return found;
+  }
+  if (answer?.status === 401) location.assign(`/login?${new URLSearchParams({ next: location.pathname + location.search })}`);
+  if (answer?.ok && found) return found;
+  if (found?.error) throw Object.assign(new Error(found.error), { status: answer.status });
+  if (body instanceof File && !answer) throw new NoAnswer("The upload failed: if the file has changed, choose it again");
+  throw new NoAnswer(method === "GET" ? "The portal cannot be reached" : "The portal did not confirm this: check the connection, and try again");
 }
+
+// For a Poller, whose updates would end with a request that hangs.
+export const poll = (path) => ask(path, { signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
 
 export const post = (path, body = {}) => ask(path, { method: "POST", body });
 
@@ -95,7 +109,7 @@ export const trying = (work) => async (event) => {
 };
 
 export async function begin() {
-  const portal = await ask("portal");
+  const portal = await poll("portal");
   const order = ["viewer", "runner", "author", "admin"];
   portal.may = (role) => order.indexOf(portal.user.role) >= order.indexOf(role);
   const here = location.pathname.split("/")[1];

@@ -1,6 +1,7 @@
 // The import form: a preview with its column assignment and report, then the import itself.
 
 import { ask, byId, cameras, make, number, trying } from "/page/common.js";
+import { askBeforeLeaving } from "/shared/user_work.js";
 
 const MAX_BYTES = 128 << 20;
 const FIELDS = {
@@ -16,7 +17,7 @@ const PREVIEW_COLUMNS = {
   Address: (camera) => camera.address,
   Image: (camera) => camera.snapshot,
   Size: (camera) => (camera.width || camera.height ? `${camera.width}×${camera.height}` : ""),
-  Tags: (camera) => camera.tags,
+  Tags: (camera) => camera.tag_list.join(", "),
 };
 const REPORTS = { mistakes: "Skipped rows", unplaced: "Rows without a position", warnings: "Warnings" };
 
@@ -128,9 +129,10 @@ export function hideAdminOptions() {
   form.querySelector('[value="onvif"]').remove();
 }
 
-// onImported(): a list was stored.
+// onImported(): a list may have been stored.
 export function setUpImport(onImported) {
   let suggestedName = "";
+  askBeforeLeaving(() => !preview.hidden && assigned.size > 0);
   form.addEventListener("input", ({ target }) => {
     discardPreview();
     if (target.name === "source") return;
@@ -146,11 +148,10 @@ export function setUpImport(onImported) {
   form.addEventListener("submit", trying(showPreview));
   for (const event of ["change", "submit"]) byId("reading").addEventListener(event, trying(showPreview));
   byId("store").addEventListener("click", trying(async () => {
-    const { stored } = await send(true);
+    const { stored } = await send(true).finally(onImported);
     discardPreview();
     byId("imported").hidden = false;
     byId("imported").querySelector("span").textContent = `Imported: ${number(stored.new)} new, ${number(stored.changed)} changed, ${number(stored.gone)} no longer listed.`;
     byId("imported").querySelector("a").focus();
-    await onImported();
   }));
 }

@@ -1,11 +1,13 @@
 // The form for a new job, with its estimate of capacity and cost.
 
-import { ask, byId, cameras, dollars, duration, fill, make, number, post, title, trying } from "/page/common.js";
+import { ask, byId, cameras, dollars, duration, fill, make, NoAnswer, number, poll, post, tell, title, trying } from "/page/common.js";
+import { Poller } from "/shared/polling.js";
 
 const jobDialog = byId("job");
 const form = byId("new");
 const rates = [[0.01, "1 per 100 s"], [0.1, "1 per 10 s"], [0.2, "1 per 5 s"], [0.5, "1 per 2 s"], [1, "1 per second"], [2, "2 per second"], [5, "5 per second"], [10, "10 per second"]];
 const times = [60, 600, 3600, 6 * 3600, 86400, 7 * 86400];
+let userName = "";
 let wanted = [];
 let defaultsByProgram = new Map();
 
@@ -52,6 +54,8 @@ let priced = 0;
 const price = trying(async () => {
   const mine = (priced += 1);
   const box = byId("price");
+  box.replaceChildren(); // that of other settings would be wrong
+  byId("start").disabled = false;
   const cost = await post("estimates", job());
   if (mine !== priced) return;
   const needs = `The job needs ${number(cost.cores)} cores and ${number(cost.memory)} GB; ${number(cost.free_cores)} cores are free on this machine${cost.node_cores ? `, ${number(cost.node_cores)} on the cluster's nodes` : ""}.`;
@@ -76,12 +80,31 @@ const price = trying(async () => {
   if (slower) box.append(make("button", { type: "button", text: `Use ${slower[1]}, which fits on this machine`, on: { click: () => { form.elements.fps.value = slower[0]; price(); } } }));
 });
 
+// Resolves, once the portal answers, with the id of a job like *request* that is not among *known*.
+const findStarted = (request, known) => new Promise((resolve) => {
+  new Poller(async () => {
+    const { jobs } = await poll("jobs");
+    const isLike = (other) => (other.owner ?? "guest") === userName && other.program === request.program && other.trial === request.trial;
+    resolve(jobs.find((other) => other.id > (known[0]?.id ?? 0) && isLike(other))?.id);
+    return Infinity;
+  }).refresh();
+});
+
 const start = (trial) => trying(async () => {
-  const { id } = await post("jobs", job(trial));
+  const request = job(trial);
+  const { jobs: known } = await poll("jobs");
+  const { id } = await post("jobs", request).catch(async (error) => {
+    if (!(error instanceof NoAnswer)) throw error;
+    tell("No answer yet: checking whether the job has started");
+    const started = await findStarted(request, known); // another click would start it twice
+    if (!started) throw new Error("The job has not started: try again");
+    return { id: started };
+  });
   location.assign(`/jobs/${id}`);
 });
 
-export function setUpJobForm(programs) {
+export function setUpJobForm({ programs, user }) {
+  userName = user.name;
   fill(form.elements.fps, rates);
   fill(form.elements.seconds, times.map((seconds) => [seconds, duration(seconds)]));
   form.elements.fps.value = 1;
@@ -97,9 +120,13 @@ export function setUpJobForm(programs) {
 }
 
 // Opens the form for a new job with the settings of an earlier one. After a trial, it is for the
-// *selected* cameras.
-export async function repeatJob(id, selected) {
+// *selected* cameras. Cameras that are not among the *existing* ids are left out.
+export async function repeatJob(id, selected, existing) {
   const before = await ask(`jobs/${id}`);
+  if (!defaultsByProgram.has(before.program)) throw new Error(`The program ${title(before.program)} is no longer available`);
+  const requested = before.trial && selected.length ? selected : before.camera_ids;
+  const remaining = requested.filter((camera) => existing.has(camera));
+  if (!remaining.length) throw new Error(`The cameras of job ${id} have been deleted: select others`);
   const choices = form.elements;
   choices.program.value = before.program;
   showParameters(before.params);
@@ -107,5 +134,6 @@ export async function repeatJob(id, selected) {
     if (![...choices[name].options].some((option) => Number(option.value) === before[name])) fill(choices[name], [[before[name], name === "fps" ? `${before[name]} per second` : duration(before[name])]]);
     choices[name].value = before[name];
   }
-  newJob(before.trial && selected.length ? selected : before.camera_ids);
+  newJob(remaining);
+  if (remaining.length < requested.length) tell(`Left out ${cameras(requested.length - remaining.length)}, deleted since job ${id}`);
 }

@@ -1,20 +1,41 @@
 // The job list, and the page of one job: status, latest results and downloads.
 
-import { ask, begin, byId, cameras, clock, confirmed, dollars, duration, make, number, picture, post, title, trying } from "/page/common.js";
+import { ask, begin, byId, cameras, clock, confirmed, dollars, duration, make, number, picture, poll, post, title, trying } from "/page/common.js";
+import { Poller } from "/shared/polling.js";
+import { keepingPlace } from "/shared/user_work.js";
 
 const id = location.pathname.split("/")[2];
 const states = { running: "good", done: "good", failed: "bad" };
 const active = (job) => ["starting", "running", "stopping"].includes(job.state);
 let portal = null;
-let refresh = 0;
+
+const updates = new Poller(async (isCurrent) => {
+  portal ??= await begin();
+  const found = await poll(id ? `jobs/${id}` : "jobs").catch((error) => {
+    if (error.status !== 404) throw error;
+    return null;
+  });
+  if (!isCurrent()) return Infinity;
+  byId("gone").hidden = Boolean(found);
+  byId("one").hidden = !found || !id;
+  if (!found) return Infinity;
+  if (!id) {
+    keepingPlace(byId("jobs"), () => showAll(found.jobs));
+    return found.jobs.some(active) ? 3000 : 10000;
+  }
+  showOne(found);
+  return active(found) ? 1000 : Infinity;
+}, () => {
+  for (const state of document.querySelectorAll(".state[data-active=true]")) pill(state, "unknown");
+});
 
 function pill(box, state) {
   box.textContent = state;
+  box.dataset.active = active({ state });
   box.className = `pill state ${states[state] ?? ""}`;
 }
 
-async function showAll() {
-  const { jobs } = await ask("jobs");
+function showAll(jobs) {
   byId("jobs").hidden = false;
   byId("none").hidden = jobs.length > 0;
   document.querySelector("#jobs table").hidden = !jobs.length;
@@ -22,10 +43,9 @@ async function showAll() {
     const state = make("span");
     pill(state, job.state);
     const link = make("a", { href: `/jobs/${job.id}`, text: `#${job.id}` });
-    const cells = [link, `${title(job.program)}${job.trial ? " (trial)" : ""}`, number(job.cameras), state, clock(job.created), job.owner ?? "guest"];
-    return make("tr", {}, ...cells.map((cell) => make("td", {}, cell)));
+    const cells = [link, `${title(job.program)}${job.trial ? " (trial)" : ""}`, number(job.cameras), state, clock(job.created), job.owner ?? (portal.demo ? "guest" : "removed account")];
+    return make("tr", { "data-key": String(job.id) }, ...cells.map((cell) => make("td", {}, cell)));
   }));
-  if (jobs.some(active)) setTimeout(trying(showAll), 3000);
 }
 
 const figure = (value, words) => make("div", {}, make("b", { text: value }), make("span", { text: words }));
@@ -45,11 +65,13 @@ function showCard(camera) {
     parts.picture.hidden = !shown;
     if (shown) {
       const next = picture(`/api/jobs/${id}/newest/${camera.id}/${encodeURIComponent(shown)}.jpg?${camera.at}`, `${shown} of ${camera.name}`);
-      const before = parts.picture.querySelector("img");
-      if (before) next.addEventListener("load", () => before.remove());
+      next.addEventListener("load", () => {
+        while (next.nextSibling) next.nextSibling.remove();
+      });
+      next.addEventListener("error", () => { parts.at = 0; }); // the next update tries again
       parts.picture.prepend(next);
     }
-    const facts = Object.entries(camera.numbers ?? {}).slice(0, 6);
+    const facts = Object.entries(camera.numbers ?? {});
     parts.facts.replaceChildren(...facts.flatMap(([name, value]) => [make("dt", { text: name }), make("dd", { text: typeof value === "number" ? number(value) : String(value) })]));
   }
   return parts.card;
@@ -71,10 +93,8 @@ function chart(series) {
   byId("chart").replaceChildren(make("h2", { text: `${series.name}, mean of all cameras` }), drawing, make("p", { className: "quiet", text: `${number(low)} to ${number(high)} in the last ${duration(series.seconds)}` }));
 }
 
-async function showOne() {
-  const job = await ask(`jobs/${id}`);
+function showOne(job) {
   const one = byId("one");
-  one.hidden = false;
   document.title = `${title(job.program)} · job ${job.id} · edgesdk portal`;
   one.querySelector("h1").textContent = `${title(job.program)} on ${cameras(job.cameras)}`;
   pill(one.querySelector(".state"), job.state);
@@ -99,7 +119,7 @@ async function showOne() {
     byId(name).hidden = !job.bytes;
     byId(name).href = `/api/jobs/${id}/${file}`;
   }
-  byId("zip").hidden = !job.shown.some((camera) => camera.pictures.length);
+  byId("zip").hidden = !job.has_images;
   byId("stop").hidden = !active(job) || !job.may_change;
   byId("delete").hidden = !job.may_change;
   byId("again").hidden = active(job) || !portal.may("runner");
@@ -116,7 +136,6 @@ async function showOne() {
   if (job.series) chart(job.series);
   byId("log").hidden = !job.log;
   showLog(job.log);
-  if (active(job)) refresh = setTimeout(trying(showOne), 1000);
 }
 
 // Follows the end of the log, unless the user has scrolled up.
@@ -131,14 +150,16 @@ function showLog(text) {
 byId("delete").addEventListener("click", trying(async () => {
   const consequences = "Its results and images are deleted, and it is stopped if it is running. Its cost still counts towards spending limits.";
   if (!(await confirmed(`Delete job ${id}?`, consequences))) return;
-  clearTimeout(refresh);
-  await ask(`jobs/${id}`, { method: "DELETE" });
+  updates.stop();
+  try {
+    await ask(`jobs/${id}`, { method: "DELETE" });
+  } catch (error) {
+    updates.refresh(); // it shows whether the job is gone
+    throw error;
+  }
   location.assign("/jobs");
 }));
-byId("stop").addEventListener("click", trying(async () => { await post(`jobs/${id}/stop`); }));
+byId("stop").addEventListener("click", trying(() => post(`jobs/${id}/stop`)));
 byId("again").addEventListener("click", () => location.assign(`/?again=${id}`));
 
-trying(async () => {
-  portal = await begin();
-  await (id ? showOne() : showAll());
-})();
+updates.refresh();

@@ -1,11 +1,21 @@
 // Signing in, and choosing a password with a link that is used once.
 
-import { byId, trying } from "/page/common.js";
+import { byId, post, trying } from "/page/common.js";
+
+// The link that led here, unless it leaves the portal.
+const next = new URLSearchParams(location.search).get("next");
+const link = document.createElement("a");
+link.href = next ?? "/";
+const destination = link.origin === location.origin ? link.href : "/";
 
 async function send(path, body) {
-  const answer = await fetch(`/api/${path}`, { method: "POST", body: JSON.stringify(body) });
-  if (!answer.ok) throw new Error((await answer.json()).error);
-  location.assign("/");
+  await post(path, body);
+  location.assign(destination);
+}
+
+// A link on another site arrives without the session's cookie, which this request has.
+if (!location.hash && (next || (document.referrer && !document.referrer.startsWith(`${location.origin}/`)))) {
+  fetch("/", { redirect: "manual" }).then((answer) => answer.ok && location.replace(destination), () => {});
 }
 
 addEventListener("hashchange", () => location.reload());

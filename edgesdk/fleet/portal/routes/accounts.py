@@ -18,20 +18,26 @@ def _own_account(call: Call) -> Owned:
 class _Account(msgspec.Struct, forbid_unknown_fields=True):
     name: str = ""
     role: str | msgspec.UnsetType = msgspec.UNSET
-    most_cameras: int | msgspec.UnsetType = msgspec.UNSET
+    most_cameras: int | msgspec.UnsetType | None = msgspec.UNSET
     most_usd: float | msgspec.UnsetType | None = msgspec.UNSET
     tag: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def _users(call: Call) -> Any:
-    """Lists all accounts with their roles and limits."""
-    return {"users": call.portal.accounts.describe_all()}
+    """Lists all accounts with their roles and limits, and the number of ``cameras`` that each
+    sees.
+    """
+    users = call.portal.accounts.describe_all()
+    for user in users:
+        account = call.portal.accounts.of_id(user["id"])
+        user["cameras"] = call.portal.cameras.tagged(account.tag).count() if account else 0
+    return {"users": users}
 
 
 def _add_user(call: Call) -> Any:
     """Creates an account and returns its ``invitation`` secret. The JSON body has ``name`` and,
-    optionally, ``role`` (default ``viewer``), the limits ``most_cameras`` and ``most_usd``, and a
-    ``tag`` that restricts the account to cameras with that tag.
+    optionally, ``role`` (default ``viewer``), the limits ``most_cameras`` and ``most_usd`` (null
+    for none), and a ``tag`` that restricts the account to cameras with that tag.
     """
     settings = {"role": "viewer", **msgspec.to_builtins(call.read(_Account))}
     return {"invitation": call.portal.accounts.add(**settings)}
@@ -46,8 +52,10 @@ def _change_user(call: Call) -> Any:
 
 
 def _remove_user(call: Call) -> Any:
-    """Deletes an account."""
-    call.portal.accounts.remove(call.path["id"])
+    """Deletes an account, and stops its jobs. Its id is never used again."""
+    with call.portal.accounts.database.write():
+        call.portal.jobs.stop_all_of(call.path["id"], "its account was removed")
+        call.portal.accounts.remove(call.path["id"])
     return {}
 
 

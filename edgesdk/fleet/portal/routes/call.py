@@ -38,7 +38,7 @@ class Portal:
     @property
     def ownership(self) -> Ownership:
         """Returns the ownership policy that authorises writes."""
-        return Ownership(self.accounts.database, self.cameras, self.programs)
+        return Ownership(self.accounts, self.cameras, self.programs)
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from edgesdk.errors import EdgeError, PortalError
 from edgesdk.fleet.portal.cameras.errors import camera_error
+from edgesdk.fleet.portal.cameras.tags import stored_tags
 from edgesdk.fleet.portal.map_tiles import MapTiles, load_tiles, save_tiles
 from edgesdk.fleet.portal.routes.call import Call, Route
 
@@ -18,13 +19,18 @@ def _portal(call: Call) -> Any:
     tags by which cameras can be filtered.
     """
     user = call.user
-    programs = call.portal.programs.all_programs()
+    ownership = call.portal.ownership
     return {
         "user": {"id": user.id, "name": user.name, "role": user.role, "most": user.most_cameras},
         "demo": call.portal.demo,
         "programs": [
-            {"name": program.name, "words": program.description, "parameters": program.parameters()}
-            for program in programs
+            {
+                "name": program.name,
+                "words": program.description,
+                "parameters": program.parameters(),
+                "may_delete": ownership.may_delete(user, program),
+            }
+            for program in ownership.programs_for(user)
         ],
         "tiles": load_tiles(call.portal.accounts.database),
         **call.cameras.summary(),
@@ -86,7 +92,7 @@ def _edit_camera(call: Call) -> Any:
     """
     fields = msgspec.to_builtins(call.read(_Edited))
     if "tags" in fields:
-        fields["tags"] = " ".join(tag for text in fields["tags"] for tag in text.split())
+        fields["tags"] = stored_tags(",".join(fields["tags"]))
     for name, limit in (("lat", 90), ("lon", 180)):
         if not -limit <= (fields.get(name) or 0) <= limit:
             raise PortalError(f"{name} {fields[name]:g}: expected -{limit} to {limit}")

@@ -10,6 +10,7 @@ from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.cameras.addresses import public_text
 from edgesdk.fleet.portal.cameras.fetch import fetch
 from edgesdk.fleet.portal.cameras.onvif import onvif_list, unusable_devices
+from edgesdk.fleet.portal.cameras.tags import stored_tag, tag_name, tag_names
 from edgesdk.fleet.portal.lists.encoding import ENCODINGS
 from edgesdk.fleet.portal.lists.reader import COLUMNS, CameraList, ListedCamera, read_camera_list
 from edgesdk.fleet.portal.lists.table import MAX_BYTES
@@ -115,9 +116,11 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
 
 
 def _preview_row(camera: ListedCamera) -> dict[str, Any]:
-    names = ("row", "name", "lat", "lon", "place", "country", "tags", "width", "height")
+    names = ("row", "name", "lat", "lon", "place", "country", "width", "height")
     return {
         **{name: getattr(camera, name) for name in names},
+        "tags": tag_name(camera.tags),
+        "tag_list": tag_names(camera.tags),
         "address": public_text(camera.uri),
         "snapshot": public_text(camera.snapshot),
     }
@@ -139,15 +142,11 @@ def _confine(camera_list: CameraList, tag: str, restricting_tags: set[str]) -> N
     """Adds the author's *tag* to each camera, and removes the other *restricting_tags*, which would
     expose the camera to other tag-restricted accounts.
     """
+    own_tag = tag_name(tag)
     for camera in camera_list.cameras:
-        if f" {tag} " not in f" {camera.tags} ":
-            camera.tags = f"{camera.tags} {tag}"
-        allowed_tags = (
-            camera_tag
-            for camera_tag in camera.tags.split()
-            if camera_tag not in restricting_tags or camera_tag in tag.split()
-        )
-        camera.tags = " ".join(allowed_tags)
+        names = dict.fromkeys([*tag_names(camera.tags), own_tag])
+        allowed = [name for name in names if name == own_tag or name not in restricting_tags]
+        camera.tags = " ".join(map(stored_tag, allowed))
 
 
 def _delete_list(call: Call) -> Any:

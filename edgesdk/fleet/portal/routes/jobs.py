@@ -44,8 +44,11 @@ def _new_job(call: Call) -> Owned:
 
 def _read_job(call: Call) -> NewJob:
     new_job = call.read(NewJob)
-    program = call.portal.programs.find(new_job.program)
+    program = call.portal.programs.find(
+        new_job.program, call.portal.ownership.programs_for(call.user)
+    )
     program.check_params(new_job.params, allows_locations=call.user.has_role("admin"))
+    program.check_rate(new_job.params, new_job.fps)
     return new_job
 
 
@@ -59,6 +62,19 @@ def _add_program(call: Call) -> Any:
     return {"name": target.key}
 
 
+def _delete_program(call: Call) -> Any:
+    """Deletes the script ``name=``. Finished jobs keep their results. Answers 409 while a job is
+    using it.
+    """
+    target = _named_script(call)
+    with call.portal.accounts.database.write() as rows:  # no job may start after the check
+        call.portal.ownership.check(call.user, target)
+        call.portal.jobs.check_unused(str(target.key))
+        call.portal.programs.delete_script(str(target.key))
+        rows.execute("DELETE FROM owner WHERE kind = ? AND name = ?", target)
+    return {}
+
+
 def _estimate(call: Call) -> Any:
     """Estimates the resources and cost of a job without starting it. Takes the same JSON body as
     ``POST /api/jobs``.
@@ -67,8 +83,11 @@ def _estimate(call: Call) -> Any:
 
 
 def _jobs(call: Call) -> Any:
-    """Lists the jobs that are visible to the user."""
-    return {"jobs": call.portal.jobs.describe_all(call.cameras, admin=call.user.has_role("admin"))}
+    """Lists the jobs that are visible to the user: the latest 200, the user's own latest 200, and
+    all that are running.
+    """
+    admin = call.user.has_role("admin")
+    return {"jobs": call.portal.jobs.describe_all(call.cameras, user=call.user.id, admin=admin)}
 
 
 def _add_job(call: Call) -> Any:
@@ -139,12 +158,13 @@ def _archive(file: Path, names: Names, reasons: object, *, stored_paths: bool) -
 
 
 def _newest_image(call: Call) -> Response:
-    """Returns the image ``name`` from the job's latest result for a camera, as a JPEG."""
+    """Returns the image ``name`` from the job's latest results for a camera, as a JPEG."""
     results = call.portal.jobs.process(call.job()["id"]).results
     camera = f"c{call.path['camera']}"
     records = (record for record in reversed(recent(results)) if record["camera"] == camera)
-    record = next(records, None)
-    image = images_of(record).get(call.path["name"]) if record else None
+    image = next(
+        filter(None, (images_of(record).get(call.path["name"]) for record in records)), None
+    )
     data = image_bytes(results, image) if image else None
     if data is None:
         raise PortalError("there is no such image", status=404)
@@ -153,6 +173,7 @@ def _newest_image(call: Call) -> Response:
 
 ROUTES = (
     Route("POST", "/api/programs", "author", _add_program, changes=_named_script),
+    Route("DELETE", "/api/programs", "author", _delete_program, changes=_named_script),
     Route("POST", "/api/estimates", "runner", _estimate, changes=_new_job),
     Route("GET", "/api/jobs", "viewer", _jobs),
     Route("POST", "/api/jobs", "runner", _add_job, changes=_new_job),
@@ -164,6 +185,7 @@ ROUTES = (
           _download(results_jsonl, "application/x-ndjson", "results.jsonl")),
     Route("GET", "/api/jobs/{id:int}/pictures.zip", "viewer",
           _download(_archive, "application/zip", "pictures.zip")),
-    Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name}.jpg", "viewer", _newest_image),
+    Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name:path}.jpg", "viewer",
+          _newest_image),
     Route("DELETE", "/api/jobs/{id:int}", "runner", _delete_job, changes=_named_job),
 )  # fmt: skip
