@@ -4,7 +4,7 @@ import io
 import json
 import re
 import zipfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import cv2
 import numpy as np
@@ -16,10 +16,12 @@ from starlette.routing import Route
 
 from edgesdk.errors import ProgramError
 from edgesdk.fleet.portal.lists.reader import read_camera_list
+from edgesdk.fleet.portal.server import run_portal
 from edgesdk.runtime.scripts.sandbox import check_sandbox
+from edgesdk.support.listen import free_port
 from edgesdk.support.web.server import HttpServer
 from tests.browser.conftest import assert_fits
-from tests.fleet.portal.conftest import portal  # noqa: F401
+from tests.fleet.portal.conftest import RunningPortal, portal  # noqa: F401
 
 PASSWORD = "a long password"
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -296,3 +298,91 @@ def test_settings_and_sign_in(page, tabs, site, images):
     expect(page.locator("#attribution")).to_have_text("<b>Test tiles</b>")
     expect(page.locator(".leaflet-tile-loaded").first).to_be_visible()
     assert set(images.referers) == {f"{site.url}/"}
+
+
+def lose_answer(page, pattern, method):
+    """Lets the next such request reach the portal, and drops its answer."""
+    lost = []
+
+    def handle(route):
+        if route.request.method != method or lost:
+            route.fallback()
+        else:
+            lost.append(route.fetch())
+            route.abort()
+
+    page.route(pattern, handle)
+
+
+def test_a_job_through_a_lost_answer_and_a_reboot(tabs, tmp_path, images):
+    tabs.allow("Failed to load resource")
+    page, listen = tabs.open("phone"), f"127.0.0.1:{free_port()}"
+    with ExitStack() as stack:
+
+        def start_portal():
+            parts, url = stack.enter_context(run_portal(tmp_path, listen))
+            stack.callback(parts.jobs.close, end_jobs=True)  # with SIGTERM, as a reboot does
+            return RunningPortal(parts, url, tmp_path)
+
+        site = start_portal()
+        rows = f"name,url,lat,lon\nGate,{images.url}/1.jpg,47,8\nYard,{images.url}/2.jpg,47,9"
+        site.parts.cameras.store("list", read_camera_list(rows.encode(), local=True), trusted=True)
+        sign_in(page, site)
+        page.get_by_role("button", name="Select all").click()
+        page.locator("#analyse").click()
+        page.get_by_label("Image archival").check()
+        page.get_by_label("Duration").select_option("86400")
+        page.get_by_label("Frame rate").select_option("0.5")
+        lose_answer(page, "**/api/jobs", "POST")
+        page.locator("#start").click()
+        state = page.locator("#one .state")
+        expect(state).to_have_text("running")
+        assert page.url.endswith("/jobs/1")
+
+        stack.close()
+        expect(page.locator("#stale")).to_contain_text("Not updated since")
+        expect(state).to_have_text("unknown")
+        site = start_portal()
+        expect(state).to_have_text("running")
+        expect(page.locator("#stale")).to_be_hidden()
+        page.get_by_role("button", name="Stop").click()
+        expect(state).to_have_text("stopped")
+
+        site.parts.cameras.delete([1])
+        page.get_by_role("button", name="Run again").click()
+        expect(page.locator("#job-name")).to_have_text("Analyse 1 camera")
+
+
+def test_stale_settings_and_failing_requests(tabs, site):
+    tabs.allow("Failed to load resource")
+    page, accounts = tabs.open(), site.parts.accounts
+    sign_in(page, site)
+    accounts.add("former", "runner")
+    page.route("**/api/users", lambda route: route.fulfill(status=502, body="Bad Gateway"), times=1)
+    page.get_by_role("link", name="Settings").click()
+    page.get_by_role("row", name="former").get_by_role("button", name="Remove").click()
+    accounts.remove(2)
+    accounts.add("newcomer", "runner")
+    confirm(page, "Remove")
+    expect(page.locator("#told")).to_contain_text("there is no account")
+
+    page.get_by_label("Camera limit of newcomer").fill("")
+    page.keyboard.press("Tab")
+    expect(page.locator("#told")).to_contain_text("Updated newcomer")
+    assert accounts.of_id(3).most_cameras == 1_000_000
+    page.get_by_label("Role of admin").select_option("viewer")
+    expect(page.locator("#told")).to_contain_text("without an admin")
+    expect(page.get_by_label("Role of admin")).to_have_value("admin")
+
+    page.route("**/api/logout", lambda route: route.fulfill(status=502, body="<h1>"), times=1)
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.locator("#told")).to_contain_text("You may still be signed in")
+    lose_answer(page, "**/api/logout", "POST")
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+    page.goto(f"{site.url}/jobs/7")
+    page.get_by_label("Name", exact=True).fill("admin")
+    page.locator("#sign-in [name=password]").fill(PASSWORD)
+    page.keyboard.press("Enter")
+    expect(page.locator("#gone")).to_be_visible()

@@ -163,6 +163,35 @@ def test_a_script_that_ends_after_a_frame_is_begun_again(tmp_path: Path) -> None
     assert [look()["seen"] for _ in range(3)] == [1] * 3
 
 
+def test_every_image_of_a_frame_is_kept_also_after_the_release(tmp_path: Path) -> None:
+    body = """
+        frame = video.read()[1]
+        for name in ("crop_7_0", "crop_7_1", "crop_7_1", "crop_7_2"):
+            cv2.imwrite(f"{name}.jpg", frame)
+        video.release()
+        cv2.imwrite("photo.jpg", frame)
+        """
+    look = looker(write(tmp_path, body))
+    for _ in range(2):
+        assert look().keys() == {"type", "crop", "crop_2", "crop_3", "photo"}
+
+
+def test_a_script_can_be_finished_while_it_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_pid = sandbox._child
+
+    def finish_meanwhile(descriptor: int) -> int:
+        for process in list(sandbox._printing):
+            process.finish()
+        return read_pid(descriptor)
+
+    monkeypatch.setattr(sandbox, "_child", finish_meanwhile)
+    file = write(tmp_path, f"{sandbox.KEEP_OUTPUT.decode()}\nvideo.read()\n")
+    with pytest.raises(ProgramError, match="exited"):
+        sandbox.ScriptProcess(file, file)
+
+
 HOSTILE = {
     "network": """
         import socket
