@@ -337,6 +337,7 @@ def request_accounts(client: httpx.Client) -> None:
     client.post("/programs?name=script", content="pass")
     client.post("/owners", json={"kind": "script", "name": "script", "owner": user})
     client.get("/owners")
+    client.delete("/programs?name=script")
     client.post(f"/users/{user}", json={"most_usd": None})
     client.post(f"/users/{user}/invitation")
     client.post("/token")

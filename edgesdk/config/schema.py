@@ -120,7 +120,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         programs: Accept and run programs that the cluster's administrators upload.
         time_zone: The time zone of notification hours, reports and commands, such as
             ``"Europe/Berlin"``. Default: the machine's; with shared cameras, their editor's.
-        keep_totals: ``edgesdk run`` continues the totals in *state*, as an agent always does.
+        keep_totals: ``edgesdk run`` continues the totals of its last run, as an agent does.
     """
 
     name: Name | None = None

@@ -390,7 +390,7 @@ class ScriptProcess:
         return ProgramError(f"{self._script.name}: {message}{output}")
 
     def _last_error(self) -> str:
-        """Returns the script's last line, which names the error, and the traceback before it."""
+        """Returns the line that names the script's error, and its traceback."""
         self._listener.join(1.0)
         text = _printable(self._stderr_tail).strip()
         _, separator, trace = text.rpartition(_TRACEBACK)
@@ -399,4 +399,6 @@ class ScriptProcess:
             if code == 0:
                 return "exited without reading a frame: read frames from edgesdk.camera.open()"
             return f"exited with code {code}{f': {text.splitlines()[-1]}' if text else ''}"
-        return f"{trace.splitlines()[-1]}\n{separator}{trace}"
+        # Frames are indented, and a message may have several lines.
+        error = re.search(r"^\S.*", trace, re.MULTILINE)
+        return f"{error[0] if error else ''}\n{separator}{trace}"

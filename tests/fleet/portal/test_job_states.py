@@ -72,6 +72,8 @@ def test_every_saved_field_has_its_own_column(tmp_path):
         ("OSError: cannot read from the camera: line 3",) * 2,
         ("see https://numpy.org/a.html line 3", "see https://… line 3"),
         ('Capture("rtsp://me:it\'s a@host/a b") line 3', 'Capture("rtsp://…") line 3'),
+        ("f('src pw=a uri=rtsp://host pw=b') line 3", "f('rtsp://…') line 3"),
+        ("can't open rtsp://host/a line 3", "can't open rtsp://… line 3"),
         ("Output: http://host/front door: code 404", "Output: the camera 404"),
         ("Capture('rtsp://me:cut off", "Capture('rtsp://…"),
     ],
@@ -132,7 +134,7 @@ def test_a_script_keeps_its_one_image_and_then_fails_for_good(demo_portal):
     script = (
         "import cv2\nvideo = cv2.VideoCapture(0)\n"
         "frame = video.read()[1]\ncv2.imshow('in/out', frame)\nvideo.read()\n"
-        "raise OSError('cannot read from the camera: see http://host/secret')\n"
+        "raise OSError('cannot read from the camera:\\nsee http://host/secret')\n"
     )
     author = demo_portal.client("author")
     author.post("/api/programs?name=broken", content=script).raise_for_status()
@@ -141,7 +143,7 @@ def test_a_script_keeps_its_one_image_and_then_fails_for_good(demo_portal):
     wait_for(lambda: author.get("/api/jobs/1").json()["state"] == "failed", "its end", every=0.2)
 
     job = author.get("/api/jobs/1").json()
-    assert "cannot read from the camera" in job["reason"]
+    assert "script.py: OSError: cannot read from the camera" in job["reason"]
     assert "line 6" in job["reason"]
     assert "secret" not in json.dumps(job)
     assert job["has_images"]

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from edgesdk.capture import parse_source
 from edgesdk.capture.network.reachability import UNREACHABLE
 from edgesdk.errors import EdgeError
+from edgesdk.support.redaction import redact
 
 __all__ = ["LOCAL", "Reasons", "camera_error", "is_script_error", "without_addresses"]
 
@@ -30,9 +31,11 @@ _MENTION = re.compile(
 )
 # A frame's reason begins with its node. The sandbox has no address, so it cannot quote a camera.
 _SCRIPT_ERROR = re.compile(r"[\w.-]+: (?:restarted \d+ times and failed again: )?script\.py: ")
-# But an author may have written one into the script. Between quotes, it may contain blanks.
+# But an author may have written one into the script. A string with a URL is hidden up to its end,
+# because it may be a pipeline with a password of its own.
 _SCRIPT_URL = re.compile(
-    rf"""(?P<quote>["'])?(?P<scheme>{_URL})(?(quote).*?(?=(?P=quote)(?:[\s,)]|$)|$)|\S*)""",
+    rf"""(?:(?<!\w)[rbf]{{0,2}}(?P<quote>["'])[^"']*?)?(?P<scheme>{_URL})"""
+    r"""(?(quote).*?(?=(?P=quote)(?:[\s,)]|$)|$)|\S*)""",
     re.IGNORECASE,
 )
 _STATUS = re.compile(
@@ -131,7 +134,7 @@ class Reasons:
         if is_script_error(text):
             for address in [*self._own_addresses, *self._local_paths]:
                 text = text.replace(address, "the camera")
-            return _SCRIPT_URL.sub(r"\g<quote>\g<scheme>…", text)
+            return _SCRIPT_URL.sub(r"\g<quote>\g<scheme>…", redact(text))
         if text and (
             self._strict or _MENTION.search(text) or any(path in text for path in self._local_paths)
         ):
