@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, TypedDict
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from edgesdk.config.watch_settings import WatchEdit, WatchSettings
+from edgesdk.config.watch_settings import WatchSave, WatchSettings
 from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.events.marks import EventMark, MarkedTrack
@@ -62,6 +62,7 @@ class NodeStatus(NodeIdentity):
     problems: list[NodeProblem]
     past: bool
     account: str | None
+    may_edit: bool
 
 
 class RecordedCamera(Struct):
@@ -222,7 +223,7 @@ class Empty(Struct, forbid_unknown_fields=True):
 
 ERRORS = {"default": "text/plain"}
 REQUESTS: dict[str, Any] = {
-    "PUT /cameras/{camera}/watch": WatchEdit,
+    "PUT /cameras/{camera}/watch": WatchSave,
     "POST /past/clips": ClipRequest,
     "POST /past/why": TraceRequest,
     "POST /past/verdicts": NewAnnotation,

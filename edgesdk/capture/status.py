@@ -16,6 +16,8 @@ __all__ = ["NEXT_TRY", "CameraState", "CameraStatus", "WorkerConfig"]
 
 NEXT_TRY = "; next try in "
 """Separates the stable part of a reason from the part that changes with each retry."""
+WRONG_LOGIN = "wrong user name or password (401)"
+"""Is part of the reason while a camera refuses its credentials."""
 END_OF_FILE = "end of file"
 """The reason of a file that has ended without a fault."""
 HUNG_EXIT_CODE = 70

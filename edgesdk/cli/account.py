@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -36,7 +37,8 @@ def account_command(
 
     Creates the account if necessary, and prints a single-use link that sets its password. The node
     must have been started with remote = "0.0.0.0:8443" under [web]. An existing account loses its
-    password and sessions at once; --edit and --no-edit change only that right.
+    password and sessions at once; --edit and --no-edit change only that right, and --no-edit
+    creates no account.
 
     \b
     Example:
@@ -61,10 +63,13 @@ def account_command(
         print(f"removed {name}")
     elif edit is not None and accounts.allow_edits(name, edit):
         print(f"{name} may edit" if edit else f"{name} may not edit")
+    elif edit is False:
+        raise accounts.unknown(name)
     else:
         url, fingerprint = accounts.advertised()
         print(f"set the password of {name} (single-use link): {url}/login#{accounts.add(name)}")
         if edit:
             accounts.allow_edits(name, edit)
+            print(f"note: there was no account {name}, so it was created", file=sys.stderr)
         if fingerprint:
             print(f"the browser will warn of a self-signed certificate with SHA-256 {fingerprint}")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import re
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any
 
@@ -21,6 +22,7 @@ from edgesdk.support.toml import loads
 _MAX_SHAPES = 64  # of each kind
 _MAX_POINTS = 200
 _MAX_CLASSES = 100
+_MIN_WIDTH = 0.005  # of the frame, as in the web UI
 _SHAPE_KEYS = ("zones", "lines", "ignore", "ignore_motion")
 _EDITABLE_KEYS = ("classes", "score", *_SHAPE_KEYS)
 # Classes become part of a model's reference, so none may make that look like a path or an address.
@@ -51,10 +53,18 @@ class WatchEdit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     params: WatchParams
 
 
+class WatchSave(WatchEdit, frozen=True, forbid_unknown_fields=True):
+    """Also names the *new_counters*: lines and zones whose totals start at 0, even if they replace
+    one of the same name."""
+
+    new_counters: Annotated[list[_Name], Meta(max_length=2 * _MAX_SHAPES)] = []
+
+
 class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the editable *params* of a camera's application *app*, which is empty if it has none.
 
-    *refusal* explains why they cannot be saved. *warnings* are about the last edit.
+    *refusal* explains why they cannot be saved. *warnings* are about the last edit. *node*
+    has them in its file, as part of *all_params*, which a node of release 0.10 does not send.
     """
 
     app: str = ""
@@ -62,12 +72,14 @@ class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     revision: str = ""
     refusal: str = ""
     warnings: list[str] = []
+    node: str = ""
+    all_params: dict[str, Any] | None = None
 
 
 def settings_of(app: str, params: Mapping[str, Any]) -> WatchSettings:
     editable = {key: params[key] for key in _EDITABLE_KEYS if key in params}
     revision = hashlib.sha256(repr((app, editable)).encode()).hexdigest()[:16]
-    return WatchSettings(app=app, params=editable, revision=revision)
+    return WatchSettings(app=app, params=editable, revision=revision, all_params=dict(params))
 
 
 def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any]:
@@ -79,11 +91,33 @@ def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any
 
     edited = dict(params)
     for key, value in msgspec.json.decode(msgspec.json.encode(edit)).items():
+        if key in _SHAPE_KEYS and key != "lines":
+            _check_areas(value, params.get(key, {}))
         if value:
             edited[key] = value
         elif edited.get(key):
             del edited[key]
     return edited
+
+
+def added_counters(params: Mapping[str, Any], edit: WatchParams) -> list[str]:
+    """Returns the names of the lines and zones that *edit* adds to *params*."""
+    names = [name for name in edit.lines or {} if name not in params.get("lines", {})]
+    return names + [name for name in edit.zones or {} if name not in params.get("zones", {})]
+
+
+def _check_areas(polygons: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
+    for name, points in polygons.items():
+        if points not in saved.values() and _is_flat(points):
+            raise UsageError(f"{name!r} has no area: its corners are in a row; move one")
+
+
+def _is_flat(points: Sequence[Sequence[float]]) -> bool:
+    """Returns whether all *points* are close to one straight line."""
+    x1, y1 = max(points, key=lambda point: math.dist(point, points[0]))
+    x2, y2 = max(points, key=lambda point: math.dist(point, (x1, y1)))
+    limit = _MIN_WIDTH * math.hypot(x2 - x1, y2 - y1)
+    return all(abs((x2 - x1) * (y - y1) - (y2 - y1) * (x - x1)) <= limit for x, y in points)
 
 
 def write_params(document: Any, app: str, params: Mapping[str, Any]) -> None:

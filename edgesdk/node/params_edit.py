@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
     from edgesdk.runtime.management.reconfigurer import Reconfigurer
 
 log = logging.getLogger("edgesdk.node.watch_editor")
+
+# What precedes an error of an application: "FILE:LINE: KEY: FILE:LINE: operator(arguments): ".
+_LOCATION = re.compile(r"^.*:\d+: (apps\.\S+: |\w+(\(.*?\))?: )?", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -66,7 +70,8 @@ class ParamsEdit:
             if not isinstance(error, EdgeError):
                 raise
             log.warning("the edit of %s was undone, because it cannot run: %s", account, error)
-            raise EdgeError(f"the node cannot run it, so {file} was restored: {error}") from None
+            causes = dict.fromkeys(_LOCATION.sub("", str(error)).splitlines())
+            raise EdgeError(f"{'; '.join(causes)} ({file.name} was restored)") from None
 
     def _undo(self, reconfigurer: Reconfigurer) -> None:
         with suppress(ConfigError):

@@ -8,28 +8,32 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
 
+from edgesdk.config import load_config
 from edgesdk.config.editing import check_editable
 from edgesdk.config.watch_settings import (
     WatchEdit,
+    WatchSave,
     WatchSettings,
+    added_counters,
     edited_params,
     settings_of,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.node.config_source import ConfigSource, content_of
 from edgesdk.node.params_edit import ParamsEdit
+from edgesdk.runtime.accounting.totals import TotalSelection
 from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.management.reconfigurer import SubmittedChange
-from edgesdk.runtime.node_views import watch_of
+from edgesdk.runtime.node_views import redacted_params, watch_of
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 from edgesdk.support.verbs import Verb
@@ -46,11 +50,15 @@ _PEER_REQUEST_BYTES = 256 << 10
 
 
 class _PeerRequest(msgspec.Struct, frozen=True):
-    """Asks for the settings of *camera*, after applying the *edit* of *account*, if any."""
+    """Asks for the settings of *camera*, after applying the *edit* of *account*, if any.
+
+    *new_counters* is outside *edit*, where release 0.10 would refuse it.
+    """
 
     camera: Annotated[str, msgspec.Meta(max_length=64)]
     edit: WatchEdit | None = None
     account: Annotated[str, msgspec.Meta(pattern=r"^[^\x00-\x1f]{0,100}\Z")] = ""
+    new_counters: list[str] = []
 
 
 _READ = NodeRequest[_PeerRequest, WatchSettings](
@@ -97,32 +105,38 @@ class WatchEditor(NodeService):
             try:
                 return self._ask_owner(node, _READ_OWN, _PeerRequest(name))
             except EdgeError as error:
-                return WatchSettings(refusal=str(error))
+                return WatchSettings(refusal=str(error), node=node)
 
         if not self._is_edited_elsewhere(camera):
             return self._own_settings(camera)
         try:
             return self._ask_editor(_READ, _PeerRequest(camera))
         except EdgeError as error:
-            return replace(self._own_settings(camera), refusal=str(error))
+            # The editor's file has the settings that run here, and this node's may lack the camera.
+            node = self._editor() or "each node of the camera"
+            return replace(self._running_settings(camera), refusal=str(error), node=node)
 
     def save(self, camera: str, request: bytes, account: str) -> WatchSettings:
         try:
-            edit = msgspec.json.decode(request, type=WatchEdit)
+            save = msgspec.json.decode(request, type=WatchSave)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"invalid request: {error}") from None
 
+        edit = WatchEdit(save.revision, save.params)
         name, _, node = camera.partition("@")
         if not node and not self._is_edited_elsewhere(camera):
-            return self._save(camera, edit, account)
+            return self._save(camera, edit, save.new_counters, account)
 
         # The node that saves does not know the names of this node's places.
         before = self.settings(camera).params if self._agent.node.config.places else {}
+        body = _PeerRequest(name, edit, account, save.new_counters)
         if node:
-            settings = self._ask_owner(node, _SAVE_OWN, _PeerRequest(name, edit, account))
+            settings = self._ask_owner(node, _SAVE_OWN, body)
             log.info("%s edited camera %s of node %s", account, name, node)
         else:
-            settings = self._ask_editor(_SAVE, _PeerRequest(camera, edit, account))
+            # A reset reaches the camera's other nodes, and an editor of release 0.10 makes none.
+            with self._restarting_totals(camera, save.new_counters):
+                settings = self._ask_editor(_SAVE, body)
             log.info("%s edited the shared camera %s", account, camera)
 
         warnings = self._orphaned_places(camera, before, settings, {})
@@ -135,18 +149,27 @@ class WatchEditor(NodeService):
             raise UsageError(f"this node has no camera {camera[:80]!r}; use its own node's web UI")
         return bool(config.cameras[camera].nodes) and config.effective_authority is None
 
+    def _editor(self) -> str:
+        """Returns the node that has signed the shared cameras; empty if none has."""
+        entries = self._source.entries
+        if entries is None or entries.latest is None:
+            return ""
+        return entries.latest.signed.index().editor
+
+    def _own_name(self) -> str:
+        return self._agent.node.name if self._member is None else self._member.credentials.node_id
+
     def _ask_editor(
         self, request: NodeRequest[_PeerRequest, WatchSettings], body: _PeerRequest
     ) -> WatchSettings:
-        entries = self._source.entries
-        if self._member is None or entries is None or entries.latest is None:
+        editor = self._editor()
+        if self._member is None or not editor:
             raise EdgeError(
                 "the camera is shared, and no node passes edits on: set [cluster] authority on one "
                 "node, or edit the file of each"
             )
-        editor = entries.latest.signed.index().editor
         try:
-            return self._member.peer_requests.ask(editor, request, body)
+            return replace(self._member.peer_requests.ask(editor, request, body), node=editor)
         except EdgeError as error:
             raise EdgeError(f"the camera's settings are on node {editor}: {error}") from None
 
@@ -156,7 +179,7 @@ class WatchEditor(NodeService):
         if self._member is None:
             raise UsageError(f"this node is in no cluster; use the web UI of {node[:80]!r}")
         try:
-            return self._member.peer_requests.ask(node, request, body)
+            return replace(self._member.peer_requests.ask(node, request, body), node=node)
         except EdgeError as error:
             raise EdgeError(f"the camera's settings are on node {node[:80]}: {error}") from None
 
@@ -192,13 +215,35 @@ class WatchEditor(NodeService):
         if peer_request.edit is None:
             return self._own_settings(peer_request.camera)
         account = f"{peer_request.account} on node {caller}"
-        return self._save(peer_request.camera, peer_request.edit, account, caller)
+        camera = peer_request.camera
+        return self._save(camera, peer_request.edit, peer_request.new_counters, account, caller)
 
-    def _own_settings(self, camera: str) -> WatchSettings:
+    def _running_settings(self, camera: str) -> WatchSettings:
         watch = watch_of(self._agent.node.spec, camera)
         if watch is None:
             return WatchSettings(refusal="no watch application runs on this camera alone")
-        return replace(settings_of(*watch), refusal=self._file_refusal())
+        return settings_of(*watch)
+
+    def _own_settings(self, camera: str) -> WatchSettings:
+        settings = self._running_settings(camera)
+        if settings.app and self._file_refusal():
+            # The file also differs from what runs while a save is being applied.
+            settings = self._agent.reconfigurer.between_attempts(lambda: self._from_file(camera))
+        return replace(settings, node=self._own_name())
+
+    def _from_file(self, camera: str) -> WatchSettings:
+        """Returns the settings as they are on disk, so that text to paste erases no edit there."""
+        from edgesdk.programs import watch
+
+        settings = self._running_settings(camera)
+        file = self._agent.reconfigurer.latest().file.origin
+        if isinstance(file, Path) and file.is_file():
+            with suppress(EdgeError, KeyError):
+                entry = load_config(file, warns=False).apps[settings.app]
+                # The page cannot show invalid parameters.
+                watch.with_params(**entry.params or {})
+                settings = settings_of(settings.app, redacted_params(entry.params or {}))
+        return replace(settings, refusal=settings.refusal or self._file_refusal())
 
     def _file_refusal(self) -> str:
         """Returns why the file cannot be edited; empty if it can."""
@@ -213,9 +258,28 @@ class WatchEditor(NodeService):
             return str(error)
         return ""
 
-    def _save(self, camera: str, edit: WatchEdit, account: str, caller: str = "") -> WatchSettings:
+    @contextmanager
+    def _restarting_totals(self, camera: str, outputs: Collection[str]) -> Iterator[None]:
+        """Sets the former totals of *outputs* to 0, if the block that saves them succeeds."""
+        store = self._agent.node.pipeline_manager.totals
+        app = self._running_settings(camera).app
+        known = {total.name[:3] for total in store.totals()}
+        yield
+        for output in outputs:
+            if (camera, app, output) in known:
+                store.reset(TotalSelection(camera, app, output))
+
+    def _save(
+        self,
+        camera: str,
+        edit: WatchEdit,
+        new_counters: Collection[str],
+        account: str,
+        caller: str = "",
+    ) -> WatchSettings:
         reconfigurer = self._agent.reconfigurer
-        with ExitStack() as undoing:
+        added = added_counters(self._running_settings(camera).params, edit.params)
+        with self._restarting_totals(camera, {*new_counters, *added}), ExitStack() as undoing:
             settings, params_edit, submitted = reconfigurer.between_attempts(
                 lambda: self._submit(camera, edit, account, undoing)
             )
@@ -283,10 +347,7 @@ class WatchEditor(NodeService):
             return []
         from edgesdk.site.places.check import edit_warnings
 
-        own_name = self._agent.node.name
-        if self._member is not None:
-            own_name = self._member.credentials.node_id
-        return edit_warnings(config, own_name, camera, before, saved, wanted)
+        return edit_warnings(config, self._own_name(), camera, before, saved, wanted)
 
 
 def _how_to_allow(node: str) -> str:

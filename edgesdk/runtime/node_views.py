@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
-from edgesdk.capture.status import NEXT_TRY
+from edgesdk.capture.status import NEXT_TRY, WRONG_LOGIN
 from edgesdk.runtime.delivery.results import ResultStream
 from edgesdk.runtime.loader import DeployedConfig
 from edgesdk.runtime.pipeline.camera import CameraFeed
@@ -227,6 +227,8 @@ def _camera(
     elif camera in node.pipelines.standby:
         state = "standby"
         reason = f"it runs on {shared.owner}" if shared.owner else None
+    if reason and WRONG_LOGIN in reason:
+        reason = _with_login_remedy(reason, is_shared=bool(node.spec.cameras[camera].nodes))
 
     fields = {
         "state": state,
@@ -238,6 +240,13 @@ def _camera(
         "unrecorded": status.unrecorded,
     }
     return feed, status, fields
+
+
+def _with_login_remedy(reason: str, *, is_shared: bool) -> str:
+    cause, separator, next_try = reason.partition(NEXT_TRY)
+    node = "the cluster's editor" if is_shared else "its node"
+    remedy = f"put the new password into the camera's uri on {node}, and reload that node"
+    return f"{cause}; {remedy}{separator}{next_try}"
 
 
 def _camera_view(node: StatusSources, camera: str) -> CameraView:
@@ -266,12 +275,17 @@ def watch_of(spec: NodeSpec, camera: str) -> tuple[str, dict[str, Any]] | None:
         if entry is None or isinstance(entry, DeployedConfig) or placement.cameras != (camera,):
             continue
         if entry.app.endswith("programs:watch"):
-            params = dict(entry.params or {})
-            if model := params.get("model"):
-                is_list = isinstance(model, list | tuple)
-                params["model"] = list(map(redact, model)) if is_list else redact(model)
-            return name, params
+            return name, redacted_params(entry.params or {})
     return None
+
+
+def redacted_params(params: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the parameters of ``watch`` without the secrets in a model's address."""
+    redacted = dict(params)
+    if model := params.get("model"):
+        is_list = isinstance(model, list | tuple)
+        redacted["model"] = list(map(redact, model)) if is_list else redact(model)
+    return redacted
 
 
 def _camera_summary(node: StatusSources, camera: str) -> CameraSummary:

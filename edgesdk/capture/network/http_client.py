@@ -22,6 +22,7 @@ from edgesdk.capture.network.reachability import REFUSED, connecting
 from edgesdk.capture.network.trust import CameraTrust, trust_of
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.source import Source
+from edgesdk.capture.status import WRONG_LOGIN
 from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
@@ -31,7 +32,7 @@ _MAX_STATUS_LINE_BYTES = 1 << 16
 _READ_BYTES = 1 << 16
 
 _STATUS_MESSAGES = {
-    401: "wrong user name or password (401)",
+    401: WRONG_LOGIN,
     403: "access is denied for this user (403)",
     404: "there is no such stream (404)",
 }

@@ -17,8 +17,10 @@ _MAX_DELAY_S = 1.5
 # Many cameras lock an address out after a few wrong passwords.
 _WRONG_LOGIN_FIRST_S = 10.0
 _WRONG_LOGIN_MAX_S = 300.0
+# A password that has worked may be refused only while the camera boots.
+_FORMER_LOGIN_FIRST_S = 5.0
 # Refusals after which a camera is retried less often. RTSP has the same status codes.
-_SLOW_RETRY_STATUSES = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+_SLOW_RETRY_STATUSES = (HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 def status_of(error: Exception) -> int:
@@ -34,11 +36,11 @@ class ReconnectionDelays:
     """
 
     def __init__(self, random: Callable[[], float], *, is_public: bool = False) -> None:
+        self._random = random
         self._is_public = is_public
         self._fast_retry = Backoff(random, cap=_MAX_DELAY_S)
         self._slow_retry = Backoff(random)
         self._login_retry = Backoff(random, first=_WRONG_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S)
-        self._has_streamed = False
 
     @property
     def failures(self) -> int:
@@ -48,12 +50,16 @@ class ReconnectionDelays:
     def after(self, error: Exception, elapsed_s: float, *, has_delivered: bool) -> float:
         """Returns the delay after a connection that lasted *elapsed_s* and ended with *error*."""
         if has_delivered:
-            return self.after_frames(elapsed_s)
+            delay_s = self.after_frames(elapsed_s)
+            if status_of(error) != HTTPStatus.UNAUTHORIZED:  # each snapshot is a login
+                return delay_s
         return self.after_failure(status_of(error), elapsed_s)
 
     def after_frames(self, connected_s: float) -> float:
         """Returns the delay after a connection of *connected_s* seconds that delivered frames."""
-        self._has_streamed = True
+        self._login_retry = Backoff(
+            self._random, first=_FORMER_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S
+        )
         self._slow_retry.reset()
         if connected_s > _STABLE_S:
             self._fast_retry.reset()
@@ -63,7 +69,7 @@ class ReconnectionDelays:
         """Returns the delay after an attempt of *attempt_s* seconds without frames. *status* is the
         camera's HTTP or RTSP status code, or 0."""
         fast_delay_s = self._fast_retry.next()  # which also counts the failure
-        if status == HTTPStatus.UNAUTHORIZED and not self._has_streamed:
+        if status == HTTPStatus.UNAUTHORIZED:
             return self._login_retry.next()
         if status in _SLOW_RETRY_STATUSES or self._is_public:
             return self._slow_retry.next()

@@ -22,6 +22,7 @@ from edgesdk.capture.network.reachability import (
 )
 from edgesdk.capture.network.trust import trust_of
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
+from edgesdk.capture.status import WRONG_LOGIN
 from edgesdk.capture.tls import system_ca_file
 from edgesdk.capture.v4l2.formats import faster_formats, reaches
 from edgesdk.errors import CaptureError
@@ -73,7 +74,7 @@ _STATUS_BY_ERROR = {
 }
 _STATUS_MESSAGES = {
     400: "the camera rejected the URL as invalid (400)",
-    401: "wrong user name or password (401)",
+    401: WRONG_LOGIN,
     403: "access is denied for this user (403)",
     404: "there is no such stream (404)",
     453: "the camera has reached its client or bandwidth limit (453)",

@@ -150,17 +150,23 @@ class HttpReader:
         max_silence_s = source.interval + 2 * source.timeout
         snapshot_number = 0  # snapshot n is due n intervals after the start
         last_image_s = time.monotonic()
+        was_refused = False
         while True:
             image_count = 0
             try:
                 for data in self._images_of(self._get()):
                     image_count += 1
+                    was_refused = False
                     last_image_s = time.monotonic()
                     self._is_stream = image_count > 1
                     yield ReceivedPacket(
                         data, len(data), is_key=True, stamp_ns=None, arrived_ns=time.monotonic_ns()
                     )
-            except CaptureError:
+            except CaptureError as error:
+                if isinstance(error, CameraRefusal) and error.status == httpx.codes.UNAUTHORIZED:
+                    if was_refused:
+                        raise  # more attempts could lock the account
+                    was_refused = True
                 # Fail if the first request fails or a stream breaks, so that it is reconnected. A
                 # snapshot camera may be temporarily busy.
                 if not self._is_snapshot_camera or time.monotonic() - last_image_s > max_silence_s:

@@ -499,7 +499,10 @@ class _Examination:
             return None
         onvif_camera = ask_onvif(self._source.location)
         if onvif_camera is None:
-            self._step("onvif", "missing", "the camera does not support ONVIF, or it is disabled")
+            detail = "the camera does not support ONVIF, or it is disabled"
+            if self._has_failed("connection"):
+                detail = "no answer either, so the camera may be off or unplugged"
+            self._step("onvif", "missing", detail)
             return None
         product = " ".join(filter(None, (onvif_camera.make, onvif_camera.model))) or "a camera"
         if onvif_camera.problem:

@@ -43,12 +43,13 @@ class CameraDiagnoses:
         return diagnosis if tested_uri == uri else CameraDiagnosis()
 
     def start(self, camera: str, uri: str) -> None:
-        """Starts a test, unless one is running or has just ended. Raises UsageError."""
+        """Starts a test, unless one is running or has just failed to log in. Raises UsageError."""
         with self._lock:
-            tested_uri, ended_at, _ = self._latest.get(camera, ("", 0.0, None))
-            if camera in self._processes or (
-                tested_uri == uri and time.monotonic() - ended_at < _REUSE_S
-            ):
+            tested_uri, ended_at, latest = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
+            is_recent = tested_uri == uri and time.monotonic() - ended_at < _REUSE_S
+            steps = latest.report.steps if latest.report and is_recent else []
+            was_refused = any((step.name, step.state) == ("login", "broken") for step in steps)
+            if camera in self._processes or was_refused:
                 return
             if len(self._processes) >= _MAX_CONCURRENT:
                 busy = " and ".join(self._processes)

@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 
 from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.cluster import cluster_routes
-from edgesdk.node.web.editing import editing_routes
+from edgesdk.node.web.editing import MAY_EDIT, editing_routes
 from edgesdk.node.web.history import history_routes
 from edgesdk.node.web.monitoring import monitoring_routes
 from edgesdk.node.web.preview import PreviewHub
@@ -55,10 +55,10 @@ def node_routes(
     async def cameras(request: Request) -> Response:
         """Returns the state of each camera with its frame counts per application, and the state of
         the node's applications (``health``), inference devices and sinks. ``account`` names the
-        client's account if it has signed in, and ``publish_error`` why Home Assistant is
-        unreachable. ``warnings`` names the settings that have no effect, and ``problems`` has all
-        that the page Live shows. A camera that is shared by
-        ``nodes`` names its ``owner``.
+        client's account if it has signed in, ``may_edit`` is its right to edit, and
+        ``publish_error`` why Home Assistant is unreachable. ``warnings`` names the settings that
+        have no effect, and ``problems`` has all that the page Live shows. A camera that is shared
+        by ``nodes`` names its ``owner``.
         """
         snapshot = view.snapshot()
         cameras = {}
@@ -81,6 +81,7 @@ def node_routes(
                 "problems": snapshot.problems(Outlet.LIVE_PAGE),
                 "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
+                "may_edit": request.scope.get(MAY_EDIT, True),
             }
         )
 

@@ -7,7 +7,7 @@ import sqlite3
 from pathlib import Path
 
 from edgesdk.errors import PortalError, UsageError
-from edgesdk.support.web.passwords import Passwords, check_name
+from edgesdk.support.web.passwords import Passwords, check_name, hash_secret
 from edgesdk.support.web.sqlite_file import SqliteFile
 
 ACCOUNTS_FILE = "web.sqlite"
@@ -41,7 +41,24 @@ class NodeAccounts(Passwords):
         """Creates the account unless it exists, and returns the secret of its single-use link."""
         check_name(name)
         self._database.read.execute("INSERT OR IGNORE INTO user (name) VALUES (?)", [name])
-        return self.invite_named(name)
+        secret = self.invite_named(name)
+        # Using the link clears the invitation, but its holder may still need the account's name.
+        query = "REPLACE INTO setting SELECT 'link ' || id, ? FROM user WHERE name = ?"
+        self._database.read.execute(query, [hash_secret(secret).hex(), name])
+        return secret
+
+    def invited(self, secret: str) -> tuple[str, bool]:
+        """Returns the account whose latest link has *secret*, and whether that is still unused.
+
+        The name is empty for an unknown link.
+        """
+        digest = hash_secret(secret)
+        row = self._database.read.execute(
+            "SELECT user.name, invitation FROM user "
+            "LEFT JOIN setting ON setting.name = 'link ' || id WHERE invitation = ? OR value = ?",
+            [digest, digest.hex()],
+        ).fetchone()
+        return ("", False) if row is None else (row[0], row[1] == digest)
 
     def rights(self) -> dict[str, bool]:
         """Returns whether each account may edit, by its name."""
@@ -56,10 +73,12 @@ class NodeAccounts(Passwords):
     def remove(self, name: str) -> None:
         """Deletes the account and ends its sessions."""
         if not self._database.read.execute("DELETE FROM user WHERE name = ?", [name]).rowcount:
-            account_names = ", ".join(self.names()) or "none"
-            raise PortalError(
-                f"there is no account {name!r}; accounts: {account_names}", status=404
-            )
+            raise self.unknown(name)
+
+    def unknown(self, name: str) -> PortalError:
+        """Returns the error for a *name* that no account has."""
+        account_names = ", ".join(self.names()) or "none"
+        return PortalError(f"there is no account {name!r}; accounts: {account_names}", status=404)
 
     def advertise(self, url: str, fingerprint: str) -> None:
         """Stores the web UI's address, and the SHA-256 of its certificate if that is self-signed.

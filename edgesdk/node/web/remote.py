@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from urllib.parse import urlencode
 
+import msgspec
 from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
 from starlette.requests import HTTPConnection, Request
@@ -14,11 +15,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from edgesdk.errors import PortalError
 from edgesdk.node.web.editing import MAY_EDIT
+from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.node.web.routing import application, json_response
 from edgesdk.support.web.guard import HostGuard, proxy_names
 from edgesdk.support.web.passwords import Passwords
 from edgesdk.support.web.sign_in import (
     check_origin,
+    read_json,
     session_secret,
     sign_in_routes,
     while_signed_in,
@@ -26,12 +29,24 @@ from edgesdk.support.web.sign_in import (
 from edgesdk.support.web.tokens import bearer_token, is_token
 
 _COOKIE = "edgesdk-remote"
-_PUBLIC = {"/login", "/login.js", "/page.css", "/api/login", "/api/invitation", "/api/logout"}
+_PUBLIC = {
+    "/login",
+    "/login.js",
+    "/page.css",
+    "/api/login",
+    "/api/invitation",
+    "/api/logout",
+    "/api/session",
+}
 _REFUSAL = "sign in at /login, or send the node's token as 'Authorization: Bearer TOKEN'\n"
 
 
+class _SessionQuery(msgspec.Struct, forbid_unknown_fields=True):
+    invitation: str = ""
+
+
 def make_remote_app(
-    routes: Iterable[Route], accounts: Passwords, token: str, proxy_hosts: Collection[str] = ()
+    routes: Iterable[Route], accounts: NodeAccounts, token: str, proxy_hosts: Collection[str] = ()
 ) -> ASGIApp:
     """Creates the application of ``[web] remote``, which serves *routes* to *accounts*.
 
@@ -44,11 +59,21 @@ def make_remote_app(
         assert isinstance(error, PortalError)
         return json_response({"error": str(error)}, error.status)
 
+    async def session(request: Request) -> Response:
+        """Gives the sign-in page the client's ``account``, the one ``invited`` by the body's
+        ``invitation``, and whether that link ``is_open``."""
+        query = await read_json(request, _SessionQuery)
+        user = await run_in_threadpool(accounts.session_row, session_secret(request, _COOKIE))
+        invited, is_open = await run_in_threadpool(accounts.invited, query.invitation)
+        account = user["name"] if user else ""
+        return json_response({"account": account, "invited": invited, "is_open": is_open})
+
+    session_route = Route("/api/session", session, methods=["POST"])
     guards = [
         Middleware(HostGuard, proxies=proxy_hosts, any_host=not names),
         Middleware(_SessionGuard, accounts=accounts, token=token),
     ]
-    app = application([*sign_in_routes(accounts, _COOKIE, names), *routes], guards)
+    app = application([*sign_in_routes(accounts, _COOKIE, names), session_route, *routes], guards)
     app.add_exception_handler(PortalError, refused)
     return app
 

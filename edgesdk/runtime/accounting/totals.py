@@ -273,7 +273,7 @@ class TotalsStore:
             requests = _requests(self._folder)
             for request, selection in requests.items():
                 if request not in self._carried_out:  # it remains while the disk is full
-                    self._reset(selection)
+                    self.reset(selection)
             self._carried_out = set(requests)
 
             totals = self.totals()
@@ -286,7 +286,8 @@ class TotalsStore:
         except OSError as error:
             raise EdgeError(f"totals cannot be saved: {error}") from None
 
-    def _reset(self, selection: TotalSelection) -> None:
+    def reset(self, selection: TotalSelection) -> None:
+        """Sets the selected totals to 0. They are saved within seconds."""
         with self._lock:
             totals = [
                 _zeroed(total)

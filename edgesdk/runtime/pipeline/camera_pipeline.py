@@ -109,6 +109,8 @@ class CameraPipeline:
         """Put the inputs of each stateful stage into capture order, by stage index."""
         self._tasks: dict[int, FrameTask] = {}  # the frames in flight by key, oldest first
         self._counting = Counting(graph, services, totals)
+        for app, stream in result_streams.items():  # a dead camera has no first frame to show them
+            stream.last_outputs = stream.last_outputs or self._counting.stored_outputs(app)
         self._failures = StageFailures(services.name, graph.camera, clock)
         self._runner = InferenceRunner(self, self._tasks, services, clocks, self._latencies, clock)
 

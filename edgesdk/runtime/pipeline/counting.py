@@ -56,6 +56,16 @@ class Counting:
                 self._present_before[stage.index] = previous._present_before[previous_stage.index]
             stage.has_imported_state = previous_stage.has_imported_state
 
+    def stored_outputs(self, app: str) -> dict[str, Any]:
+        """Returns the stored totals of *app* by output, in the form of a result's outputs."""
+        outputs = {}
+        for names in self._total_names.values():
+            for name in names:
+                total = self._totals.get(name) if self._totals and name.app == app else None
+                if total is not None:
+                    outputs[name.output] = Measurement(name.kind, total.counts).to_json()
+        return outputs
+
     def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
         """Examines a frame before it enters *stages*."""
         self._tracking.observe(stages, view, info)

@@ -81,7 +81,7 @@ class Announcer:
         for claim in whole.claims:
             state = claim.state, claim.successor, claim.faults, claim.past_faults, whole.is_leaving
             is_repeated = is_due and coordinator.could_run(claim.camera, peer, now_ns)
-            if is_news(claim.camera, state) or is_repeated:
+            if is_news(claim.camera, (*state, claim.is_refused)) or is_repeated:
                 claims.append(claim)
 
         is_editor = latest is not None and latest.clock is not None and latest.clock.is_editor

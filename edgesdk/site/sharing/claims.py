@@ -56,6 +56,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
         incarnation: The camera's latest incarnation in the node's results.
         faults: What the node cannot do for the camera, as flags of ``fitness.Fault``.
         past_faults: Those that it found when it last ran the camera.
+        is_refused: The camera refuses the node's credentials.
     """
 
     camera: Name
@@ -66,6 +67,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     incarnation: Annotated[int, Meta(ge=0, lt=1 << 30)] = 0
     faults: _Faults = 0
     past_faults: _Faults = 0
+    is_refused: bool = False
 
 
 class ClockReading(NamedTuple):

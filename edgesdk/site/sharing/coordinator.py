@@ -6,6 +6,7 @@ from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from edgesdk.capture.status import WRONG_LOGIN
 from edgesdk.site.sharing.claims import Announcement, Claim, ClaimState
 from edgesdk.site.sharing.failover import (
     CameraRole,
@@ -151,6 +152,7 @@ class Coordinator:
                 announcement.is_leaving,
                 claim.faults,
                 claim.past_faults,
+                claim.is_refused,
             )
             if claim.cost and self.lists(claim.camera, node):
                 self._ratios.note(claim.camera, node, claim.cost, now_ns)
@@ -229,7 +231,12 @@ class Coordinator:
         if role := self.roles.get(camera):
             faults = self._faults[camera]
             claims[self.node] = PeerClaim(
-                role.state, role.since_ns, now_ns, faults=faults.present, past_faults=faults.past
+                role.state,
+                role.since_ns,
+                now_ns,
+                faults=faults.present,
+                past_faults=faults.past,
+                is_refused=faults.is_refused,
             )
         return claims
 
@@ -257,6 +264,7 @@ class Coordinator:
                 is_listening=self._is_listening(camera, claims, now_ns),
                 is_leaving=self.is_leaving,
                 giver=self._giver,
+                is_refused=self._faults[camera].is_refused,
             )
             self.roles[camera] = next_role(role, situation)
             if not role.state.is_open and self.roles[camera].state.is_open:
@@ -350,6 +358,7 @@ class Coordinator:
                 cost,
                 faults=faults.present,
                 past_faults=faults.past,
+                is_refused=faults.is_refused,
             )
             claims.append(claim)
         return claims
@@ -365,26 +374,24 @@ class Coordinator:
         if owners:
             return SharedCameraView(min(owners, key=lambda node: owners[node].since_ns))
 
-        states = {node: claim.state for node, claim in claims.items()}
-        if camera in self.roles:
-            states[self.node] = self.roles[camera].state
-        if states and ClaimState.UNREACHABLE not in states.values():
+        claims = self.all_claims_on(camera, now_ns)
+        if claims and all(claim.state is not ClaimState.UNREACHABLE for claim in claims.values()):
             return SharedCameraView()
-        problem = _nobody_runs(self.cameras[camera], states)
-        is_reporter = self._first_of(camera, states) == self.node
+        problem = _nobody_runs(self.cameras[camera], claims)
+        is_reporter = self._first_of(camera, claims) == self.node
         return SharedCameraView(problem=problem, is_reporter=is_reporter)
 
     def others_without_owner(self, now_ns: int) -> dict[str, str]:
         """Returns why nobody runs each camera that only this node's peers share."""
-        states: dict[str, dict[str, ClaimState]] = {}
+        claims: dict[str, dict[str, PeerClaim]] = {}
         for node, peer in self._peers.items():
             for camera in sorted(peer.claims.keys() - self.cameras.keys()):
                 if claim := peer.claim_on(camera, now_ns, is_repeated=False):
-                    states.setdefault(camera, {})[node] = claim.state
+                    claims.setdefault(camera, {})[node] = claim
 
         problems = {}
-        for camera, by_node in states.items():
-            claimed = set(by_node.values())
+        for camera, by_node in claims.items():
+            claimed = {claim.state for claim in by_node.values()}
             if ClaimState.UNREACHABLE in claimed and ClaimState.RUNNING not in claimed:
                 problems[camera] = _nobody_runs(sorted(by_node), by_node)
         return problems
@@ -579,11 +586,13 @@ def _fittest(camera: str, claims: Mapping[str, PeerClaim]) -> str:
     return max(claims, key=merit)
 
 
-def _nobody_runs(nodes: Collection[str], states: Mapping[str, ClaimState]) -> str:
+def _nobody_runs(nodes: Collection[str], claims: Mapping[str, PeerClaim]) -> str:
     reasons = []
     for node in nodes:
-        if node not in states:
+        if node not in claims:
             reasons.append(f"{node} is off or does not share it")
-        elif states[node] in (ClaimState.UNREACHABLE, ClaimState.BACKOFF):
+        elif claims[node].is_refused:
+            reasons.append(f"{node}: {WRONG_LOGIN}")
+        elif claims[node].state in (ClaimState.UNREACHABLE, ClaimState.BACKOFF):
             reasons.append(f"{node} cannot reach it")
     return f"no node runs it ({', '.join(reasons)})"

@@ -55,6 +55,7 @@ class PeerClaim(NamedTuple):
     is_leaving: bool = False
     faults: int = 0
     past_faults: int = 0
+    is_refused: bool = False
 
 
 class Situation(NamedTuple):
@@ -64,6 +65,7 @@ class Situation(NamedTuple):
         claims: The unexpired claims of the other listed nodes, by name.
         is_listening: The node may not have heard of all claims yet.
         giver: If set, the only peer whose offers it accepts, unless another one is leaving.
+        is_refused: The camera refuses the node's credentials.
     """
 
     node: str
@@ -74,6 +76,7 @@ class Situation(NamedTuple):
     is_listening: bool = False
     is_leaving: bool = False
     giver: str = ""
+    is_refused: bool = False
 
 
 def rank(camera: str, node: str) -> bytes:
@@ -160,6 +163,8 @@ def _state_after_opening(role: CameraRole, situation: Situation) -> ClaimState:
     if not is_unreachable:
         has_timed_out = situation.now_ns - role.since_ns > UNREACHABLE_NS
         return ClaimState.UNREACHABLE if has_timed_out else role.state
+    if situation.is_refused:
+        return role.state  # opening it anew would shorten the pauses between its logins again
     later_attempts = sum(
         claim.state.is_open and claim.since_ns > role.since_ns
         for claim in situation.claims.values()

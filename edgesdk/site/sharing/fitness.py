@@ -50,6 +50,7 @@ class Fitness(NamedTuple):
         is_working: Its latest frames were analysed.
         notifying_peers: While it cannot reach a notification service, the only peers that can.
         is_slow: It analyses the camera at well under its rate.
+        is_refused: The camera refuses its credentials, which is no fault of the node.
     """
 
     known: int = 0
@@ -57,6 +58,7 @@ class Fitness(NamedTuple):
     is_working: bool = True
     notifying_peers: frozenset[str] | None = None
     is_slow: bool = False
+    is_refused: bool = False
 
 
 @dataclass(slots=True)
@@ -69,6 +71,7 @@ class CameraFaults:
         has_worked: It runs the camera, and did so without an observed fault for a while.
         failing_owner: The later owner that has had a *past* fault too.
         notifying_peers: As in :class:`Fitness`.
+        is_refused: As in :class:`Fitness`.
     """
 
     present: int = 0
@@ -77,12 +80,14 @@ class CameraFaults:
     past_ns: int = 0
     has_worked: bool = False
     failing_owner: str = ""
+    is_refused: bool = False
     notifying_peers: frozenset[str] | None = None
 
     def update(
         self, fitness: Fitness, role: CameraRole, claims: Mapping[str, PeerClaim], now_ns: int
     ) -> None:
         self.notifying_peers = fitness.notifying_peers
+        self.is_refused = fitness.is_refused
         present = fitness.known
         if role.state is ClaimState.RUNNING:
             present |= fitness.observed

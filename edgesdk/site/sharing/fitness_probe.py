@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, cast
 
+from edgesdk.capture.status import WRONG_LOGIN
 from edgesdk.site.sharing.fitness import Fault, Fitness
 from edgesdk.support.background import loop_time
 
@@ -66,12 +67,17 @@ class FitnessProbe:
             observed = 0
             if any(run and run.is_too_long for run in camera_runs):
                 observed |= Fault.ANALYSIS
-            if pipelines.status(camera).disk_error:
+            status = pipelines.status(camera)
+            if status.disk_error:
                 observed |= Fault.RECORDING
             has_results = bool(camera_runs) or camera not in pipelines.feeds
             is_working = has_results and not any(camera_runs)
             measured = Fitness(
-                int(known[camera]), int(observed), is_working, is_slow=camera in slow_cameras
+                int(known[camera]),
+                int(observed),
+                is_working,
+                is_slow=camera in slow_cameras,
+                is_refused=WRONG_LOGIN in (status.reason or ""),
             )
             fitness[camera] = self._with_notifications(measured, camera, unsent_rules)
         return fitness

@@ -95,6 +95,7 @@ class Passwords:
         client: the client's address; empty if clients cannot be distinguished. Raises PortalError,
         with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
         """
+        name = name.strip()  # a phone's keyboard adds a blank, and no name has one
         user_row = self._database.read.execute(
             "SELECT id, password FROM user WHERE name = ?", [name]
         ).fetchone()

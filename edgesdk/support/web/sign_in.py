@@ -44,7 +44,7 @@ def sign_in_routes(accounts: Passwords, cookie: str, proxy_hosts: Collection[str
         """Signs in with ``name`` and ``password`` from the JSON body, and sets a session cookie
         that is valid for 14 days.
         """
-        body = await _read(request, _SignIn)
+        body = await read_json(request, _SignIn)
         client = ""  # on loopback, all clients have one address
         if request.url.hostname in proxy_hosts:
             forwarded = ",".join(request.headers.getlist("x-forwarded-for"))
@@ -60,7 +60,7 @@ def sign_in_routes(accounts: Passwords, cookie: str, proxy_hosts: Collection[str
         """Accepts an invitation. The JSON body has the ``invitation`` secret and the account's new
         ``password``. Sets a session cookie.
         """
-        body = await _read(request, _Acceptance)
+        body = await read_json(request, _Acceptance)
         secret = await run_in_threadpool(accounts.accept, body.invitation, body.password)
         return _session_response(request, secret)
 
@@ -119,7 +119,8 @@ def check_origin(request: HTTPConnection) -> None:
     raise PortalError(message, status=403)
 
 
-async def _read(request: Request, kind: type[Any]) -> Any:
+async def read_json(request: Request, kind: type[Any]) -> Any:
+    """Returns the small body of a same-origin request as a *kind*. Raises PortalError."""
     check_origin(request)
     try:
         return msgspec.json.decode(await read_body(request, 10_000), type=kind)

@@ -24,7 +24,7 @@ ROUTES = {
     "health": "GET /healthz, GET /readyz",
     "metrics": "GET /metrics",
     "sign-in": "GET /login, GET /login.js, GET /page.css",
-    "session": "POST /api/login, POST /api/invitation, POST /api/logout",
+    "session": "POST /api/login, POST /api/invitation, POST /api/logout, POST /api/session",
     "view": """GET /cameras, GET /pool, GET /previews, GET /preview/{name}.{kind},
         GET /cameras/{camera}/watch, GET /cluster/activity, GET /cluster/cameras,
         GET /cluster/{node}/{camera}/diagnosis, POST /cluster/{node}/{camera}/diagnosis,

@@ -3,9 +3,10 @@
 import { Chart } from "/cluster_charts.js";
 import { showFlow } from "/cluster_flow.js";
 import { chartedNodes, showNodes } from "/cluster_nodes.js";
-import { element, readJson, showNavigation, showState } from "/common.js";
+import { element, readJson, showAlerts, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
 import { modelLines } from "/model_shares.js";
+import { Poller } from "/shared/polling.js";
 
 const POLL_MS = 5000;
 const MAX_OFFER_ROWS = 30; // all pairs of six nodes
@@ -48,16 +49,9 @@ function showCameras() {
     showState(part(".state"), camera.state);
     Object.assign(part(".reason"), { textContent: camera.problem, hidden: !camera.problem || !activity });
     part(".models").replaceChildren(...Object.entries(modelsByApp ?? {}).flatMap(([app, models]) => modelLines(`Models of ${app}`, models)));
-    part(".diagnosis").hidden = !activity || isStreaming || camera.state === "standby";
+    part(".diagnosis").showFault(!activity || isStreaming || camera.state === "standby" ? "" : camera.problem || camera.state);
   }
   document.getElementById("cameras").hidden = keys.length === 0;
-}
-
-function showProblems(lines) {
-  const list = document.getElementById("absent");
-  list.hidden = lines.length === 0;
-  // Screen readers announce every change of an alert.
-  if (list.textContent !== lines.join("")) list.replaceChildren(...lines.map((line) => element("p", "", line)));
 }
 
 function showSelection() {
@@ -130,23 +124,27 @@ function show(activity) {
   else showStatus(total === 1 ? "1 node" : `${total} nodes`, "good");
   document.getElementById("headline").textContent = site.headline;
   document.querySelector("main").classList.toggle("many", site.nodes.length > MANY_NODES);
-  showProblems(site.problems);
+  showAlerts(document.getElementById("absent"), site.problems);
   showSelection();
   showOffloading();
   showClients();
   showCameras();
 }
 
-async function poll() {
-  setTimeout(poll, POLL_MS);
-  if (document.hidden) return;
-  const activity = await readJson("/cluster/activity").catch(() => {
-    showStatus("node not responding", "bad");
-    document.getElementById("headline").textContent = "This node does not respond, so the page is out of date";
-  });
-  if (activity) show(activity);
+async function update() {
+  show(await readJson("/cluster/activity"));
+  return POLL_MS;
+}
+
+function withdrawStates() {
+  showStatus("node not responding", "bad");
+  document.getElementById("headline").textContent = "This node does not respond, so the page is out of date";
+  if (site === null) return;
+  for (const entry of [...site.nodes, ...site.cameras]) entry.state = "unknown";
+  showSelection();
+  for (const row of cameraRows.values()) showState(row.querySelector(".state"), "unknown");
 }
 
 addEventListener("resize", showOffloading);
 showNavigation();
-poll();
+new Poller(update, withdrawStates).refresh();

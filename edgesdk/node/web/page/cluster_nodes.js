@@ -1,6 +1,7 @@
 // The table of nodes on the page Cluster, and the series that its selection gives the charts.
 
 import { element } from "/common.js";
+import { keepingPlace } from "/shared/user_work.js";
 
 /**
  * @typedef {object} SiteNode One of "site.nodes" of /cluster/activity.
@@ -50,7 +51,6 @@ function factCells(node) {
  * @param {(node: string) => void} select
  */
 export function showNodes(nodes, selected, select) {
-  const focusedName = body.contains(document.activeElement) ? document.activeElement?.textContent : null;
   const rows = nodes.map((node) => {
     const button = Object.assign(element("button", "", node.node), { type: "button" });
     button.setAttribute("aria-pressed", String(node.node === selected));
@@ -60,12 +60,12 @@ export function showNodes(nodes, selected, select) {
     state.append(element("span", `pill ${TONES[node.state] ?? ""}`, node.state));
 
     const row = element("tr");
+    row.dataset.key = node.node;
     row.append(name, state, ...factCells(node));
     row.addEventListener("click", () => select(node.node === selected ? "" : node.node));
     return row;
   });
-  body.replaceChildren(...rows);
-  [...body.querySelectorAll("button")].find((button) => button.textContent === focusedName)?.focus({ preventScroll: true });
+  keepingPlace(body, () => body.replaceChildren(...rows));
 }
 
 /**

@@ -1,5 +1,7 @@
 // What all pages of the node's web UI share: requests, navigation and small DOM helpers.
 
+import { Poller } from "/shared/polling.js";
+
 const TIMEOUT_MS = 10000;
 const PAGES = [["/", "Live"], ["/counts", "Counts"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
 const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad", offline: "bad", "not answering": "warn" };
@@ -28,8 +30,8 @@ function openSignIn(address) {
   isLeaving = true;
 }
 
-// Returns a JSON response, or throws an Error with the server's message. options are those of fetch.
-export async function readJson(path, options = {}) {
+// Returns a successful response, or throws an Error with the server's message. options are those of fetch.
+export async function request(path, options = {}) {
   const answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options }).catch(() => {
     throw new Error("The node is not responding.");
   });
@@ -41,8 +43,38 @@ export async function readJson(path, options = {}) {
   if (!answer.ok && answer.headers.get("Content-Type")?.startsWith("text/html")) {
     throw new Error(`The node is not responding (status ${answer.status} from the proxy).`);
   }
-  if (!answer.ok) throw Object.assign(new Error((await answer.text()).trim() || answer.statusText), { status: answer.status });
-  return answer.json();
+  if (!answer.ok) throw new Error((await answer.text()).trim() || answer.statusText);
+  return answer;
+}
+
+// Returns the JSON of a request.
+export async function readJson(path, options = {}) {
+  const answer = await request(path, options);
+  return answer.json().catch(() => {
+    throw new Error("The node's response is incomplete.");
+  });
+}
+
+// Fills a container of alerts, but only with news, because screen readers announce every change.
+export function showAlerts(container, texts, className = "") {
+  container.hidden = texts.length === 0;
+  if (container.textContent !== texts.join("")) container.replaceChildren(...texts.map((text) => element("p", className, text)));
+}
+
+function addSignOut(nav, account) {
+  const button = Object.assign(element("button", "link", "Sign out"), { type: "button", title: `Signed in as ${account}` });
+  const failure = element("p", "failure");
+  failure.setAttribute("role", "alert");
+  button.addEventListener("click", async () => {
+    try {
+      await request("/api/logout", { method: "POST" });
+      openSignIn("/login");
+    } catch (error) {
+      failure.textContent = `You may still be signed in. ${error.message} Choose Sign out again.`;
+      nav.after(failure);
+    }
+  });
+  nav.append(button);
 }
 
 // Fills the header's <nav>, with a sign-out button for a client that has signed in.
@@ -53,12 +85,9 @@ export async function showNavigation() {
     if (path === location.pathname) link.setAttribute("aria-current", "page");
     return link;
   }));
-  const { account } = await readJson("/cameras").catch(() => ({}));
-  if (!account) return;
-  const button = Object.assign(element("button", "link", "Sign out"), { type: "button", title: `Signed in as ${account}` });
-  button.addEventListener("click", async () => {
-    await fetch("/api/logout", { method: "POST" });
-    openSignIn("/login");
-  });
-  nav.append(button);
+  await new Poller(async () => {
+    const { account } = await readJson("/cameras");
+    if (account) addSignOut(nav, account);
+    return Infinity;
+  }).refresh();
 }

@@ -1,8 +1,10 @@
 // The connection test of "edgesdk doctor", for a camera that is not streaming.
 
 import { element, readJson } from "/common.js";
+import { Poller } from "/shared/polling.js";
 
 const POLL_MS = 1000;
+const NEXT_TRY = "; next try in "; // what follows in a reason changes with each attempt
 const TONES = { ok: "good", limited: "warn", missing: "warn", broken: "bad" };
 const STEP_NAMES = { pictures: "frames", tls: "TLS", onvif: "ONVIF" };
 
@@ -29,30 +31,47 @@ function reportParts(report) {
 }
 
 // Returns an element with a button that tests the camera from its node, and then the findings.
+// Its method showFault takes the camera's present fault; empty for none, which hides the element.
 export function diagnosisPanel(node, camera) {
   const path = `/cluster/${encodeURIComponent(node)}/${encodeURIComponent(camera)}/diagnosis`;
   const button = Object.assign(element("button", "", "Diagnose"), { type: "button" });
   const findings = element("div");
   findings.setAttribute("role", "status");
-  let running = false;
+  const showFailure = (text) => findings.replaceChildren(element("p", "failure", text));
+  let isTesting = false;
+  let knownFault = "";
+
+  const poller = new Poller(async (isCurrent) => {
+    const test = await readJson(path);
+    if (test.running || !isCurrent()) return POLL_MS;
+    isTesting = false;
+    if (test.report) findings.replaceChildren(...reportParts(test.report));
+    else showFailure(test.error || "The node has restarted, or the camera's address has changed. Choose Diagnose again.");
+    return Infinity;
+  });
   button.addEventListener("click", async () => {
-    if (running) return;
-    running = true;
+    isTesting = true;
     findings.replaceChildren(element("p", "quiet", "Testing the connection. This can take a minute."));
     try {
-      let test = await readJson(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: "{}" });
-      while (test.running) {
-        await new Promise((resume) => setTimeout(resume, POLL_MS));
-        test = await readJson(path);
-      }
-      if (!test.report) throw new Error(test.error || "the camera's address has changed; try again");
-      findings.replaceChildren(...reportParts(test.report));
+      await readJson(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: "{}" });
+      if (isTesting) poller.refresh();
     } catch (error) {
-      findings.replaceChildren(element("p", "failure", error.message));
+      isTesting = false;
+      showFailure(error.message);
     }
-    running = false;
   });
+
   const panel = element("div", "diagnosis");
   panel.append(button, findings);
+  panel.showFault = (text) => {
+    const fault = text.split(NEXT_TRY)[0];
+    panel.hidden = !fault;
+    if (!fault || (fault !== knownFault && !isTesting)) {
+      if (isTesting) poller.stop();
+      isTesting = false;
+      findings.replaceChildren();
+    }
+    knownFault = fault;
+  };
   return panel;
 }

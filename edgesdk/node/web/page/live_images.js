@@ -3,13 +3,14 @@
 // A browser opens six connections to a host for all of its windows, so streams would use them up.
 // Polling also recovers from a restart by itself, and stops while the tab is hidden.
 
+import { request } from "/common.js";
+import { Poller } from "/shared/polling.js";
+
 const MIN_PAUSE_MS = 80;
 // The node closes a preview that nobody has requested for three seconds.
 const MAX_PAUSE_MS = 2000;
 // The pause is this many times a request's duration, so that drawing leaves the CPU to the analysis.
 const PAUSE_PER_REQUEST = 4;
-const RETRY_MS = 1000;
-const TIMEOUT_MS = 10000;
 const PRELOAD_PX = 100;
 const STALE_S = 5;
 const MARK_INTERVAL_MS = 500;
@@ -36,8 +37,12 @@ let foreground = null;
 let cursor = "";
 /** The images for which the cursor stands. @type {Set<HTMLImageElement>} */
 let currentImages = new Set();
-// Increases whenever a response that is on its way no longer fits the page.
-let generation = 0;
+const poller = new Poller(async (isCurrent) => {
+  const startMs = performance.now();
+  await update(isCurrent);
+  const wantedMs = PAUSE_PER_REQUEST * (performance.now() - startMs);
+  return Math.min(MAX_PAUSE_MS, Math.max(MIN_PAUSE_MS, wantedMs));
+});
 
 /**
  * Keeps those of the images current that are in view. Call it again after they have changed.
@@ -48,7 +53,7 @@ export function showAllCameras(images) {
   background = { query: {}, images };
   if (isFirstCall) {
     setInterval(markStaleImages, MARK_INTERVAL_MS);
-    pollForEver();
+    restart();
   }
 }
 
@@ -62,6 +67,8 @@ export function showAllCameras(images) {
 export function openCamera(camera, image, drawsRegions, drawsShapes) {
   const query = { size: "large", regions: drawsRegions ? "1" : "0", shapes: drawsShapes ? "1" : "0" };
   foreground = { query, images: new Map([[camera, image]]) };
+  // The tiles pause, so their age says nothing about their cameras.
+  for (const tile of background?.images.values() ?? []) captureTimes.delete(tile);
   restart();
 }
 
@@ -74,34 +81,9 @@ export function closeCamera(image) {
   captureTimes.delete(image);
 }
 
-/** Resolves once the tab is visible. */
-export async function whenVisible() {
-  while (document.hidden) {
-    await new Promise((resolve) => {
-      document.addEventListener("visibilitychange", resolve, { once: true });
-    });
-  }
-}
-
 function restart() {
   cursor = "";
-  generation += 1;
-}
-
-async function pollForEver() {
-  for (;;) {
-    await whenVisible();
-    const startMs = performance.now();
-    let pauseMs = RETRY_MS;
-    try {
-      await update();
-      const wantedMs = PAUSE_PER_REQUEST * (performance.now() - startMs);
-      pauseMs = Math.min(MAX_PAUSE_MS, Math.max(MIN_PAUSE_MS, wantedMs));
-    } catch {
-      // The page's status reports a node that does not respond, and the images age.
-    }
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
-  }
+  poller.refreshIn(0);
 }
 
 /** @param {HTMLImageElement} image */
@@ -110,8 +92,11 @@ function isInView(image) {
   return image.isConnected && bottom > -PRELOAD_PX && top < innerHeight + PRELOAD_PX;
 }
 
-/** Requests and shows the new images. Throws if the node does not respond. */
-async function update() {
+/**
+ * Requests and shows the new images. Throws if the node does not respond.
+ * @param {() => boolean} isCurrent
+ */
+async function update(isCurrent) {
   const selection = foreground ?? background;
   if (selection === null) return;
 
@@ -120,14 +105,11 @@ async function update() {
   if ([...images.values()].some((image) => !currentImages.has(image))) cursor = "";
   currentImages = new Set(images.values());
 
-  const requestGeneration = generation;
   const requestMs = performance.now();
   const query = new URLSearchParams({ ...selection.query, cursor });
   for (const camera of images.keys()) query.append("camera", camera);
-  const response = await fetch(`/previews?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (!response.ok) throw new Error(`/previews: status ${response.status}`);
-  const form = await response.formData();
-  if (requestGeneration !== generation) return;
+  const form = await (await request(`/previews?${query}`)).formData();
+  if (!isCurrent()) return;
 
   /** @type {Index} */
   const index = JSON.parse(String(form.get("index")));

@@ -1,12 +1,13 @@
 // The node's live page: cameras, application results, devices and sinks.
 
-import { element, readJson, showNavigation, showState } from "/common.js";
+import { element, readJson, showAlerts, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
 import { showTiles } from "/live_grid.js";
-import { showAllCameras, whenVisible } from "/live_images.js";
+import { showAllCameras } from "/live_images.js";
 import { modelLines } from "/model_shares.js";
 import { followPeerCameras, peerProblems, withPeerCameras } from "/peer_cameras.js";
-import { show as showPool } from "/pool.js";
+import { show as showPool, withdraw as withdrawPool } from "/pool.js";
+import { Poller } from "/shared/polling.js";
 import { open } from "/viewer.js";
 
 const period = 1000;
@@ -104,7 +105,7 @@ function showCamera(name, now) {
   const camera = now.camera;
   card.querySelector(".name").textContent = camera.title || name;
   card.querySelector("img").alt = `live view of ${camera.title || name}`;
-  card.querySelector(".diagnosis").hidden = ["streaming", "standby", "offline"].includes(camera.state) || !camera.reason;
+  card.querySelector(".diagnosis").showFault(["streaming", "standby", "offline"].includes(camera.state) ? "" : camera.reason ?? "");
   card.querySelector(".owner").textContent = now.node ? `on ${now.node}` : "";
   showState(card.querySelector(".state"), camera.state);
   card.querySelector(".picture").disabled = isAbsent(camera);
@@ -142,11 +143,7 @@ const isBesideCameras = (problem) => ["device", "application"].includes(problem.
 
 function showProblems(ownProblems) {
   const texts = ownProblems.filter(isBesideCameras).map(({ text }) => text[0].toUpperCase() + text.slice(1));
-  const problems = [...peerProblems(), ...texts];
-  const list = document.getElementById("lost");
-  list.hidden = problems.length === 0;
-  if (list.textContent === problems.join("")) return;
-  list.replaceChildren(...problems.map((text) => element("p", "", text)));
+  showAlerts(document.getElementById("lost"), [...peerProblems(), ...texts]);
 }
 
 function showSinks(sinks) {
@@ -167,17 +164,21 @@ function showSinks(sinks) {
   document.querySelector("#sinks tbody").replaceChildren(...rows);
 }
 
-function showWarnings(warnings) {
-  const box = document.getElementById("warnings");
-  // Screen readers announce every change of an alert.
-  if (box.textContent === warnings.join("")) return;
-  box.replaceChildren(...warnings.map((text) => Object.assign(document.createElement("p"), { className: "advice", textContent: text })));
+function showStatus(text, tone) {
+  Object.assign(document.getElementById("status"), { textContent: text, className: `pill ${tone}` });
 }
+
+const isDown = ({ camera }) => ["connecting", "stalled", "reconnecting"].includes(camera.state);
 
 function nodeState(now, pool) {
   if (!now.ready) return ["not ready", "warn"];
   if (pool?.blind) return ["not detecting", "bad"];
-  const streams = Object.values(now.cameras).flatMap((camera) => Object.values(camera.applications));
+  const cameras = Object.values(now.cameras);
+  if (cameras.length && cameras.every(isDown)) return ["no camera is streaming", "bad"];
+  // A camera without an application may be only listed, for queries or a later job.
+  const down = cameras.filter((camera) => isDown(camera) && Object.keys(camera.applications).length);
+  if (down.length) return [`${down.length} of ${cameras.length} cameras not streaming`, "warn"];
+  const streams = cameras.flatMap((camera) => Object.values(camera.applications));
   return streams.some((stream) => stream.slow) ? ["falling behind", "warn"] : ["ready", "good"];
 }
 
@@ -187,30 +188,26 @@ function show(now, pool) {
   document.title = `${now.node} · edgesdk`;
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
-  const status = document.getElementById("status");
-  const [state, tone] = nodeState(now, pool);
-  status.textContent = state;
-  status.className = `pill ${tone}`;
+  showStatus(...nodeState(now, pool));
   showCameras();
   showSinks(now.sinks);
 }
 
-async function poll() {
-  await whenVisible();
-  try {
-    const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
-    if (detection.membership) followPeerCameras(showCameras);
-    show(now, detection.pool);
-    showWarnings((now.problems ?? []).filter((problem) => !isBesideCameras(problem)).map(({ text }) => text));
-  } catch {
-    ownStatus = null;
-    const status = document.getElementById("status");
-    status.textContent = "node not responding";
-    status.className = "pill bad";
-    for (const card of cards.values()) showState(card.querySelector(".state"), "unknown");
-  }
-  setTimeout(poll, period);
+async function update() {
+  const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
+  if (detection.membership) followPeerCameras(showCameras);
+  show(now, detection.pool);
+  const warnings = (now.problems ?? []).filter((problem) => !isBesideCameras(problem));
+  showAlerts(document.getElementById("warnings"), warnings.map(({ text }) => text), "advice");
+  return period;
+}
+
+function withdrawStates() {
+  ownStatus = null;
+  showStatus("node not responding", "bad");
+  withdrawPool();
+  for (const pill of document.querySelectorAll("#cameras .state, #sinks .pill")) showState(pill, "unknown");
 }
 
 showNavigation();
-poll();
+new Poller(update, withdrawStates).refresh();

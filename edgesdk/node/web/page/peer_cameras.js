@@ -2,6 +2,9 @@
 //
 // They are polled apart from the node's own, so that a peer that hangs does not freeze the page.
 
+import { readJson } from "/common.js";
+import { Poller } from "/shared/polling.js";
+
 /**
  * @typedef {object} CameraEntry One of the "cameras" of /cameras.
  * @property {{state: string, title: string, reason?: string, uri?: string, nodes: string[], owner?: string, watch?: unknown}} camera
@@ -13,7 +16,7 @@
 
 /** @typedef {{node: string, last_seen: number | null, cameras: {name: string, title: string}[], is_lost: boolean, is_connected: boolean}} AbsentNode */
 
-const TIMEOUT_MS = 10000;
+const POLL_MS = 1000;
 const timeFormat = new Intl.DateTimeFormat("en", { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
 
 /** @type {PeerCamera[]} */
@@ -21,31 +24,30 @@ let peerCameras = [];
 /** @type {AbsentNode[]} */
 let absentNodes = [];
 let omittedCount = 0;
-let isRequesting = false;
+/** @type {Poller | undefined} */
+let poller;
 
 /**
- * Requests the peers' cameras for the next call of withPeerCameras, unless that is under way.
+ * Keeps the peers' cameras current for withPeerCameras. Only the first call has an effect.
  * @param {() => void} onArrival
  */
-export async function followPeerCameras(onArrival) {
-  if (isRequesting) return;
-  isRequesting = true;
-  try {
-    const response = await fetch("/cluster/cameras", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    if (!response.ok) throw new Error(`/cluster/cameras: status ${response.status}`);
-    const list = await response.json();
+export function followPeerCameras(onArrival) {
+  if (poller) return;
+  poller = new Poller(async () => {
+    const list = await readJson("/cluster/cameras");
     peerCameras = list.cameras;
     absentNodes = list.absent_nodes ?? [];
     omittedCount = list.omitted;
     const note = document.getElementById("peer-note");
     if (note) Object.assign(note, { textContent: list.note ?? "", hidden: !list.note });
-  } catch {
-    for (const { camera } of peerCameras) camera.state = "unknown";
-    return;
-  } finally {
-    isRequesting = false;
-  }
-  onArrival();
+    onArrival();
+    return POLL_MS;
+  }, withdrawStates);
+  poller.refresh();
+}
+
+function withdrawStates() {
+  for (const { camera } of peerCameras) camera.state = "unknown";
 }
 
 /** @param {AbsentNode} absent */

@@ -1,5 +1,7 @@
 // The node's totals, and the detector pool: its nodes, clients and empty responses.
 
+import { showState } from "/common.js";
+
 const section = document.getElementById("pool");
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const tenths = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
@@ -81,14 +83,14 @@ function perSecond(rate) {
 }
 
 // The cameras' frames count like the pool's requests, over the same periods.
-function showTotals(pool, hasStreams) {
+function showTotals(pool, hasStreams, isStreaming) {
   const elapsed = sum(10, "elapsed");
   const isKnown = elapsed > 0 || !hasStreams;
   const rate = (pool?.per_second ?? 0) + sum(10, "ok", "late") / (elapsed || 1);
   const lost = (pool?.lost_per_second ?? 0) + sum(10, "dropped", "failed") / (elapsed || 1);
   const [frames, requests] = [sum(60, "ok", "late", "dropped", "failed"), sum(60, "requests")];
   const ofPool = pool?.in_time ?? null;
-  const inTime = frames ? (sum(60, "ok") + requests * ofPool) / (frames + requests) : ofPool;
+  const inTime = frames && isStreaming ? (sum(60, "ok") + requests * ofPool) / (frames + requests) : ofPool;
   say(".rate", isKnown ? perSecond(rate) : "–");
   say(".possible", pool?.model ? whole.format(pool.possible) : "–").parentElement.hidden = pool === null;
   say(".in-time", inTime === null || !isKnown ? "–" : percent.format(inTime));
@@ -101,10 +103,16 @@ export function show(now, pool) {
   const publishError = now.publish_error || pool?.unheard;
   section.hidden = pool === null && !hasStreams && !publishError;
   sample(now, pool);
-  showTotals(pool, hasStreams);
+  showTotals(pool, hasStreams, Object.values(now.cameras).some(({ camera }) => camera.state === "streaming"));
   say(".blind", `Detection unavailable: ${pool?.blind}`).hidden = !pool?.blind;
   say(".unheard", `Cannot publish to Home Assistant: ${publishError}`).hidden = !publishError;
   showNodes(pool ?? { one_more: {}, boxes: [], clients: [] });
+}
+
+// Removes the figures and states of a node that no longer responds.
+export function withdraw() {
+  for (const figure of section.querySelectorAll(".figures b")) figure.textContent = "–";
+  for (const pill of section.querySelectorAll(".box .pill")) showState(pill, "unknown");
 }
 
 function showNodes(pool) {

@@ -1,29 +1,15 @@
 // One camera, large, with the editor of its lines, zones, ignored areas, classes and score.
 
-import { element, readJson } from "/common.js";
+import { element, showAlerts } from "/common.js";
 import { closeCamera, openCamera } from "/live_images.js";
 import { code, freeName, watchTable } from "/shape.js";
 import { ShapeBoard } from "/shape_board.js";
-import { changedParams, draftOf, isComplete, isCounter, isLine, nounOf, problemOf, withChanges } from "/watch_draft.js";
+import { askBeforeLeaving } from "/shared/user_work.js";
+import { isComplete, isCounter, isLine, newCounters, nounOf, problemOf, withChanges } from "/watch_draft.js";
+import { WatchSession } from "/watch_session.js";
 
-/** @typedef {import("/watch_draft.js").Params} Params */
 /** @typedef {import("/watch_draft.js").Shape} Shape */
 
-/**
- * @typedef {object} Session The editing of one camera. It outlives the dialog while it has changes.
- * @property {string} camera
- * @property {string} app
- * @property {boolean} hasWatch Whether the node runs that application.
- * @property {Params} params As saved.
- * @property {string} revision
- * @property {string} refusal Why the node cannot save.
- * @property {boolean} hasLoadFailed Whether the last attempt to read the settings has failed.
- * @property {string} outcome Of the last attempt to save.
- * @property {boolean} isSaving
- * @property {import("/watch_draft.js").Draft} draft
- */
-
-const SAVE_TIMEOUT_MS = 180000; // a new class may need another model
 /** @type {Record<string, string>} */
 const DRAWING_HINTS = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
@@ -41,29 +27,32 @@ const boardElement = /** @type {SVGSVGElement} */ (viewer.querySelector("svg"));
 const tools = [...viewer.querySelectorAll("[data-key]")];
 const board = new ShapeBoard(boardElement, onEdit);
 
-/** @type {Map<string, Session>} */
+/** By camera. One with changes outlives the dialog. @type {Map<string, WatchSession>} */
 const sessions = new Map();
-/** @type {Session} */
+/** @type {WatchSession} */
 let session;
 let imageStyle = "";
 
-const changes = () => changedParams(session.draft, session.params);
-const hasChanges = () => Object.keys(changes()).length > 0;
-const watchPath = (/** @type {Session} */ { camera }) => `/cameras/${encodeURIComponent(camera)}/watch`;
+const unsavedSessions = () => [...sessions.values()].filter((other) => other.hasChanges);
+const savedCounterNames = () => Object.keys({ ...session.params.lines, ...session.params.zones });
 
 /**
  * Opens the live view of a camera.
  * @param {string} name
- * @param {{cameras: Record<string, any>}} status The response of /cameras.
+ * @param {{cameras: Record<string, any>, node: string, may_edit: boolean}} status The response of /cameras.
  */
 export function open(name, status) {
   if (viewer.open) return;
   const { camera } = status.cameras[name];
   const apps = Object.values(status.cameras).flatMap((entry) => Object.keys(entry.applications));
-  const [cameraName] = name.split("@");
+  const [cameraName, owner = status.node] = name.split("@");
   const [app, params] = camera.watch ?? [freeName(cameraName, apps), { classes: ["person"] }];
-  const fresh = { camera: name, app, hasWatch: Boolean(camera.watch), params, revision: "", refusal: "" };
-  session = sessions.get(name) ?? { ...fresh, hasLoadFailed: false, outcome: "", isSaving: false, draft: draftOf(params) };
+  const node = camera.nodes.length > 0 ? "the node that has authority under [cluster]" : owner;
+  const known = { title: camera.title || name, node, app, params, hasWatch: Boolean(camera.watch) };
+  session = unsavedSessions().find((other) => other.camera === name) ?? new WatchSession(name, known, show);
+  sessions.set(name, session);
+  const isEditable = status.may_edit || session.hasChanges;
+  viewer.classList.toggle("read-only", !isEditable);
 
   const aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   part(".frame").style.setProperty("--aspect", String(aspect));
@@ -72,111 +61,45 @@ export function open(name, status) {
   snippets.open = false;
   history.replaceState(null, "", `#camera=${encodeURIComponent(name)}`);
   viewer.showModal();
-  showDraft();
-  if (!sessions.has(name)) loadSettings(session);
-}
-
-/**
- * Reads the revision, and the parameters as the node that would save them has them.
- * @param {Session} target
- */
-async function loadSettings(target) {
-  try {
-    const settings = await readJson(watchPath(target));
-    target.refusal = settings.refusal;
-    // Save asks another node again, so that a drawing survives until that node allows edits.
-    target.hasLoadFailed = target.camera.includes("@") && !settings.app;
-    if (settings.app) adopt(target, settings);
-  } catch (error) {
-    target.refusal = /** @type {Error} */ (error).message;
-    target.hasLoadFailed = true;
-  }
-  if (target === session) show();
-}
-
-/**
- * Reads the revision that an earlier load could not give, and keeps the draft.
- * Throws if the node cannot save, or if the edits would replace settings that the user has not seen.
- * @param {Session} target
- * @param {Params} edits
- */
-async function loadRevision(target, edits) {
-  const settings = await readJson(watchPath(target));
-  if (settings.refusal) throw new Error(settings.refusal);
-
-  const differences = changedParams(draftOf(settings.params), target.params);
-  const conflict = Object.keys(edits).find((key) => key in differences);
-  if (conflict) throw new Error(`the node's setting "${conflict}" has changed meanwhile; choose Discard to load it`);
-
-  target.revision = settings.revision;
-  target.refusal = "";
-  target.hasLoadFailed = false;
-}
-
-/**
- * Takes the node's settings. The draft starts again from them if they are not those that it knows.
- * @param {Session} target
- * @param {{app: string, params: Params, revision: string}} settings
- */
-function adopt(target, settings) {
-  const differences = changedParams(draftOf(settings.params), target.params);
-  target.params = withChanges(target.params, differences);
-  target.app = settings.app;
-  target.revision = settings.revision;
-  if (Object.keys(differences).length > 0) {
-    target.draft = draftOf(target.params);
-    if (target === session) showDraft();
-  }
+  if (isEditable) session.open();
+  show();
 }
 
 async function save() {
   const target = session;
   board.select(null);
-  target.isSaving = true;
-  const edits = changes();
-  show();
-  try {
-    if (target.hasLoadFailed) await loadRevision(target, edits);
-    const body = JSON.stringify({ revision: target.revision, params: edits });
-    const headers = { "Content-Type": "application/json" };
-    const signal = AbortSignal.timeout(SAVE_TIMEOUT_MS);
-    const settings = await readJson(watchPath(target), { method: "PUT", headers, body, signal });
-    adopt(target, settings);
-    sessions.delete(target.camera);
-    target.refusal = settings.refusal;
-    target.outcome = ["Saved.", ...settings.warnings].join(" ");
-  } catch (error) {
-    target.outcome = `Not saved: ${/** @type {Error} */ (error).message}`;
-    snippets.open = true;
-  }
-  target.isSaving = false;
-  show();
-}
-
-function discard() {
-  session.draft = draftOf(session.params);
-  session.outcome = "";
-  showDraft();
-  loadSettings(session);
+  await target.save();
+  if (target === session && target.hasChanges) snippets.open = true;
 }
 
 function onEdit() {
-  if (hasChanges()) session.outcome = "";
+  if (session.hasChanges && !session.isSaving) session.outcome = "";
   show();
 }
 
-/** Fills in all controls from a new draft. */
+/** Names the cameras whose changes are unsaved behind a closed dialog. */
+function showUnsaved() {
+  const closed = unsavedSessions().filter((other) => !other.isOpen);
+  const texts = closed.map(({ title, isSaving, outcome }) =>
+    isSaving ? `Saving ${title}…` : `${title} has unsaved changes. ${outcome} Open the camera to save or discard them.`,
+  );
+  showAlerts(document.getElementById("unsaved"), texts, "advice");
+}
+
+/** Follows a draft that was replaced, or that has taken the changes of someone else. */
 function showDraft() {
-  board.select(null);
+  if (board.selected && !session.draft.shapes.includes(board.selected)) board.select(null);
   board.shapes = session.draft.shapes;
-  input("classes").value = session.draft.classes;
-  input("score").value = session.draft.score;
-  show();
+  for (const key of /** @type {const} */ (["classes", "score"])) {
+    if (input(key).value !== session.draft[key]) input(key).value = session.draft[key];
+  }
 }
 
 function show() {
+  showUnsaved();
   if (!viewer.open) return;
-  const isEditing = board.selected !== null || hasChanges();
+  showDraft();
+  const isEditing = board.selected !== null || session.hasChanges;
   showImage(isEditing);
   board.labelsCounters = isEditing;
   board.render();
@@ -230,30 +153,45 @@ function showSelection(shape) {
   button("undo").hidden = !board.isDrawing || shape.points.length === 0;
 }
 
+/** Returns a notice for each total that saving would restart. */
+function restartNotices() {
+  const successors = newCounters(session.draft).filter((shape) => shape.savedName || savedCounterNames().includes(shape.name.trim()));
+  return successors.map((shape) => `The total of the ${shape.savedName ? "renamed" : "new"} ${nounOf(shape)} ${shape.name.trim()} starts at 0.`);
+}
+
 function showSaving() {
-  const problem = problemOf(session.draft);
-  const isChanged = hasChanges();
-  let message = session.outcome || (isChanged ? "Unsaved changes." : "");
-  if (isChanged && session.refusal && !session.outcome) {
-    message = `Cannot be saved here: ${session.refusal}.`;
-    snippets.open = true;
+  const problem = problemOf(session.draft, session.params);
+  const isChanged = session.hasChanges;
+  let message = session.outcome || (isChanged ? ["Unsaved changes.", ...restartNotices()].join(" ") : "");
+  if (session.refusal && !session.outcome && (isChanged || session.hasWatch)) {
+    message = `Cannot be saved here: ${session.refusal}`;
+    snippets.open ||= isChanged;
   }
   if (problem && !board.isDrawing) message = problem;
-  part(".outcome").textContent = session.isSaving ? "Saving…" : message;
-  button("save").disabled = !isChanged || problem !== "" || (session.revision === "" && !session.hasLoadFailed);
+  setText(part(".outcome"), session.isSaving ? "Saving…" : message);
+  button("save").disabled = !isChanged || problem !== "";
   button("discard").disabled = !isChanged;
+}
+
+/**
+ * Leaves unchanged text alone, so that it stays selected, and a screen reader does not repeat it.
+ * @param {HTMLElement} target
+ * @param {string} text
+ */
+function setText(target, text) {
+  if (target.textContent !== text) target.textContent = text;
 }
 
 /** @param {Shape | null} shape */
 function showSnippets(shape) {
-  const [cameraName, node] = session.camera.split("@");
-  const file = node ? `node.toml on ${node}` : "node.toml";
+  const [cameraName] = session.camera.split("@");
+  const file = `node.toml on ${session.node}`;
   const action = session.hasWatch ? `In ${file}, replace these lines` : `Add these lines to ${file}`;
-  part(".how").textContent = `${action}, then reload or restart the node.`;
-  part("pre").textContent = watchTable(session.app, cameraName, withChanges(session.params, changes()));
+  setText(part(".how"), `${action}, then reload or restart that node.`);
+  setText(part("pre"), watchTable(session.app, cameraName, withChanges(session.params, session.changes)));
 
   const python = shape && isCounter(shape) ? code(nounOf(shape), shape.points) : "";
-  part("output").textContent = python;
+  setText(part("output"), python);
   for (const line of viewer.querySelectorAll(".python")) line.toggleAttribute("hidden", python === "");
   for (const copyButton of viewer.querySelectorAll(".copy")) copyButton.textContent = "Copy";
 }
@@ -277,7 +215,7 @@ for (const tool of tools) {
     board.select(null);
     if (wasActive || session.isSaving) return;
     const shape = /** @type {Shape} */ ({ key: tool.getAttribute("data-key"), name: "", points: [] });
-    shape.name = freeName(nounOf(shape), board.shapes.map((other) => other.name));
+    shape.name = freeName(nounOf(shape), [...savedCounterNames(), ...board.shapes.map((other) => other.name)]);
     board.beginDrawing(shape);
     boardElement.focus({ preventScroll: true });
   });
@@ -299,7 +237,7 @@ on(button("regions"), "click", () => {
   button("regions").setAttribute("aria-pressed", String(!wasPressed));
 });
 button("save").addEventListener("click", save);
-button("discard").addEventListener("click", discard);
+on(button("discard"), "click", () => session.discard());
 button("close").addEventListener("click", () => viewer.close());
 
 for (const copyButton of viewer.querySelectorAll(".copy")) {
@@ -323,9 +261,10 @@ viewer.addEventListener("pointerdown", (event) => {
 });
 viewer.addEventListener("close", () => {
   board.select(null);
-  if (hasChanges()) sessions.set(session.camera, session);
-  else sessions.delete(session.camera);
+  session.isOpen = false;
+  showUnsaved();
   imageStyle = "";
   closeCamera(image);
   history.replaceState(null, "", location.pathname);
 });
+askBeforeLeaving(() => unsavedSessions().length > 0);

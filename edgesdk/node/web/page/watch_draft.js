@@ -1,10 +1,10 @@
 // Converts between the parameters of watch and the form in which the viewer edits them. Pure.
 
-import { least } from "/shape.js";
+import { freeName, least } from "/shape.js";
 
 /** @typedef {[number, number]} Point In fractions of the frame. */
 /** @typedef {"lines" | "zones" | "ignore" | "ignore_motion"} ShapeKey */
-/** @typedef {{key: ShapeKey, name: string, points: Point[]}} Shape */
+/** @typedef {{key: ShapeKey, name: string, points: Point[], savedName?: string}} Shape A new one has no savedName. */
 /** @typedef {{shapes: Shape[], classes: string, score: string}} Draft As typed. */
 /** @typedef {Record<string, any>} Params */
 
@@ -12,6 +12,8 @@ import { least } from "/shape.js";
 const SHAPE_KEYS = ["lines", "zones", "ignore", "ignore_motion"];
 const RESERVED_NAMES = ["tracks", "objects"];
 const DEFAULT_CLASSES = ["person"];
+const PROPOSED_NAME = /^(line|zone|area)\d*$/;
+const MIN_WIDTH = 0.005; // of the frame; clicks along a row stray less from it
 const NOUNS = { lines: "line", zones: "zone", ignore: "area", ignore_motion: "area" };
 
 /** @param {Shape} shape */
@@ -27,6 +29,18 @@ export const isCounter = (shape) => nounOf(shape) !== "area";
 export const isComplete = (shape) => shape.points.length >= (isLine(shape) ? least.line : least.zone);
 
 /**
+ * Returns what no two shapes may have in common.
+ * @param {Shape} shape
+ */
+const scopedName = (shape) => `${isCounter(shape) ? "counter" : shape.key} ${shape.name.trim()}`;
+
+/** @param {Shape | undefined} shape */
+const geometry = (shape) => JSON.stringify(shape && [shape.key, shape.points]);
+
+/** @param {Shape[]} shapes */
+const byName = (shapes) => new Map(shapes.map((shape) => [scopedName(shape), shape]));
+
+/**
  * @param {Params} params
  * @returns {Draft}
  */
@@ -34,7 +48,7 @@ export function draftOf(params) {
   const shapes = [];
   for (const key of SHAPE_KEYS) {
     for (const [name, points] of Object.entries(params[key] ?? {})) {
-      shapes.push({ key, name, points: structuredClone(points) });
+      shapes.push({ key, name, points: structuredClone(points), savedName: name });
     }
   }
   const classes = [params.classes ?? DEFAULT_CLASSES].flat().join(", ");
@@ -83,20 +97,99 @@ export function withChanges(params, changes) {
 }
 
 /**
- * Returns why a draft cannot be saved; empty if it can.
+ * Returns the lines and zones that are new or renamed, and whose totals therefore start at 0.
  * @param {Draft} draft
  */
-export function problemOf(draft) {
+export function newCounters(draft) {
+  return draft.shapes.filter((shape) => isCounter(shape) && isComplete(shape) && shape.savedName !== shape.name.trim());
+}
+
+/**
+ * Makes the changes from base to latest in a draft that began with base. It changes the draft in
+ * place, so that a selection survives. Where both differ from base, the draft's version stays.
+ * @param {Draft} draft
+ * @param {Params} base
+ * @param {Params} latest
+ * @returns {string[]} A sentence for each such conflict.
+ */
+export function merge(draft, base, latest) {
+  const before = draftOf(base);
+  const after = draftOf(latest);
+  const conflicts = mergeShapes(draft.shapes, byName(before.shapes), byName(after.shapes));
+
+  const ownChanges = changedParams(draft, base);
+  const otherChanges = changedParams(after, base);
+  for (const key of /** @type {const} */ (["classes", "score"])) {
+    if (!(key in otherChanges)) continue;
+    if (!(key in ownChanges)) draft[key] = after[key];
+    else if (key in changedParams(draft, latest)) conflicts.push(`The ${key} changed elsewhere to "${after[key]}", which yours would replace.`);
+  }
+  return conflicts;
+}
+
+/**
+ * @param {Shape[]} shapes
+ * @param {Map<string, Shape>} before
+ * @param {Map<string, Shape>} after
+ */
+function mergeShapes(shapes, before, after) {
+  const conflicts = [];
+  for (const [id, { name }] of new Map([...before, ...after])) {
+    const old = before.get(id);
+    const other = after.get(id);
+    const own = byName(shapes).get(id);
+    if (geometry(other) === geometry(old)) continue;
+
+    if (geometry(own) === geometry(other)) {
+      if (own) own.savedName = name;
+    } else if (geometry(own) === geometry(old)) {
+      if (own && other) Object.assign(own, other);
+      else if (own) shapes.splice(shapes.indexOf(own), 1);
+      else if (other) shapes.push(other);
+    } else if (own && other && !old) {
+      // These are two new shapes. Every window proposes the same name, so that is no conflict.
+      const isProposed = PROPOSED_NAME.test(name);
+      own.name = freeName(isProposed ? nounOf(own) : name, [...shapes, ...after.values()].map((shape) => shape.name));
+      shapes.push(other);
+      if (!isProposed) conflicts.push(`Another "${name}" was added elsewhere, so yours is now "${own.name}".`);
+    } else {
+      conflicts.push(`"${name}" was ${other ? "changed" : "deleted"} elsewhere, which your edit would undo.`);
+    }
+  }
+  return conflicts;
+}
+
+/**
+ * Returns whether all points are close to one straight line.
+ * @param {Point[]} points
+ */
+function isFlat(points) {
+  const farthestFrom = (/** @type {Point} */ [x, y]) =>
+    points.reduce((a, b) => (Math.hypot(a[0] - x, a[1] - y) > Math.hypot(b[0] - x, b[1] - y) ? a : b));
+  const [x1, y1] = farthestFrom(points[0]);
+  const [x2, y2] = farthestFrom([x1, y1]);
+  const length = Math.hypot(x2 - x1, y2 - y1);
+  return points.every(([x, y]) => Math.abs((x2 - x1) * (y - y1) - (y2 - y1) * (x - x1)) <= MIN_WIDTH * length);
+}
+
+/**
+ * Returns why a draft cannot be saved; empty if it can.
+ * @param {Draft} draft
+ * @param {Params} saved
+ */
+export function problemOf(draft, saved) {
+  const savedShapes = draftOf(saved).shapes.map(geometry);
   const usedNames = new Set();
   for (const shape of draft.shapes) {
     const name = shape.name.trim();
-    const scopedName = `${isCounter(shape) ? "counter" : shape.key} ${name}`;
+    const isNewPolygon = isComplete(shape) && !isLine(shape) && !savedShapes.includes(geometry(shape));
     if (name === "") return `Enter a name for the ${nounOf(shape)}.`;
     if (isCounter(shape) && RESERVED_NAMES.includes(name)) return `The name ${name} is reserved. Enter another.`;
-    if (usedNames.has(scopedName)) return `The name ${name} is used twice. Enter another.`;
+    if (usedNames.has(scopedName(shape))) return `The name ${name} is used twice. Enter another.`;
     if (shape.points.length > 0 && !isComplete(shape)) return `The ${nounOf(shape)} ${name} needs more points.`;
     if (isComplete(shape) && new Set(shape.points.map(String)).size < 2) return `The ${nounOf(shape)} ${name} has no size.`;
-    usedNames.add(scopedName);
+    if (isNewPolygon && isFlat(shape.points)) return `The ${nounOf(shape)} ${name} has no area: its corners are in a row. Move one.`;
+    usedNames.add(scopedName(shape));
   }
 
   const { classes, score } = paramsOf(draft);
