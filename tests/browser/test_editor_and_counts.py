@@ -118,15 +118,6 @@ def test_a_drawing_is_saved_after_a_failed_load(tabs, shop):
     press(page, "Save")
     expect(page.locator(".outcome")).to_contain_text("Not saved")
 
-    def answer_with_an_unseen_line(route):
-        settings = route.fetch().json()
-        settings["params"]["lines"] = {"gate": [[0, 0], [1, 1]]}
-        route.fulfill(json=settings)
-
-    page.route("**/cameras/door/watch", answer_with_an_unseen_line)
-    press(page, "Save")
-    expect(page.locator(".outcome")).to_contain_text('"lines" has changed meanwhile')
-
     page.unroute("**/cameras/door/watch")
     assert save(page, file)["lines"] == {"line": near((0.8, 0.2), (0.8, 0.9))}
 

@@ -9,6 +9,7 @@ import sys
 import pytest
 from playwright.sync_api import expect
 
+from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.programs import watch
 from edgesdk.support.toml import loads
 from tests.browser.conftest import assert_fits, chromium_path
@@ -63,6 +64,7 @@ def cluster(lan, cards, tmp_path_factory):
 def invitation_link(agent):
     command = [sys.executable, "-m", "edgesdk", "account", "anna", "--config", "node.toml"]
     done = subprocess.run(command, cwd=agent.folder, capture_output=True, text=True, check=True)
+    NodeAccounts(agent.folder / "state").allow_edits("anna", True)
     return re.search(r"https://\S+", done.stdout)[0]
 
 
@@ -88,7 +90,7 @@ def test_signing_out_and_in_returns_to_the_requested_page(signed_in, tabs):
     page.wait_for_url(re.compile("/login"))
     page.goto(cluster_page)
     assert_fits(page)
-    page.get_by_label("Name").fill("anna")
+    page.get_by_role("textbox", name="Name").fill("anna")
     page.get_by_label("Password", exact=True).fill("a wrong password")
     page.keyboard.press("Enter")
     expect(page.get_by_role("alert")).to_have_text("name or password is wrong")
