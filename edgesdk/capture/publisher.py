@@ -110,6 +110,7 @@ class Publisher:
         self._frame_size = 0, 0
         self._frame_times_ns: deque[int] = deque(maxlen=RATE_FRAMES)
         self._last_status_ns = 0
+        self._last_stalled_frame = 0  # the number of the last one that came during a stall
         self.notice: str | None = None
         """The status's reason while frames arrive."""
         self._repetition = RepetitionDetector(self._source.frozen)
@@ -532,6 +533,13 @@ class Publisher:
         self._frame_times_ns.append(self._capture_ns if decoded.is_buffered else now_ns)
         while self._frame_times_ns[0] < self._frame_times_ns[-1] - RATE_SPAN_NS:
             self._frame_times_ns.popleft()
+
+        if self._control.status.state is CameraState.STALLED and not self._is_snapshot:
+            # FFmpeg releases a last frame when its wait times out, so only a second is evidence.
+            is_first = self.frames > self._last_stalled_frame + 1
+            self._last_stalled_frame = self.frames
+            if is_first:
+                return
 
         is_status_recent = (
             now_ns - self._last_status_ns < _STATUS_INTERVAL_NS

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
 
 
@@ -28,9 +29,21 @@ def test_a_password_that_never_worked_is_tried_minutes_apart():
     assert min(delays[5:]) >= 200
 
 
-@pytest.mark.parametrize(
-    ("status", "is_public"), [(401, False), (403, False), (429, False), (404, True)]
-)
+def test_a_password_that_has_worked_is_tried_soon_and_then_minutes_apart():
+    delays = delays_after(401, has_worked=True)
+    assert 3 <= delays[0] <= 5
+    assert sum(delays[:3]) > 20
+    assert min(delays[6:]) >= 200
+
+
+def test_frames_restart_the_pauses_between_logins():
+    delays = ReconnectionDelays(random.Random(1).random)
+    for _ in range(20):
+        delays.after_failure(401, 0.0)
+    assert 3 <= delays.after(CameraRefusal("refused", 401), 60.0, has_delivered=True) <= 5
+
+
+@pytest.mark.parametrize(("status", "is_public"), [(403, False), (429, False), (404, True)])
 def test_rejections_and_public_cameras_keep_a_long_backoff(status, is_public):
     assert min(delays_after(status, has_worked=True, is_public=is_public)[6:]) >= 10
 

@@ -149,6 +149,8 @@ def test_a_frozen_camera_is_stalled_then_reconnected_and_no_other_camera_notices
     # FFmpeg's own patience ends first where the process had no time.
     assert re.search("silent for|timed out", gone.reason or "")
     back = time.monotonic()
+    frames = [s.frames for n, _, s in cameras.history if n == name and s.state.value == "streaming"]
+    assert max(frames) < gone.frames, "the frame that FFmpeg had held back is no sign of life"
     rtsp.thaw()
     cameras.wait_state(name, "streaming", since=back)
     before = cameras.supervisor.status(other).sequence

@@ -11,7 +11,14 @@ import tomlkit
 
 from edgesdk import start_node
 from edgesdk.config import load_config
-from edgesdk.config.watch_settings import WatchSettings, check_only_params_differ, write_params
+from edgesdk.config.watch_settings import (
+    WatchParams,
+    WatchSettings,
+    check_only_params_differ,
+    edited_params,
+    write_params,
+)
+from edgesdk.errors import UsageError
 from edgesdk.node.web import node_accounts
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.site.places.check import edit_warnings
@@ -180,6 +187,7 @@ def test_nothing_else_can_be_changed(shop):
         {"lines": {"a": AREA}},
         {"lines": {"a": [LINE[0]] * 2}},
         {"zones": {"a\nb": AREA}},
+        {"zones": {"a": [[0.1, 0.1], [0.5, 0.501], [0.9, 0.9]]}},
         {"zones": {str(number): AREA for number in range(65)}},
     ):
         assert shop.save(params).status_code == 400, params
@@ -226,6 +234,15 @@ def test_only_an_account_with_the_right_may_save(shop, caplog):
         with caplog.at_level(logging.INFO, "edgesdk.node.watch_editor"):
             assert shop.save({"score": 0.6}, remote).is_success
     assert "account anna edited camera door: score" in caplog.text
+
+
+def test_only_a_new_polygon_needs_an_area():
+    row = [(0.1, 0.1), (0.2, 0.2), (0.3, 0.3)]
+    bow_tie = [(0.0, 0.0), (1.0, 1.0), (1.0, 0.0), (0.0, 1.0)]
+    saved = {"zones": {"old": [list(point) for point in row]}}
+    assert len(edited_params(saved, WatchParams(zones={"old": row, "new": bow_tie}))["zones"]) == 2
+    with pytest.raises(UsageError, match="'new' has no area"):
+        edited_params({}, WatchParams(ignore={"new": row}))
 
 
 def test_the_accounts_of_earlier_releases_may_not_edit(tmp_path):

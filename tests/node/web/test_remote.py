@@ -74,6 +74,7 @@ def test_an_account_from_its_link_to_its_removal(node, visitor, in_process):
     visitor.post("/api/logout")
     assert visitor.get("/cameras").status_code == 401
     assert visitor.post("/api/login", json={"name": "Anna", "password": PASSWORD}).is_success
+    assert "no account 'ana'" in in_process("account", "ana", "--no-edit", "--state", "state")[2]
     assert in_process("account", "--state", "state")[1] == "anna\n"
     assert in_process("account", "anna", "--remove", "--state", "state")[0] == 0
     assert visitor.get("/cameras").status_code == 401

@@ -38,6 +38,7 @@ class SimulatedSite:
     Attributes:
         cut_off: The nodes on the other side of a partition.
         unreachable: The pairs of a node and a camera that it cannot open.
+        refused: Those of them for which the reason is the password.
         failing: Those whose frames fail. *known_faults* has each node's other faults.
         slow: The nodes that analyse too few frames.
         costs, slowness: The cost of each camera, and the factor by which a node multiplies it.
@@ -52,6 +53,7 @@ class SimulatedSite:
         self.nodes = {}
         self.cut_off = set()
         self.unreachable = set()
+        self.refused = set()
         self.failing = set()
         self.known_faults = {}
         self.slow = set()
@@ -142,6 +144,7 @@ class SimulatedSite:
                 int(Fault.ANALYSIS) if is_noticed else 0,
                 is_working=is_analysed and not is_failing,
                 is_slow=is_analysed and node.name in self.slow,
+                is_refused=camera in node.streams_from_ns and (node.name, camera) in self.refused,
             )
         return fitness
 

@@ -75,6 +75,19 @@ def test_a_dead_camera_is_tried_by_two_nodes_and_reported_by_all():
     assert len(open_on(site, "door")) == 1
 
 
+def test_a_refused_password_is_named_and_does_not_pass_the_camera_round():
+    site, _ = settled_site("abc")
+    site.unreachable = site.refused = {(node, "door") for node in "abc"}
+    site.run(60)
+    trying = set(open_on(site, "door"))
+    for _ in range(20):
+        site.run(60)
+        assert trying <= set(open_on(site, "door"))
+    for node in site.nodes.values():
+        problem = node.coordinator.view("door", site.now_ns).problem
+        assert problem.count("wrong user name or password") == 3
+
+
 def test_the_older_stream_survives_a_partition():
     site, owner = settled_site()
     site.cut_off = {owner}

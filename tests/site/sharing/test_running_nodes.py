@@ -348,7 +348,9 @@ def test_a_save_on_any_listed_node_reaches_all_with_the_notification_rules(nodes
     wait_for(lambda: "gate" in nodes.view("b").watch[1].get("lines", ()), "the edit")
 
     nodes.running["a"].close()
-    assert "on node a" in nodes.get("b", "/cameras/door/watch").json()["refusal"]
+    settings = nodes.get("b", "/cameras/door/watch").json()
+    assert "on node a" in settings["refusal"]
+    assert (settings["node"], list(settings["params"]["lines"])) == ("a", ["gate"])
 
 
 def test_a_draft_in_a_nodes_file_does_not_block_a_peers_edit(nodes):
