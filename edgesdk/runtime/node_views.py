@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.service import NodeHost
 
 _TASK_REMEDY = "remove that cause, or else restart the node and report the error in its log"
+_LOGIN_REMEDY = "put the new password into the camera's uri, and reload the node"
 _QUIET_STATES = ("streaming", "standby", "ended")
 
 
@@ -221,14 +222,14 @@ def _camera(
         state = "stalled"
     reason = status.reason or error or status.disk_error
     shared = node.host.shared_cameras().get(camera, SharedCameraView())
+    if reason and WRONG_LOGIN in reason:
+        reason = "" if WRONG_LOGIN in shared.problem else _with_login_remedy(reason)
     if shared.problem:
         state = "reconnecting" if camera in node.pipelines.standby else state
         reason = "; ".join(filter(None, (shared.problem, reason)))
     elif camera in node.pipelines.standby:
         state = "standby"
         reason = f"it runs on {shared.owner}" if shared.owner else None
-    if reason and WRONG_LOGIN in reason:
-        reason = _with_login_remedy(reason, is_shared=bool(node.spec.cameras[camera].nodes))
 
     fields = {
         "state": state,
@@ -242,11 +243,9 @@ def _camera(
     return feed, status, fields
 
 
-def _with_login_remedy(reason: str, *, is_shared: bool) -> str:
+def _with_login_remedy(reason: str) -> str:
     cause, separator, next_try = reason.partition(NEXT_TRY)
-    node = "the cluster's editor" if is_shared else "its node"
-    remedy = f"put the new password into the camera's uri on {node}, and reload that node"
-    return f"{cause}; {remedy}{separator}{next_try}"
+    return f"{cause}; {_LOGIN_REMEDY}{separator}{next_try}"
 
 
 def _camera_view(node: StatusSources, camera: str) -> CameraView:

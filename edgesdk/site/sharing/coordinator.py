@@ -588,11 +588,17 @@ def _fittest(camera: str, claims: Mapping[str, PeerClaim]) -> str:
 
 def _nobody_runs(nodes: Collection[str], claims: Mapping[str, PeerClaim]) -> str:
     reasons = []
+    refused = []
     for node in nodes:
         if node not in claims:
             reasons.append(f"{node} is off or does not share it")
         elif claims[node].is_refused:
-            reasons.append(f"{node}: {WRONG_LOGIN}")
+            refused.append(node)
         elif claims[node].state in (ClaimState.UNREACHABLE, ClaimState.BACKOFF):
             reasons.append(f"{node} cannot reach it")
-    return f"no node runs it ({', '.join(reasons)})"
+    if not refused:
+        return f"no node runs it ({', '.join(reasons)})"
+
+    reasons.append(f"{WRONG_LOGIN} on {' and '.join(refused)}")
+    remedy = "put the new password into its uri on the cluster's editor, and reload that node"
+    return f"no node runs it ({', '.join(reasons)}); {remedy}"

@@ -85,7 +85,7 @@ def test_a_refused_password_is_named_and_does_not_pass_the_camera_round():
         assert trying <= set(open_on(site, "door"))
     for node in site.nodes.values():
         problem = node.coordinator.view("door", site.now_ns).problem
-        assert problem.count("wrong user name or password") == 3
+        assert "password (401) on a and b and c); put the new password" in problem
 
 
 def test_the_older_stream_survives_a_partition():

@@ -4,7 +4,6 @@ import { element, readJson } from "/common.js";
 import { Poller } from "/shared/polling.js";
 
 const POLL_MS = 1000;
-const NEXT_TRY = "; next try in "; // what follows in a reason changes with each attempt
 const TONES = { ok: "good", limited: "warn", missing: "warn", broken: "bad" };
 const STEP_NAMES = { pictures: "frames", tls: "TLS", onvif: "ONVIF" };
 
@@ -20,7 +19,7 @@ function stepItem(step) {
 function reportParts(report) {
   const steps = element("ul", "steps");
   steps.append(...report.steps.map(stepItem));
-  const parts = [steps];
+  const parts = [element("p", "quiet", `Tested at ${new Date().toLocaleTimeString()}.`), steps];
   if (report.ready) parts.push(element("p", "", "The camera delivers frames now. The node reconnects by itself."));
   const addresses = report.working.length ? report.working : Object.values(report.addresses);
   if (addresses.length) {
@@ -64,7 +63,8 @@ export function diagnosisPanel(node, camera) {
   const panel = element("div", "diagnosis");
   panel.append(button, findings);
   panel.showFault = (text) => {
-    const fault = text.split(NEXT_TRY)[0];
+    // The wording varies between attempts, so only another status code means another fault.
+    const fault = text && (/\(\d{3}\)/.exec(text)?.[0] ?? "no answer");
     panel.hidden = !fault;
     if (!fault || (fault !== knownFault && !isTesting)) {
       if (isTesting) poller.stop();

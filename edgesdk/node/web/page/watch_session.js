@@ -8,6 +8,7 @@ import { changedParams, draftOf, merge, newCounters, withChanges } from "/watch_
 
 const POLL_MS = 2000;
 const SAVE_TIMEOUT_MS = 180000; // a new class may need another model
+const UNCONFIRMED = "The save is not confirmed yet, and your changes are kept.";
 
 /** @param {string} text */
 const sentence = (text) => text.replace(/([^.?])$/, "$1.");
@@ -31,7 +32,7 @@ export class WatchSession {
   #poller = new Poller(async (isCurrent) => {
     await this.#load(isCurrent).catch(() => {}); // the refusal shows the error
     this.#onChange();
-    return this.isOpen || this.#unconfirmed ? POLL_MS : Infinity;
+    return this.isOpen || (this.#unconfirmed && this.hasChanges) ? POLL_MS : Infinity;
   });
 
   /**
@@ -81,7 +82,8 @@ export class WatchSession {
       await this.#load();
       await this.#send();
     } catch (error) {
-      this.outcome = `Not saved: ${sentence(/** @type {Error} */ (error).message)}`;
+      const verdict = this.#unconfirmed ? UNCONFIRMED : "Not saved:";
+      this.outcome = `${verdict} ${sentence(/** @type {Error} */ (error).message)}`;
     }
     this.isSaving = false;
     this.#poller.refreshIn(POLL_MS);
@@ -91,8 +93,9 @@ export class WatchSession {
   /** Sends the changes. Throws if they conflict with others that the user has not been told of. */
   async #send() {
     const conflicts = new Set(this.#conflicts.splice(0));
+    this.#unconfirmed = null;
     if (!this.hasChanges) {
-      this.outcome = "Saved.";
+      this.outcome = this.refusal ? "" : "Saved."; // with a refusal, the file may have what does not run
       return;
     }
     if (conflicts.size > 0) throw new Error(`${[...conflicts].join(" ")} Choose Save again to keep your version, or Discard.`);
@@ -109,7 +112,7 @@ export class WatchSession {
     } catch (error) {
       const failure = sentence(/** @type {Error} */ (error).message);
       this.#unconfirmed = { base: this.params, edits, failure };
-      this.outcome = `The save is not confirmed yet. ${failure} Your changes are kept.`;
+      this.outcome = `${UNCONFIRMED} ${failure}`;
       await this.#load().catch(() => {}); // the poller tries again
       const wasOvertaken = this.#unconfirmed && !this.refusal && this.#revision !== revision;
       if (wasOvertaken) await this.#send();
