@@ -233,15 +233,14 @@ class WatchEditor(NodeService):
 
     def _from_file(self, camera: str) -> WatchSettings:
         """Returns the settings as they are on disk, so that text to paste erases no edit there."""
-        from edgesdk.programs import watch
-
         settings = self._running_settings(camera)
         file = self._agent.reconfigurer.latest().file.origin
         if isinstance(file, Path) and file.is_file():
             with suppress(EdgeError, KeyError):
+                application = load_application(self._agent.node.config.apps[settings.app].app)
                 entry = load_config(file, warns=False).apps[settings.app]
                 # The page cannot show invalid parameters.
-                watch.with_params(**entry.params or {})
+                application.with_params(**entry.params or {})
                 settings = settings_of(settings.app, redacted_params(entry.params or {}))
         return replace(settings, refusal=settings.refusal or self._file_refusal())
 

@@ -40,7 +40,7 @@ def test_fields_of_a_later_release_are_ignored():
         2,
         0,
         False,
-        [["door", 3, 5, "", 0.0, 1, 0, 0, "new"]],
+        [["door", 3, 5, "", 0.0, 1, 0, 0, False, "new"]],
         [],
         [],
         None,

@@ -170,14 +170,19 @@ function showStatus(text, tone) {
 
 const isDown = ({ camera }) => ["connecting", "stalled", "reconnecting"].includes(camera.state);
 
+// The node's state covers the case that all are down.
+function showDownCameras(cameras) {
+  const count = cameras.filter(isDown).length;
+  const pill = document.getElementById("down");
+  pill.hidden = count === 0 || count === cameras.length;
+  pill.textContent = `${count} of ${cameras.length} cameras not streaming`;
+}
+
 function nodeState(now, pool) {
   if (!now.ready) return ["not ready", "warn"];
   if (pool?.blind) return ["not detecting", "bad"];
   const cameras = Object.values(now.cameras);
   if (cameras.length && cameras.every(isDown)) return ["no camera is streaming", "bad"];
-  // A camera without an application may be only listed, for queries or a later job.
-  const down = cameras.filter((camera) => isDown(camera) && Object.keys(camera.applications).length);
-  if (down.length) return [`${down.length} of ${cameras.length} cameras not streaming`, "warn"];
   const streams = cameras.flatMap((camera) => Object.values(camera.applications));
   return streams.some((stream) => stream.slow) ? ["falling behind", "warn"] : ["ready", "good"];
 }
@@ -189,6 +194,7 @@ function show(now, pool) {
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
   showStatus(...nodeState(now, pool));
+  showDownCameras(Object.values(now.cameras));
   showCameras();
   showSinks(now.sinks);
 }
@@ -205,6 +211,7 @@ async function update() {
 function withdrawStates() {
   ownStatus = null;
   showStatus("node not responding", "bad");
+  showDownCameras([]);
   withdrawPool();
   for (const pill of document.querySelectorAll("#cameras .state, #sinks .pill")) showState(pill, "unknown");
 }
