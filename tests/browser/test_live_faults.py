@@ -13,7 +13,7 @@ from edgesdk.support.listen import free_port
 from edgesdk.support.toml import loads
 from tests.browser.conftest import assert_fits
 from tests.browser.test_editor_and_counts import drag, near, press, save
-from tests.integrations.home_assistant.mock_camera import PORCH, MockCamera
+from tests.integrations.home_assistant.mock_camera import PORCH, STREET, MockCamera
 from tests.node.shop import PORCH_ZONE, write_shop
 from tests.waiting import PATIENCE
 
@@ -214,6 +214,8 @@ def test_states_follow_a_dead_camera_and_a_restart(tabs, shop):
     live, cluster = tabs.open(), tabs.open()
     live.goto(shop.node.url)
     cluster.goto(f"{shop.node.url}/cluster")
+    expect(live.locator("#status")).to_have_text("ready")
+    shop.camera.people = [PORCH, STREET]  # a still scene is analysed only every 10 s
     expect(live.locator(".in-time")).to_contain_text("%")
     expect(cluster.locator("#nodes .pill")).to_have_text("online")
 

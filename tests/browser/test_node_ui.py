@@ -90,7 +90,7 @@ def test_signing_out_and_in_returns_to_the_requested_page(signed_in, tabs):
     page.wait_for_url(re.compile("/login"))
     page.goto(cluster_page)
     assert_fits(page)
-    page.get_by_role("textbox", name="Name").fill("anna")
+    page.get_by_label("Name").fill("anna")
     page.get_by_label("Password", exact=True).fill("a wrong password")
     page.keyboard.press("Enter")
     expect(page.get_by_role("alert")).to_have_text("name or password is wrong")
