@@ -43,7 +43,7 @@ export async function request(path, options = {}) {
   if (!answer.ok && answer.headers.get("Content-Type")?.startsWith("text/html")) {
     throw new Error(`The node is not responding (status ${answer.status} from the proxy).`);
   }
-  if (!answer.ok) throw new Error((await answer.text()).trim() || answer.statusText);
+  if (!answer.ok) throw Object.assign(new Error((await answer.text()).trim() || answer.statusText), { status: answer.status });
   return answer;
 }
 
