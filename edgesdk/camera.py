@@ -129,8 +129,11 @@ class Video:
         return False
 
     def release(self) -> None:
-        """Stops reading frames. What the script saves in the next 2 s belongs to the last one."""
-        if self.isOpened():
+        """Stops reading frames. If the script has saved nothing for the last one, it may do so in
+        the next 2 s."""
+        if self._fields:
+            self.finish()
+        elif self.isOpened():
             self._is_released = True
             atexit.register(self.finish)
             timer = threading.Timer(_AFTER_RELEASE_S, self.finish)
@@ -220,6 +223,11 @@ def save(**fields: Any) -> None:
 def is_saved(name: str) -> bool:
     """Returns whether the result of the most recently read frame has the field *name*."""
     return name in open()._fields
+
+
+def saved_bytes() -> int:
+    """Returns the size of the result of the most recently read frame."""
+    return len(msgspec.msgpack.encode(open()._fields))
 
 
 def finish() -> None:

@@ -84,7 +84,10 @@ class Ownership:
                     f"the list {target.key!r} was imported by an admin and may have private "
                     "addresses: let the author import it under another name"
                 )
-            rows.execute("INSERT OR REPLACE INTO owner VALUES (?, ?, ?)", [*target, user])
+            # A row without an account is left only by the removal of that account.
+            rows.execute("DELETE FROM owner WHERE kind = ? AND name = ?", target)
+            if user is not None:
+                rows.execute("INSERT INTO owner VALUES (?, ?, ?)", [*target, user])
 
     def programs_for(self, user: User) -> list[Program]:
         """Returns the programs that *user* may run. An account with a tag gets only the scripts of
@@ -93,9 +96,11 @@ class Ownership:
         def is_offered(program: Program) -> bool:
             if not program.script or not user.tag:
                 return True
-            owner = self._accounts.of_id(self._owner(Owned("script", program.name)))
+            query = "SELECT user FROM owner WHERE kind = 'script' AND name = ?"
+            owner_row = self._database.read.execute(query, [program.name]).fetchone()
+            owner = owner_row and self._accounts.of_id(owner_row[0])
             if owner is None:
-                return False
+                return owner_row is None  # the admins have it, unless a removed account had
             return owner.has_role("admin") or tag_name(owner.tag) == tag_name(user.tag)
 
         return list(filter(is_offered, self._programs.all_programs()))

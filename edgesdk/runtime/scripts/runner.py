@@ -25,6 +25,7 @@ MEMORY_BYTES = 2 << 30
 _MAX_THREADS = 64
 _MAX_OPEN_FILES = 256
 _MAX_IMAGE_NAME = 50  # leaves room for a number, where file names are cut
+_MAX_BYTES_BEFORE_IMAGE = 5 << 20  # a larger result than 8 MB would restart the script
 
 # The arguments of prctl.
 _PR_SET_SECCOMP = 22
@@ -190,22 +191,23 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             image = (image.clip(0, 1) * 255).astype("uint8")
         camera.save(**{name: image})
 
-    path_by_name: dict[str, str | None] = {}
+    path_by_name: dict[str, str] = {}
 
-    def add_image(path: str, image: Any, *, replaces: bool) -> None:
-        """Names an image after its file, without the frame's number. Further ones of that frame are
-        numbered, unless one *replaces* the same file."""
+    def write(path: str, image: Any, *rest: Any) -> bool:
+        """Names an image after its file, without the frame's number. Those of further files in that
+        frame are numbered, while the result has room for them."""
         stem = os.path.splitext(os.path.basename(path))[0].strip("0123456789_- ")
         first_name = name = stem[:_MAX_IMAGE_NAME] or "picture"
         number = 1
         while camera.is_saved(name) and path_by_name.get(name) != path:
             number += 1
             name = f"{first_name}_{number}"
-        path_by_name[name] = path if replaces else None
-        show(name, image)
+        if number > 1 and camera.saved_bytes() > _MAX_BYTES_BEFORE_IMAGE:
+            print(f"{path} is not kept, because this frame's result is full", file=sys.stderr)
+            return False
 
-    def write(path: str, image: Any, *rest: Any) -> bool:
-        add_image(path, image, replaces=True)
+        path_by_name[name] = path
+        show(name, image)
         return True
 
     class Writer:
@@ -224,7 +226,7 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
             return True
 
         def write(self, image: Any) -> None:
-            add_image(self._path, image, replaces=False)
+            write(self._path, image)
 
         def release(self) -> None:
             """Does nothing."""

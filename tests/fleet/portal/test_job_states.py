@@ -75,6 +75,7 @@ def test_every_saved_field_has_its_own_column(tmp_path):
         ("f('src pw=a uri=rtsp://host pw=b') line 3", "f('rtsp://…') line 3"),
         ("can't open rtsp://host/a line 3", "can't open rtsp://… line 3"),
         ("Output: http://host/front door: code 404", "Output: the camera 404"),
+        ('Error\n  get("http://a/", auth=("me", "pw"))\nline 3', 'Error\n  get("http://…\nline 3'),
         ("Capture('rtsp://me:cut off", "Capture('rtsp://…"),
     ],
 )

@@ -166,14 +166,28 @@ def test_a_script_that_ends_after_a_frame_is_begun_again(tmp_path: Path) -> None
 def test_every_image_of_a_frame_is_kept_also_after_the_release(tmp_path: Path) -> None:
     body = """
         frame = video.read()[1]
-        for name in ("crop_7_0", "crop_7_1", "crop_7_1", "crop_7_2"):
-            cv2.imwrite(f"{name}.jpg", frame)
         video.release()
-        cv2.imwrite("photo.jpg", frame)
+        for name in ("crop_7_0", "crop_7_1", "crop_7_1", "crop_7_2", "photo"):
+            cv2.imwrite(f"{name}.jpg", frame)
         """
     look = looker(write(tmp_path, body))
     for _ in range(2):
         assert look().keys() == {"type", "crop", "crop_2", "crop_3", "photo"}
+
+
+def test_a_burst_of_images_or_a_clip_does_not_restart_the_script(tmp_path: Path) -> None:
+    body = """
+        import numpy
+        noise = numpy.random.default_rng(0).integers(0, 255, (1080, 1920, 3), "uint8")
+        while video.read()[0]:
+            clip = cv2.VideoWriter("clip.avi")
+            for number in range(12):
+                clip.write(noise)
+                cv2.imwrite(f"shot_{number}.jpg", noise)
+        """
+    names = looker(write(tmp_path, body))().keys()
+    assert {"clip", "shot", "shot_2"} <= names
+    assert not {"clip_2", "shot_12"} & names
 
 
 def test_a_script_can_be_finished_while_it_starts(

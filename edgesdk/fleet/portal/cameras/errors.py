@@ -38,6 +38,8 @@ _SCRIPT_URL = re.compile(
     r"""(?(quote).*?(?=(?P=quote)(?:[\s,)]|$)|$)|\S*)""",
     re.IGNORECASE,
 )
+# In a traceback's line of source, the arguments after a URL may be its credentials.
+_AFTER_HIDDEN_URL = re.compile(r"^([ \t].*?://…).+", re.MULTILINE)
 _STATUS = re.compile(
     r"the (?:server|camera) (?:says|responded): ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])"
 )
@@ -134,7 +136,8 @@ class Reasons:
         if is_script_error(text):
             for address in [*self._own_addresses, *self._local_paths]:
                 text = text.replace(address, "the camera")
-            return _SCRIPT_URL.sub(r"\g<quote>\g<scheme>…", redact(text))
+            text = _SCRIPT_URL.sub(r"\g<quote>\g<scheme>…", redact(text))
+            return _AFTER_HIDDEN_URL.sub(r"\1", text)
         if text and (
             self._strict or _MENTION.search(text) or any(path in text for path in self._local_paths)
         ):

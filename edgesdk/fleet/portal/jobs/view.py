@@ -149,6 +149,7 @@ def _eta(
         # Only the running node knows of the frames held since the last record, and of overruns.
         frames = {**camera.frames, **camera_states.get(name, {}).get("frames", {})}
         finished = sum(frames.get(state, 0) for state in _FINAL_STATES)
-        held = max(camera.held, frames.get("held", 0))
+        overrun = finished - camera.frames.total()  # these leave gaps between records too
+        held = max(camera.held - overrun, frames.get("held", 0))
         count += frames.get("ok", 0) * (1 + held / max(1, finished))
     return round(min(1.0, count / expected_count), 4)
