@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import difflib
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,6 @@ from edgesdk.history.corrections.updates import confirm_update, undo_update, wit
 from edgesdk.history.events.marks import EventMark, MarkedTrack, mark_event
 from edgesdk.history.operation_body import LearningAction
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict, read_verdicts
-from edgesdk.models.labels import similar_class
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.score_heads import read_heads
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_MIN_MISSPELT_LENGTH = 6  # shorter words differ by a letter: cart and car, moose and mouse
+_MIN_SIMILARITY = 0.8
 _marking_lock = threading.Lock()  # the UI and the peers are served by different instances
 
 
@@ -113,12 +115,12 @@ class MarkOperations:
         if not len(self._archive.frame_rows(verdict.camera, verdict.utc_ns, verdict.utc_ns + 1)):
             raise UsageError("no such frame is recorded")
 
-        # A class that resembles none of the detector's is a new one, for the COCO export.
-        known = similar_class(verdict.label, self._detector_by_class(verdict.camera))
-        if verdict.verdict == "missing" and known and known.casefold() != verdict.label.casefold():
+        # Any other unknown class is a new one, for the COCO export.
+        meant = _misspelt_class(verdict.label, self._detector_by_class(verdict.camera))
+        if verdict.verdict == "missing" and meant:
             raise UsageError(
                 f"the detector of {verdict.camera} has no class {verdict.label!r}; did you mean "
-                f"{known!r}? A new class needs a name that differs more"
+                f"{meant!r}? A new class needs a name that differs more"
             )
         with self._changing_marks(verdict.camera):
             keep_verdict(self._archive.root, verdict)
@@ -167,3 +169,12 @@ class MarkOperations:
             status = self._describe(camera, "")
             if status.marks or status.updates:
                 self._process.start(self._node.config.node, camera)
+
+
+def _misspelt_class(label: str, classes: Iterable[str]) -> str:
+    """Returns the one of *classes* that *label* misspells; empty if it is none, or spelt right."""
+    names = {name.casefold(): name for name in classes}
+    if len(label) < _MIN_MISSPELT_LENGTH or label.casefold() in names:
+        return ""
+    matches = difflib.get_close_matches(label.casefold(), names, 1, _MIN_SIMILARITY)
+    return names[matches[0]] if matches else ""

@@ -33,6 +33,7 @@ def test_a_password_that_has_worked_is_tried_soon_and_then_minutes_apart():
     delays = delays_after(401, has_worked=True)
     assert 3 <= delays[0] <= 5
     assert sum(delays[:3]) > 20
+    assert max(delays[:6]) <= 30  # while it may be booting
     assert min(delays[6:]) >= 200
 
 

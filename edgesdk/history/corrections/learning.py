@@ -113,6 +113,7 @@ def learn_from_marks(
         stored = _tested_update(
             _cheapest_settings(node, detector.all_cards), span, detector, marks, progress
         )
+        stored = replace(stored, learned_from=frozenset(map(group_id, marks)))
         write_report(state, camera, stored)
         if revoked := revoked_marks(span.archive, camera, marks):
             withdraw_marks(state, camera, [group_id(mark) for mark in revoked])

@@ -81,6 +81,7 @@ class StoredReport(msgspec.Struct, frozen=True, kw_only=True):
 
     *proposal* is the update while it awaits confirmation. *compared_with* is the digest of the head
     that was in use at the time; once another is, the proposal can no longer be confirmed.
+    *learned_from* has the group ids of its marks; it is None in a report of release 0.10.
     """
 
     model: str
@@ -89,6 +90,7 @@ class StoredReport(msgspec.Struct, frozen=True, kw_only=True):
     outcome: Literal["accepted", "unconfirmed", "refused", "undone"]
     proposal: ScoreHead | None = None
     compared_with: str | None = None
+    learned_from: frozenset[str] | None = None
 
 
 class CameraLearning(msgspec.Struct, kw_only=True):

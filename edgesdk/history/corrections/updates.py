@@ -41,10 +41,12 @@ def confirm_update(state: Path, camera: str) -> StoredReport:
 def withdraw_marks(state: Path, camera: str, group_ids: Sequence[str]) -> None:
     """Brings the report of *camera* up to date with marks that were taken back. Raises OSError.
 
-    An update that awaits confirmation may have learned from them, so it is discarded.
+    An update that awaits confirmation is discarded if it has learned from one of them.
     """
     stored = read_report(state, camera)
     if stored is None or not group_ids:
+        return
+    if stored.proposal and stored.learned_from and stored.learned_from.isdisjoint(group_ids):
         return
 
     suspects = [suspect for suspect in stored.report.suspects if suspect.id not in group_ids]

@@ -219,7 +219,8 @@ async function loadPage(isCurrent) {
   } catch (error) {
     if (!isCurrent()) return Infinity;
     showNotes([], error.message);
-    if (!isInvalidRequest(error)) throw error;
+    const isRefusedSearch = applied.q && error.status; // as without the search model
+    if (!isInvalidRequest(error) && !isRefusedSearch) throw error;
   } finally {
     if (isCurrent()) showLoaded();
   }
