@@ -242,7 +242,7 @@ def _lines(plan: ExecutionPlan, camera: str) -> dict[str, Any]:
     lines = {}
     for app in plan.applications_on(camera):
         for name, index in plan.outputs[app, camera].items():
-            if plan.operators[index].kind == "line_count":
+            if plan.operators[index].counts == "line":
                 lines[f"{app}.{name}"] = plan.operators[index].params["line"]
     return lines
 

@@ -16,7 +16,7 @@ def names(requests):
 def test_the_released_names_keep_their_permissions():
     assert names(SUMMARIES) == "events counts learning timeline"
     assert names(FRAME_READS) == "image thumbnail moment why locate overlay playback export read"
-    assert names(CHANGES) == "annotate mark learn"
+    assert names(CHANGES) == "annotate unmark mark learn"
 
 
 def test_each_request_has_a_handler(tmp_path):

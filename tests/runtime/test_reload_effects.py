@@ -61,6 +61,7 @@ OTHER = {
     "node.cache": "b",
     "node.programs": True,
     "node.time_zone": "UTC0",
+    "node.keep_totals": True,
     "web.listen": "127.0.0.1:2",
     "web.require_token": True,
     "web.remote": "0.0.0.0:2",

@@ -75,7 +75,10 @@ def test_every_saved_field_has_its_own_column(tmp_path):
         ("f('src pw=a uri=rtsp://host pw=b') line 3", "f('rtsp://…') line 3"),
         ("can't open rtsp://host/a line 3", "can't open rtsp://… line 3"),
         ("Output: http://host/front door: code 404", "Output: the camera 404"),
-        ('Error\n  get("http://a/", auth=("me", "pw"))\nline 3', 'Error\n  get("http://…\nline 3'),
+        (
+            'File "a", line 5, in main get("http://a/", auth=("me", "pw")) File "b", line 3',
+            'File "a", line 5, in main get("http://… File "b", line 3',
+        ),
         ("Capture('rtsp://me:cut off", "Capture('rtsp://…"),
     ],
 )

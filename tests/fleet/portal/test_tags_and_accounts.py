@@ -101,6 +101,12 @@ def test_a_confined_account_gets_no_script_of_another_customer(portal):
     assert admin.delete("/api/programs?name=watch").status_code == 404
     assert scripts(admin) == {"ours": True, "common": True}
 
+    admin.delete(f"/api/users/{id_of(acme)}").raise_for_status()
+    assert "ours" not in scripts(rival)
+    assignment = {"kind": "script", "name": "ours", "owner": None}
+    admin.post("/api/owners", json=assignment).raise_for_status()
+    assert "ours" in scripts(rival)
+
 
 @pytest.mark.slow
 def test_no_job_runs_out_of_its_owners_reach(portal):

@@ -193,6 +193,17 @@ def test_a_result_is_discarded_with_any_of_its_marks(yard, monkeypatch, is_learn
         yard.run("--confirm")
 
 
+def test_a_result_outlasts_a_mark_that_it_never_used(yard):
+    for minute in (1, 2):
+        yard.record(minute, POSTER)
+        yard.mark(minute, POSTER, "wrong", "person")
+    assert yard.adapt()["outcome"] == "unconfirmed"
+    yard.record(3, POSTER)
+    yard.mark(3, POSTER, "wrong", "person")
+    unmark_event(yard, 3)
+    assert read_report(yard.state, "yard").outcome == "unconfirmed"
+
+
 def test_an_unusable_event_counts_as_one_mark(yard):
     yard.mark(0, CAR, "wrong", "tractor")
 

@@ -39,7 +39,7 @@ _SCRIPT_URL = re.compile(
     re.IGNORECASE,
 )
 # In a traceback's line of source, the arguments after a URL may be its credentials.
-_AFTER_HIDDEN_URL = re.compile(r"^([ \t].*?://…).+", re.MULTILINE)
+_AFTER_HIDDEN_URL = re.compile(r'(, line \d+, in \S+\s+.*?://…).*?(?= File "|$)', re.MULTILINE)
 _STATUS = re.compile(
     r"the (?:server|camera) (?:says|responded): ([1-5]\d\d)\b|\(([45]\d\d)\)(?=$|[,;])"
 )
