@@ -32,7 +32,9 @@ _JITTER_SHARE = 0.15
 _JITTER_PIXELS = 4.0
 # A place where an object was seen gains 1 in each frame that shows one there. A movement clears
 # those without credit: that keeps a car that is found in over a third of the frames, but no trail.
-_PLACE = np.dtype([("box", np.float32, 4), ("credit", np.float32), ("parked_s", np.float64)])
+_PLACE = np.dtype(
+    [("box", np.float32, 4), ("credit", np.float32), ("parked_s", np.float64), ("was_there", bool)]
+)
 _MISS_COST = 0.5
 _MAX_CREDIT = 50
 
@@ -65,7 +67,9 @@ class MovementDetector:
         is_person = np.array([label.lower() in PEOPLE for label in labels])
         moved = np.delete(corners, resting, axis=0)
         if not len(moved):
-            if is_person.any() and now_s < self._people_parked_s:
+            # A poster was there from the start, and a passer-by says nothing about it.
+            has_visitor = (is_person[resting] & ~places["was_there"][taken]).any()
+            if has_visitor and now_s < self._people_parked_s:
                 return _PERSON_HOLD_S
             return HOLD_S if (places["parked_s"][taken] > now_s).any() else 0.0
 
@@ -75,6 +79,7 @@ class MovementDetector:
         new = np.zeros(len(moved), _PLACE)
         new["box"] = moved
         new["credit"] = 1
+        new["was_there"] = is_start
         new["parked_s"] = now_s if is_start else now_s + _STAY_S
         self._places = np.concatenate([places[places["credit"] > 0], new])
         return HOLD_S

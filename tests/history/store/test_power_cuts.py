@@ -84,6 +84,10 @@ def test_a_poster_is_parked_from_the_start():
     holds_s = [detector.hold_s([person_at(400)], ["person"], second) for second in range(100)]
     assert not any(holds_s[1:])
 
+    for left in 0, 100, 200:
+        assert detector.hold_s([person_at(400), person_at(left)], ["person"] * 2, 100)
+    assert not detector.hold_s([person_at(400)], ["person"], 101)
+
 
 def test_each_visitor_who_stands_at_one_spot_is_active_for_an_hour():
     detector = MovementDetector()
