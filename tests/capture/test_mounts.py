@@ -91,6 +91,22 @@ def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, 
     assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_unused
 
 
+@pytest.mark.parametrize(
+    ("system_disk", "source", "is_absent"),
+    [
+        ("/dev/mmcblk0p2", "/dev/mmcblk0p2", True),
+        ("/dev/mmcblk0p2", "/dev/sdb1", False),
+        ("/dev/mmcblk0p2", "nas:/video", False),
+        ("tmpfs", "/dev/mmcblk0p2", True),
+        ("tmpfs", "//nas/video", False),
+    ],
+)
+def test_an_old_empty_volume_is_a_choice_if_it_is_on_a_data_disk(system_disk, source, is_absent):
+    hosts_file = MountedFolder("/etc/hosts", "/etc/hosts", system_disk, "ext4", "/docker/hosts")
+    before, now = mounted("/dev/sda1", "/video"), mounted(source, "/cameras")
+    assert may_be_mount_point(before, now, [hosts_file, now], is_unused=True) == is_absent
+
+
 class MockShare:
     """A tmpfs that is named as an NFS export, and is bound to *point*."""
 

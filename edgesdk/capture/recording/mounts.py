@@ -85,11 +85,23 @@ def may_be_mount_point(
     origins = [m.point for m in others if Path(now.inside).is_relative_to(m.inside)]
     if not now.top or (origins and not (before.top and "/" in origins)):
         return False
-    if is_unused and all(mount.source != before.source for mount in mounts):
+    is_gone = all(mount.source != before.source for mount in mounts)
+    if is_unused and is_gone and not _is_on_data_disk(now, mounts):
         return True
     # Docker creates a volume's missing folder, which is then new, but ends with its former path.
     former_path, path = (_SUBVOLUME.sub("", folder.top) for folder in (before, now))
     return path != former_path and path.endswith(former_path)
+
+
+def _is_on_data_disk(folder: MountedFolder, mounts: Collection[MountedFolder]) -> bool:
+    """Returns whether a container's *mounts* show that *folder* is not on the host's system disk,
+    which has the mount points. Pure."""
+    if _NETWORK_SOURCE.fullmatch(folder.source):
+        return True
+    # Docker and Kubernetes bind this file from the system's disk. Podman has it in memory.
+    system_disk = next((mount.source for mount in mounts if mount.point == "/etc/hosts"), "")
+    are_disks = system_disk.startswith("/dev/") and folder.source.startswith("/dev/")
+    return are_disks and folder.source != system_disk
 
 
 def _is_unused(folder: MountedFolder, since: float) -> bool:
