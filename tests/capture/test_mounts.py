@@ -1,5 +1,6 @@
 """Tells an empty mount point from the changes that an owner makes on purpose."""
 
+import math
 import os
 import shutil
 import subprocess
@@ -7,7 +8,12 @@ import subprocess
 import pytest
 
 from edgesdk.capture.recording.files import hour_folder
-from edgesdk.capture.recording.mounts import MountedFolder, MountGuard, may_be_mount_point
+from edgesdk.capture.recording.mounts import (
+    MountedFolder,
+    MountGuard,
+    _is_unused,
+    may_be_mount_point,
+)
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
 from tests.waiting import PATIENCE, wait_for
 
@@ -53,10 +59,12 @@ IN_CONTAINER = {
         mounted("card", "/@/mnt/video/a"),
         True,
     ),
+    "an absent subvolume": (mounted("sda1", "/@a"), mounted("card", "/mnt/usb/@a"), True),
     "the card has the disk's name": (mounted("sda1", "/a"), mounted("sda1", "/mnt/usb/a"), True),
     "a replaced or renamed disk": (mounted("sda1", "/a"), mounted("sdb1", "/a"), False),
     "a whole disk for a folder": (mounted("sda1", "/a"), mounted("sdb1"), False),
     "another folder of the disk": (mounted("sda1", "/a"), mounted("sda1", "/b"), False),
+    "a subvolume for a folder": (mounted("sda1", "/a"), mounted("card", "/@video"), False),
     "a first disk": (mounted("card", "/srv/video"), mounted("sda1", "/cameras"), False),
     "a new volume": (mounted("card", VOLUME), mounted("card", "/volumes/new/_data"), False),
     "a disk for a volume": (mounted("card", VOLUME), mounted("sda1", "/a"), False),
@@ -65,7 +73,6 @@ IN_CONTAINER = {
 BY_AGE = {
     "a subvolume": (mounted("sda1", "/@video"), mounted("card", "/@/mnt/video")),
     "a bound folder": (mounted("sda1", "/cameras"), mounted("card", "/srv/video")),
-    "a folder of another disk": (mounted("sda1", "/a"), mounted("sdb1", "/cameras/video")),
     "a volume for a disk's folder": (mounted("sda1", "/a"), mounted("card", VOLUME)),
 }
 HOSTS_FILE = MountedFolder("/etc/hosts", "/etc/hosts", "card", "ext4", "/var/lib/docker/hosts")
@@ -92,19 +99,35 @@ def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, 
 
 
 @pytest.mark.parametrize(
-    ("system_disk", "source", "is_absent"),
+    ("hosts_system", "source", "file_system", "is_absent"),
     [
-        ("/dev/mmcblk0p2", "/dev/mmcblk0p2", True),
-        ("/dev/mmcblk0p2", "/dev/sdb1", False),
-        ("/dev/mmcblk0p2", "nas:/video", False),
-        ("tmpfs", "/dev/mmcblk0p2", True),
-        ("tmpfs", "//nas/video", False),
+        ("ext4", "card", "ext4", True),
+        ("ext4", "sdb1", "ext4", False),
+        ("ext4", "tank/video", "zfs", False),
+        ("tmpfs", "sdb1", "ext4", True),
+        ("tmpfs", "//nas/video", "cifs", False),
+        ("tmpfs", "shfs", "fuse.shfs", False),
     ],
 )
-def test_an_old_empty_volume_is_a_choice_if_it_is_on_a_data_disk(system_disk, source, is_absent):
-    hosts_file = MountedFolder("/etc/hosts", "/etc/hosts", system_disk, "ext4", "/docker/hosts")
-    before, now = mounted("/dev/sda1", "/video"), mounted(source, "/cameras")
+def test_an_old_empty_volume_is_a_choice_on_a_data_disk(
+    hosts_system, source, file_system, is_absent
+):
+    hosts_file = MountedFolder("/etc/hosts", "/etc/hosts", "card", hosts_system, "/docker/hosts")
+    before, now = mounted("sda1", "/video"), mounted(source, "/cameras", file_system)
     assert may_be_mount_point(before, now, [hosts_file, now], is_unused=True) == is_absent
+
+
+def test_a_second_volume_around_the_history_does_not_hide_an_absent_disk():
+    before, now = mounted("sda1", "/edgesdk"), mounted("card", "/mnt/usb/edgesdk")
+    second = MountedFolder("/media", "/media", "card", "ext4", "/mnt/usb")
+    assert may_be_mount_point(before, now, [HOSTS_FILE, second, now], is_unused=False)
+
+
+def test_an_old_volume_with_other_files_is_in_use(tmp_path):
+    volume = MountedFolder(str(tmp_path), str(tmp_path), "card", "ext4", "/srv/video")
+    assert _is_unused(volume, math.inf)
+    (tmp_path / "films").mkdir()
+    assert not _is_unused(volume, math.inf)
 
 
 class MockShare:

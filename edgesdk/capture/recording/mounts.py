@@ -27,7 +27,7 @@ NOT_MOUNTED = "is not mounted"
 _NOTE_VERSION = 1
 _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
-_SUBVOLUME = re.compile(r"^/@[^/]*(?=/)")  # of btrfs, by convention
+_SUBVOLUME = re.compile(r"^/@[^/]*")  # of btrfs, by convention
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -80,38 +80,44 @@ def may_be_mount_point(
         return Path(before.point).is_relative_to(now.point)  # nothing is mounted there
 
     # A container always has a mount, which is bound to the host's mount point without the disk.
+    path = _SUBVOLUME.sub("", now.top)
+    if not path:
+        return False  # a whole disk or subvolume
+    # Docker creates a volume's missing folder, which is then new, but ends with its former path.
+    former_path = _SUBVOLUME.sub("", before.top) or before.top
+    if former_path and path != former_path and path.endswith(former_path):
+        return True
+
     # On a host, the origin of a binding shows whether the owner has chosen it.
     others = [m for m in mounts if m.source == now.source and m.point != now.point]
     origins = [m.point for m in others if Path(now.inside).is_relative_to(m.inside)]
-    if not now.top or (origins and not (before.top and "/" in origins)):
-        return False
+    if not before.top:
+        return not origins
     is_gone = all(mount.source != before.source for mount in mounts)
-    if is_unused and is_gone and not _is_on_data_disk(now, mounts):
-        return True
-    # Docker creates a volume's missing folder, which is then new, but ends with its former path.
-    former_path, path = (_SUBVOLUME.sub("", folder.top) for folder in (before, now))
-    return path != former_path and path.endswith(former_path)
+    is_chosen = bool(origins) and "/" not in origins
+    return is_unused and is_gone and not is_chosen and not _is_on_data_disk(now, mounts)
 
 
 def _is_on_data_disk(folder: MountedFolder, mounts: Collection[MountedFolder]) -> bool:
     """Returns whether a container's *mounts* show that *folder* is not on the host's system disk,
     which has the mount points. Pure."""
-    if _NETWORK_SOURCE.fullmatch(folder.source):
+    if _NETWORK_SOURCE.fullmatch(folder.source) or folder.file_system.startswith("fuse"):
         return True
     # Docker and Kubernetes bind this file from the system's disk. Podman has it in memory.
-    system_disk = next((mount.source for mount in mounts if mount.point == "/etc/hosts"), "")
-    are_disks = system_disk.startswith("/dev/") and folder.source.startswith("/dev/")
-    return are_disks and folder.source != system_disk
+    hosts = next((mount for mount in mounts if mount.point == "/etc/hosts"), folder)
+    return hosts.source != folder.source and "tmpfs" not in (hosts.file_system, folder.file_system)
 
 
 def _is_unused(folder: MountedFolder, since: float) -> bool:
     """Returns whether the top of the mount of *folder* is unchanged *since* that time, and holds
     nothing but strays of the history. Raises OSError."""
-    way_down = Path(folder.path).relative_to(folder.point).parts[:1]
-    with suppress(PermissionError), os.scandir(folder.point) as entries:
-        if way_down and any(entry.name not in way_down for entry in entries):
+    top = Path(folder.point)
+    way_down = Path(folder.path).relative_to(top).parts[:1]
+    with suppress(PermissionError):
+        has_strays = not way_down and any(top.glob(_DAY_FOLDERS))
+        if not has_strays and any(entry.name not in way_down for entry in top.iterdir()):
             return False
-    return os.stat(folder.point).st_mtime <= since
+    return top.stat().st_mtime <= since
 
 
 def locate(folder: Path) -> MountedFolder | None:
