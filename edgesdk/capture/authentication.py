@@ -13,6 +13,7 @@ from urllib.parse import unquote
 
 import httpx
 
+from edgesdk.capture.network.digest import BYTE_ENCODING, DigestChallenge
 from edgesdk.capture.network.trust import CameraTrust
 from edgesdk.capture.tls import wrap_for_threads
 from edgesdk.errors import CaptureError
@@ -20,9 +21,7 @@ from edgesdk.support.redaction import split_url
 
 __all__ = ["CameraLogin", "RtspLogin", "challenges", "needs_login"]
 
-_PARAMETER = re.compile(r'([\w-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 _CHALLENGE_HEADER = re.compile(rb"(?im)^www-authenticate:")
-_ALGORITHMS = ("MD5", "SHA", "SHA-256", "SHA-512")
 _MAX_HEADER_BYTES = 1 << 16
 _RTSP_PORT = 554
 _RTSPS_PORT = 322
@@ -31,7 +30,7 @@ _PACKET_MARK = b"$"
 
 
 class CameraLogin(httpx.Auth):
-    """Digest authentication as in httpx, but tolerant of malformed challenges.
+    """Logs in with Digest, and tolerates malformed challenges.
 
     Sends Basic credentials preemptively if :attr:`uses_basic` is set, unless *trust* forbids it. It
     informs *trust* of the scheme in use.
@@ -40,7 +39,10 @@ class CameraLogin(httpx.Auth):
     def __init__(self, user: str, password: str, trust: CameraTrust | None = None) -> None:
         self._trust = trust
         self._basic = httpx.BasicAuth(user, password)
-        self._digest = httpx.DigestAuth(user, password)
+        self._user, self._password = (
+            text.encode().decode(BYTE_ENCODING) for text in (user, password)
+        )
+        self._challenge: DigestChallenge | None = None
         self.uses_basic = False
 
     @property
@@ -50,31 +52,36 @@ class CameraLogin(httpx.Auth):
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         """Yields the requests of one exchange; see :class:`httpx.Auth`."""
-        request.headers.encoding = "utf-8"  # for non-ASCII user names
+        request.headers.encoding = BYTE_ENCODING
         if self.uses_basic and self.allows_basic:
             if self._trust is not None:
                 self._trust.note_basic()
             yield from self._basic.auth_flow(request)
             return
 
+        response = yield self._with_digest(request)
         # Try twice, because the first response may only report a stale nonce.
         for _ in range(2):
-            flow = self._digest.auth_flow(request)
-            response = yield next(flow)
-            challenge = _digest_challenge(response)
-            if response.status_code != 401 or not challenge:
+            challenge = DigestChallenge.first_in(challenges(response))
+            if response.status_code != 401 or challenge is None:
                 return
             if self._trust is not None and "basic" not in challenges(response).lower():
                 self._trust.note_digest(is_accepted=False)
 
-            with contextlib.suppress(StopIteration, httpx.ProtocolError, NotImplementedError):
-                headers = {b"WWW-Authenticate": challenge.encode()}  # a realm may have umlauts
-                challenge_response = httpx.Response(401, headers=headers, request=request)
-                response = yield flow.send(challenge_response)
+            self._challenge = challenge
+            response = yield self._with_digest(request)
             if self._trust is not None and response.status_code < 400 and not needs_login(response):
                 self._trust.note_digest(is_accepted=True)
-            if response.status_code != 401 or "stale=true" not in challenges(response).lower():
+            if "stale=true" not in challenges(response).lower():
                 return
+
+    def _with_digest(self, request: httpx.Request) -> httpx.Request:
+        """Returns *request* with an answer to the last challenge, if there was one."""
+        if self._challenge is not None:
+            uri = request.url.raw_path.decode(BYTE_ENCODING)
+            answer = self._challenge.answer(self._user, self._password, request.method, uri)
+            request.headers["Authorization"] = answer
+        return request
 
 
 def needs_login(response: httpx.Response) -> bool:
@@ -85,32 +92,8 @@ def needs_login(response: httpx.Response) -> bool:
 
 def challenges(response: httpx.Response) -> str:
     """Returns all ``WWW-Authenticate`` headers of *response* as one."""
-    return ", ".join(response.headers.get_list("www-authenticate"))
-
-
-def _digest_challenge(response: httpx.Response) -> str:
-    """Returns the first usable Digest challenge (RFC 7616) of *response*, in a form that httpx
-    parses; empty if there is none."""
-    for challenge in re.split(r"(?i)(?:^|,)\s*digest\s+", challenges(response))[1:]:
-        fields: dict[str, str] = {}
-        for key, quoted, bare in _PARAMETER.findall(challenge):
-            fields.setdefault(key.lower(), quoted or bare)
-
-        algorithm = fields.get("algorithm", "MD5").upper()
-        if "nonce" not in fields or algorithm.removesuffix("-SESS") not in _ALGORITHMS:
-            continue
-
-        parameters = {
-            "realm": fields.get("realm", ""),
-            "nonce": fields["nonce"],
-            "algorithm": algorithm,
-        }
-        if "auth" in re.split(r"[\s,]+", fields.get("qop", "")):
-            parameters["qop"] = "auth"
-        if "opaque" in fields:
-            parameters["opaque"] = fields["opaque"]
-        return "Digest " + ", ".join(f'{key}="{value}"' for key, value in parameters.items())
-    return ""
+    headers = httpx.Headers(response.headers, encoding=BYTE_ENCODING)
+    return ", ".join(headers.get_list("www-authenticate"))
 
 
 class RtspLogin(threading.Thread):
@@ -221,7 +204,7 @@ class RtspLogin(threading.Thread):
         request_line, headers_and_body = self._last_request.split(b"\r\n", 1)
         if not authorization:
             return self._last_request
-        header = f"Authorization: {authorization}".encode()
+        header = f"Authorization: {authorization}".encode(BYTE_ENCODING)
         return b"\r\n".join([request_line, header, headers_and_body])
 
     def _forward_responses(self, ffmpeg: socket.socket) -> None:
@@ -245,7 +228,7 @@ class RtspLogin(threading.Thread):
 
     def _retry_request(self, message: bytes) -> bytes | None:
         """Returns the last request with new credentials, if *message* is a challenge."""
-        head, _, _ = message.decode(errors="replace").replace("\r", "").partition("\n\n")
+        head, _, _ = message.decode(BYTE_ENCODING).replace("\r", "").partition("\n\n")
         status_line, *header_lines = head.split("\n")
         status = re.match(r"\s*RTSP/\S+ +(\d{3})", status_line)
         if self._auth_flow is None or status is None:
@@ -255,7 +238,7 @@ class RtspLogin(threading.Thread):
         for line in header_lines:
             name, _, value = line.partition(":")
             headers.append((name.strip(), value.strip()))
-        response = httpx.Response(int(status[1]), headers=httpx.Headers(headers, encoding="utf-8"))
+        response = httpx.Response(int(status[1]), headers=httpx.Headers(headers, BYTE_ENCODING))
         with contextlib.suppress(StopIteration):
             return self._with_authorization(self._auth_flow.send(response))
 
