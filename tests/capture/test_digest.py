@@ -25,6 +25,11 @@ def test_the_example_of_rfc_2617(monkeypatch):
     assert "nc=00000002" in challenge.answer(*request)
 
 
+def test_the_algorithm_returns_as_the_camera_spells_it():
+    challenge = digest.DigestChallenge.first_in('Digest nonce="n", qop=auth, algorithm=MD5-sess')
+    assert "algorithm=MD5-sess," in challenge.answer("ann", "word", "GET", "/")
+
+
 @pytest.mark.parametrize("encoding", ["latin-1", "utf-8", "gbk"])
 def test_a_realm_returns_in_the_encoding_of_the_camera(encoding):
     realm = "Tür".encode(encoding)

@@ -50,10 +50,10 @@ class DigestChallenge:
         protection = (count, client_nonce, "auth") if has_qop else ()
         response = self._hash(secret, nonce, *protection, self._hash(method, uri))
 
-        escaped_user = re.sub(r'(["\\])', r"\\\1", user)
+        algorithm = self._fields.get("algorithm", "MD5")  # cameras compare its spelling
         header = (
-            f'Digest username="{escaped_user}", realm="{realm}", nonce="{nonce}", uri="{uri}", '
-            f'response="{response}", algorithm={self._algorithm}'
+            f'Digest username="{user}", realm="{realm}", nonce="{nonce}", uri="{uri}", '
+            f'response="{response}", algorithm={algorithm}'
         )
         if self._fields.get("opaque"):
             header += f', opaque="{self._fields["opaque"]}"'
