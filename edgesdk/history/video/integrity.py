@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Generator, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,10 +19,12 @@ from edgesdk.support.time_units import HOUR
 
 _INTACT_FRAMES = 5  # a keyframe alone says nothing about the frames that depend on it
 _NEWEST_FILES = 3
+_MAX_REFRESH_PACKETS = 600  # FFmpeg shows nothing of an intra refresh until the image is whole
+_KEYFRAME_ATTEMPTS = 2  # one lost slice is no fault of the stream
 _MAX_UNWRITTEN_SHARE = 0.002
 _PADDING = 16  # rows and columns of chroma, which firmware may leave zero in an aligned buffer
 
-_Verdict = Literal["intact", "corrupt", "incomplete"]
+_Verdict = Literal["intact", "corrupt", "incomplete", "invalid"]
 
 
 def judge_folders(request: bytes) -> bytes:
@@ -33,39 +35,66 @@ def judge_folders(request: bytes) -> bytes:
 
 def is_decodable(camera: Path) -> bool | None:
     """Returns whether one of the newest videos in a *camera*'s folder has intact frames; None if
-    there is no video of this hour or the last."""
+    there is no video of this hour or the last, or too little to tell."""
     files = []
     now_ns = time.time_ns()
     for hour in hour_folder(camera, now_ns - HOUR), hour_folder(camera, now_ns):
         files += [hour / name for name in sorted(names_in(hour)) if video_ms(name) is not None]
     if not files:
         return None
+
     # The last file may have only just begun, and an intra refresh may take a whole file.
-    return any(_has_intact_frames(files[-count:]) for count in range(1, _NEWEST_FILES + 1))
+    for count in range(1, _NEWEST_FILES + 1):
+        if verdict := _has_intact_frames(files[-count:]):
+            return True
+    return None if verdict is None and len(files) <= _NEWEST_FILES else False
 
 
-def _has_intact_frames(files: Sequence[Path]) -> bool:
-    """Decodes consecutive *files* until most frames are intact, from the first that is shown."""
+def _has_intact_frames(files: Sequence[Path]) -> bool | None:
+    """Decodes consecutive *files* until most frames are intact, from the first that is shown.
 
+    Returns None if they may end within their first intra refresh.
+    """
     decoder = None
+    failed_attempts = 0
+    silent_packets = 0
     packets = 0
     intact = 0
-    for file in files:
-        with suppress(CaptureError), open_video(file) as (container, stream):
-            decoder = decoder or _decoder_like(stream.codec_context)
-            for packet in container.demux(stream):
-                if packet.size:
-                    verdicts = _decode(decoder, packet)
-                    if not intact and "incomplete" in verdicts:
-                        return False  # later frames reuse buffers, which hides their gaps
-                    intact += verdicts.count("intact")
-                    packets += bool(intact)
-                if intact >= _INTACT_FRAMES and 2 * intact > packets:
-                    return True
+    has_verdicts = False
+    with closing(_packets_of(files)) as source:
+        for packet, codec in source:
+            if decoder is None and failed_attempts and not packet.is_keyframe:
+                continue
+            decoder = decoder or _decoder_like(codec)
+            verdicts = _decode(decoder, packet)
+            silent_packets += not verdicts
+            has_verdicts = has_verdicts or bool(verdicts)
+            if not intact and "incomplete" in verdicts:
+                decoder = None  # later frames reuse its buffers, which hides their gaps
+                failed_attempts += 1
+                if failed_attempts == _KEYFRAME_ATTEMPTS:
+                    return False
+                continue
+
+            intact += verdicts.count("intact")
+            packets += bool(intact)
+            if intact >= _INTACT_FRAMES and 2 * intact > packets:
+                return True
 
     if decoder is not None:
         intact += _decode(decoder, None).count("intact")
+    if not intact and not has_verdicts and 0 < silent_packets < _MAX_REFRESH_PACKETS:
+        return None
     return 2 * intact > packets
+
+
+def _packets_of(files: Sequence[Path]) -> Generator[tuple[Any, Any], None, None]:
+    """Yields each packet of *files* with its stream's codec context, up to any damage."""
+    for file in files:
+        with suppress(CaptureError), open_video(file) as (container, stream):
+            for packet in container.demux(stream):
+                if packet.size:
+                    yield packet, stream.codec_context
 
 
 def _decode(decoder: Any, packet: Any) -> list[_Verdict]:
@@ -74,7 +103,7 @@ def _decode(decoder: Any, packet: Any) -> list[_Verdict]:
 
     with suppress(av.error.FFmpegError):
         return [_judge(frame, decoder.name) for frame in decoder.decode(packet)]
-    return []
+    return ["invalid"]
 
 
 def _judge(frame: Any, codec: str) -> _Verdict:

@@ -77,7 +77,8 @@ class RecordingCheck(NodeService):
         if any(verdicts[camera].due_s <= loop_time() for camera in changed):
             for camera, is_decodable in self._decode(changed).items():
                 failures = verdicts[camera].failures + 1 if is_decodable is False else 0
-                verdicts[camera] = _Verdict(failures, recorded[camera], _next_check_s(failures))
+                due_s = loop_time() + _pause_s(is_decodable, failures)
+                verdicts[camera] = _Verdict(failures, recorded[camera], due_s)
 
         self._verdicts = verdicts
         failing = [name for name, verdict in verdicts.items() if verdict.failures >= _MIN_FAILURES]
@@ -92,10 +93,11 @@ class RecordingCheck(NodeService):
         return dict.fromkeys(cameras)
 
 
-def _next_check_s(failures: int) -> float:
-    if not failures:
-        return loop_time() + _INTERVAL_S
-    return loop_time() + (_FAILING_INTERVAL_S if failures >= _MIN_FAILURES else 0.0)
+def _pause_s(is_decodable: bool | None, failures: int) -> float:
+    """Returns the time until a camera's next check."""
+    if is_decodable:
+        return _INTERVAL_S
+    return 0.0 if 0 < failures < _MIN_FAILURES else _FAILING_INTERVAL_S
 
 
 def _problem(camera: str) -> NodeProblem:

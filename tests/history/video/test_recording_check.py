@@ -39,7 +39,9 @@ def record(
             frame = av.VideoFrame.from_ndarray(np.roll(noise, index, 1)).reformat(format="yuv420p")
             frame.pts = index
             for packet in coder.encode(frame):
-                changed = av.Packet(change(bytes(packet), packet.is_keyframe))
+                if not (unit := change(bytes(packet), packet.is_keyframe)):
+                    continue
+                changed = av.Packet(unit)
                 changed.pts = changed.dts = index
                 changed.time_base = coder.time_base
                 changed.is_keyframe = packet.is_keyframe
@@ -67,6 +69,26 @@ def test_ordinary_video_is_decodable(tmp_path, options, frames, codec):
 def test_frames_that_lack_a_slice_are_not_decodable(tmp_path, codec):
     record(tmp_path, 0, "slices=4", change=without_last_slice, codec=codec)
     assert is_decodable(tmp_path) is False
+
+
+def test_one_lost_slice_in_the_first_keyframe_is_no_fault(tmp_path):
+    changes = iter([without_last_slice])
+
+    def change(unit, is_key):
+        return next(changes, lambda unit, is_key: unit)(unit, is_key)
+
+    record(tmp_path, 0, "slices=4", change=change, codec="hevc")
+    assert is_decodable(tmp_path)
+
+
+def test_a_first_intra_refresh_that_is_incomplete_is_not_judged(tmp_path):
+    numbers = iter(range(99))
+
+    def from_second_refresh(unit, is_key):
+        return unit if next(numbers) >= 10 else b""
+
+    record(tmp_path, 0, "intra-refresh=1", frames=14, change=from_second_refresh)
+    assert is_decodable(tmp_path) is None
 
 
 @pytest.mark.parametrize(("zero_rows", "verdict"), [(8, "intact"), (64, "incomplete")])
