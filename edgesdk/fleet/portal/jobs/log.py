@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from edgesdk.fleet.portal.jobs.results import GrowingFile
 from edgesdk.runtime.scripts.sandbox import LAST_OUTPUT
 
 __all__ = ["JobLog", "LogEntry", "last_output"]
@@ -56,8 +57,7 @@ class JobLog:
     """Follows the growing results *file*, and retains its last 200 entries. Thread-safe."""
 
     def __init__(self, file: Path) -> None:
-        self._file = file
-        self._offset = 0
+        self._lines = GrowingFile(file)
         self._entries: deque[LogEntry] = deque(maxlen=_MAX_ENTRIES)
         self._failures: dict[str, str] = {}  # the last reason, by camera
         self._lock = threading.Lock()
@@ -65,15 +65,10 @@ class JobLog:
     def entries(self) -> list[LogEntry]:
         """Returns the entries, the oldest first."""
         with self._lock:
-            with suppress(FileNotFoundError), self._file.open("rb") as lines:
-                lines.seek(self._offset)
-                for line in lines:
-                    if not line.endswith(b"\n"):
-                        break
-                    self._offset += len(line)
-                    if b'"log"' in line or b'"failed"' in line:
-                        with suppress(msgspec.DecodeError):
-                            self._entries.extend(self._entries_of(msgspec.json.decode(line)))
+            for line in self._lines.new_lines():
+                if b'"log"' in line or b'"failed"' in line:
+                    with suppress(msgspec.DecodeError):
+                        self._entries.extend(self._entries_of(msgspec.json.decode(line)))
             return list(self._entries)
 
     def _entries_of(self, record: Mapping[str, Any]) -> Iterator[LogEntry]:

@@ -113,6 +113,24 @@ class CameraProgress:
             self.failure = (record.reason or "") if record.state == "failed" else ""
 
 
+class GrowingFile:
+    """Reads the lines that another process appends to *file*, which may not exist yet."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._offset = 0
+
+    def new_lines(self) -> Iterator[bytes]:
+        """Yields each complete line once."""
+        with suppress(FileNotFoundError), self._file.open("rb") as lines:
+            lines.seek(self._offset)
+            for line in lines:
+                if not line.endswith(b"\n"):
+                    break
+                self._offset += len(line)
+                yield line
+
+
 class FrameCounter:
     """Sums up the growing results *file* by camera. Thread-safe.
 
@@ -123,8 +141,7 @@ class FrameCounter:
     def __init__(self, file: Path) -> None:
         self.fps = 0.0
         self.has_images = False
-        self._file = file
-        self._offset = 0
+        self._lines = GrowingFile(file)
         self._cameras: dict[str, CameraProgress] = {}
         self._lock = threading.Lock()
 
@@ -135,14 +152,9 @@ class FrameCounter:
     def progress(self) -> dict[str, CameraProgress]:
         """Returns the progress of each camera that has a record."""
         with self._lock:
-            with suppress(FileNotFoundError), self._file.open("rb") as lines:
-                lines.seek(self._offset)
-                for line in lines:
-                    if not line.endswith(b"\n"):
-                        break
-                    self._offset += len(line)
-                    with suppress(msgspec.DecodeError):
-                        self._count(line)
+            for line in self._lines.new_lines():
+                with suppress(msgspec.DecodeError):
+                    self._count(line)
             return {
                 camera: replace(progress, frames=progress.frames.copy())
                 for camera, progress in self._cameras.items()
