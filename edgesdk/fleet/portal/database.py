@@ -91,6 +91,29 @@ CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
 """,
     # The values of a program's parameters, as JSON.
     "ALTER TABLE job ADD COLUMN params TEXT NOT NULL DEFAULT '{}';",
+    # Earlier versions split a camera's tags at blanks. An account's tag with blanks shows that its
+    # words are one tag, the longest first; see cameras/tags.py.
+    """
+CREATE TEMP TABLE joined_tags (stored TEXT PRIMARY KEY, tags TEXT NOT NULL);
+WITH RECURSIVE
+    phrase (step, tag) AS (
+        SELECT row_number() OVER (ORDER BY length(tag) DESC), tag
+        FROM (SELECT DISTINCT tag FROM user WHERE instr(tag, ' '))),
+    joining (step, stored, tags) AS (
+        SELECT 0, tags, ' ' || tags || ' '
+        FROM (SELECT tags FROM camera UNION SELECT tags FROM deleted_camera)
+        UNION ALL
+        SELECT phrase.step, stored,
+            replace(tags, ' ' || tag || ' ', ' ' || replace(tag, ' ', char(31)) || ' ')
+        FROM joining JOIN phrase ON phrase.step = joining.step + 1)
+INSERT INTO joined_tags
+SELECT stored, trim(tags) FROM joining WHERE step = (SELECT count(*) FROM phrase);
+UPDATE camera SET tags = (SELECT tags FROM joined_tags WHERE stored = camera.tags);
+UPDATE deleted_camera SET tags = (SELECT tags FROM joined_tags WHERE stored = deleted_camera.tags);
+DROP TABLE joined_tags;
+-- Such a row now marks the script of a removed account, and the admins' scripts have none.
+DELETE FROM owner WHERE kind = 'script' AND user IS NULL;
+""",
 )
 
 

@@ -74,8 +74,12 @@ def test_no_account_of_an_earlier_release_gains_a_camera(tmp_path):
         for tag in tags:
             query = "INSERT INTO user (name, role, tag) VALUES (?, 'viewer', ?)"
             old.execute(query, [str(tags.index(tag)), tag])
+        old.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+        old.execute("INSERT INTO owner VALUES ('script', 'for admins', NULL)")
     database = Database(tmp_path / "portal.sqlite")
-    assert list(seen_by_name(database).values()) == [[1, 2], [2], [], [2], [], [], [3]]
+    assert list(seen_by_name(database).values()) == [[1], [2], [], [], [], [], [3]]
+    assert [one["id"] for one in Cameras(database).find({"q": "rivals"})] == [2]
+    assert not database.read.execute("SELECT * FROM owner").fetchall()
     store(Cameras(database))
     assert list(seen_by_name(database).values()) == [[1], [2], [], [], [], [], [3]]
 
@@ -126,6 +130,27 @@ def test_no_job_runs_out_of_its_owners_reach(portal):
     jobs._advance(jobs.row(own))
     states = [jobs.row(job)["state"] for job in (own, left, admins)]
     assert states == ["stopping", "stopping", "running"]
+
+    assert [job["id"] for job in acme.get("/api/jobs").json()["jobs"]] == [own]
+    shown = acme.get(f"/api/jobs/{own}").json()
+    assert (shown["state"], shown["withheld"], "shown" in shown) == ("stopping", True, False)
+    assert acme.get(f"/api/jobs/{own}/results.jsonl").status_code == 404
+    assert acme.delete(f"/api/jobs/{own}").is_success
+
+
+@pytest.mark.slow
+def test_the_preview_names_a_tag_that_a_blank_would_swallow(portal):
+    store(portal.parts.cameras)
+    sign_up(portal, "a", "viewer", "north")
+    admin = portal.client("admin")
+
+    def notes(tags):
+        rows = json.dumps([*ROWS[:2], {**ROWS[2], "tags": tags}])
+        preview = admin.post("/api/imports?source=list", content=rows)
+        return " ".join(preview.json()["notes"])
+
+    assert "'north' will lose 1 camera " in notes("north south")
+    assert "will lose" not in notes("south, north")
 
 
 def test_a_corrected_address_is_checked_again(tmp_path):

@@ -2,7 +2,7 @@
 
 A camera's stored tags are separated by blanks, so a blank inside a tag is stored as a control
 character. Releases up to 0.10 split a camera's tags at every blank, and left the blanks in an
-account's tag, which then matched consecutive words. Both keep that meaning.
+account's tag, which then matched consecutive words. The database's migration joins those words.
 """
 
 from __future__ import annotations
@@ -46,6 +46,12 @@ def tag_patterns(tag: str) -> tuple[str, str]:
     return f" {tag} ", f" {stored_tag(tag)} "
 
 
+def swallowed_tags(before: str, after: str) -> set[str]:
+    """Returns the names of a camera's stored tags *before* that are only words of a tag *after*."""
+    words = set(tag_name(after).split())
+    return (set(tag_names(before)) - set(tag_names(after))) & words
+
+
 def account_tag(text: str, camera_tags: Collection[str]) -> str:
     """Returns the stored form of an account's new tag. *camera_tags* are the cameras' stored tags.
 
@@ -56,11 +62,11 @@ def account_tag(text: str, camera_tags: Collection[str]) -> str:
         raise PortalError(
             f"the tag {name[:60]!r}: an account has only one tag; give its cameras a common one"
         )
-    known_names = {known for tags in camera_tags for known in tag_names(tags)}
-    if name and name not in known_names:
-        for known in sorted(known_names):
-            if known.casefold() == name.casefold():
-                raise PortalError(f"no camera has the tag {name!r}; did you mean {known!r}?")
+    used_names = {used_name for tags in camera_tags for used_name in tag_names(tags)}
+    if name and name not in used_names:
+        for used_name in sorted(used_names):
+            if used_name.casefold() == name.casefold():
+                raise PortalError(f"no camera has the tag {name!r}; did you mean {used_name!r}?")
         if any(f" {name} " in f" {tags} " for tags in camera_tags):
             raise PortalError(
                 f"no camera has the tag {name!r}, but some have its words as separate tags: edit "

@@ -9,7 +9,7 @@ from typing import Any
 from edgesdk.support.model_references import is_address
 from edgesdk.support.redaction import redact_url
 
-__all__ = ["ACTIVE", "RETENTION_S", "described"]
+__all__ = ["ACTIVE", "RETENTION_S", "described", "described_without_results"]
 
 ACTIVE = ("starting", "running", "stopping")
 """States of a job whose process should be running or is stopping."""
@@ -52,3 +52,9 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
         "cameras": len(json.loads(row["cameras"])),
         "kept_until": row["ended"] + RETENTION_S if row["ended"] else row["ended"],
     }
+
+
+def described_without_results(row: sqlite3.Row) -> dict[str, Any]:
+    """Returns the summary of a job for an owner who may no longer see one of its cameras."""
+    reason = "your account has lost one of its cameras, so it has no results for you; ask an admin"
+    return {**described(row), "reason": reason, "withheld": True}

@@ -32,7 +32,7 @@ from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchedJob, LaunchSe
 from edgesdk.fleet.portal.jobs.process import JobOutcome, JobProcess
 from edgesdk.fleet.portal.jobs.quotas import check_account, check_budget, check_capacity
 from edgesdk.fleet.portal.jobs.results import failures, newest
-from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
+from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described, described_without_results
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.planner.prices import builtin_prices
 from edgesdk.runtime.scripts.application import has_given_up
@@ -237,7 +237,7 @@ class Jobs:
         self, cameras: Cameras, *, user: int | None = None, admin: bool = False
     ) -> list[dict[str, Any]]:
         """Describes the latest 200 jobs, the latest 200 of the account *user*, and the active
-        ones, except those on cameras that *cameras* hides.
+        ones, except other accounts' jobs on cameras that *cameras* hides.
 
         admin: include the details of camera errors.
         """
@@ -257,6 +257,9 @@ class Jobs:
                 own_count += is_own
                 filter_reason = cameras.reasons(camera_ids, admin=admin)
                 jobs.append({**described(row), "reason": filter_reason(row["reason"])})
+            elif is_own:
+                own_count += 1
+                jobs.append(described_without_results(row))
         return jobs
 
     def process(self, job: int) -> JobProcess:
@@ -329,7 +332,7 @@ class Jobs:
             self._end_or_restart(row, process, now)
 
     def _is_hidden_from_owner(self, row: sqlite3.Row) -> bool:
-        """Returns whether tags have changed so that the owner could not see or stop the job."""
+        """Returns whether tags have changed so that the owner may not see the job's results."""
         owner = self._accounts.of_id(row["user"])
         if owner is None or not owner.tag:
             return False

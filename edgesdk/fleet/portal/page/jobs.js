@@ -108,6 +108,13 @@ function showOne(job) {
   bar.hidden = !active(job);
   if (job.started) bar.value = Math.min(1, (Date.now() / 1000 - job.started) / job.seconds);
   else bar.removeAttribute("value");
+  byId("stop").hidden = !active(job) || !job.may_change;
+  byId("delete").hidden = !job.may_change;
+  if (job.withheld) {
+    one.querySelector(".figures").replaceChildren();
+    for (const name of ["csv", "jsonl", "zip", "again", "failing", "newest", "chart", "log"]) byId(name).hidden = true;
+    return;
+  }
   const { ok, late, dropped, failed } = job.frames;
   one.querySelector(".figures").replaceChildren(
     figure(number(ok), "frames analysed"),
@@ -120,8 +127,6 @@ function showOne(job) {
     byId(name).href = `/api/jobs/${id}/${file}`;
   }
   byId("zip").hidden = !job.has_images;
-  byId("stop").hidden = !active(job) || !job.may_change;
-  byId("delete").hidden = !job.may_change;
   byId("again").hidden = active(job) || !portal.may("runner");
   const troubled = job.shown.filter((camera) => camera.reason);
   byId("failing").hidden = !troubled.length;

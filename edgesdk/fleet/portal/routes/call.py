@@ -56,15 +56,21 @@ class Call:
         """Returns the cameras that are visible to the user."""
         return self.portal.cameras.tagged(self.user.tag)
 
-    def job(self) -> sqlite3.Row:
+    def job(self, *, or_own: bool = False) -> sqlite3.Row:
         """Returns the database row of the job in the path.
 
-        Raises PortalError if the job does not exist or is not visible to the user.
+        Raises PortalError if the job does not exist, or has a camera that the user cannot see. With
+        *or_own*, the user's own job may have such cameras.
         """
         row = self.portal.jobs.row(self.path["id"])
-        if row["hidden"] or not self.cameras.are_visible(json.loads(row["cameras"])):
+        is_allowed = (or_own and row["user"] == self.user.id) or self.sees_cameras_of(row)
+        if row["hidden"] or not is_allowed:
             raise PortalError(f"there is no job {row['id']}", status=404)
         return row
+
+    def sees_cameras_of(self, job: sqlite3.Row) -> bool:
+        """Returns whether all cameras of *job* are visible to the user."""
+        return self.cameras.are_visible(json.loads(job["cameras"]))
 
     def read(self, kind: type[T]) -> T:
         """Returns the JSON body as *kind*. Raises PortalError."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import msgspec
@@ -9,13 +10,15 @@ import msgspec
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.cameras.addresses import public_text
 from edgesdk.fleet.portal.cameras.fetch import fetch
+from edgesdk.fleet.portal.cameras.merge import ListMerge
 from edgesdk.fleet.portal.cameras.onvif import onvif_list, unusable_devices
-from edgesdk.fleet.portal.cameras.tags import stored_tag, tag_name, tag_names
+from edgesdk.fleet.portal.cameras.tags import stored_tag, swallowed_tags, tag_name, tag_names
 from edgesdk.fleet.portal.lists.encoding import ENCODINGS
 from edgesdk.fleet.portal.lists.reader import COLUMNS, CameraList, ListedCamera, read_camera_list
 from edgesdk.fleet.portal.lists.table import MAX_BYTES
 from edgesdk.fleet.portal.ownership import Owned
 from edgesdk.fleet.portal.routes.call import Call, Route
+from edgesdk.support.durations import format_count
 
 _MAX_REPORTED_ROWS = 200
 _PREVIEW_ROWS = 20
@@ -61,6 +64,7 @@ def _import(call: Call) -> Any:
     report = {"source": source, **_report(camera_list)}
     if query.get("store") != "1":
         plan = call.cameras.merged(source, camera_list, overwrite=overwrite)
+        report["notes"] = [*_access_notes(plan, call.portal.accounts.tags()), *report["notes"]]
         rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEW_ROWS]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
 
@@ -113,6 +117,19 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
         report[name] = getattr(camera_list, name)[:_MAX_REPORTED_ROWS]
         report[f"{name}_in_all"] = len(getattr(camera_list, name))
     return {"cameras": len(camera_list.cameras), **report, "encodings": ENCODINGS}
+
+
+def _access_notes(plan: ListMerge, restricting_tags: set[str]) -> list[str]:
+    """Warns of cameras that accounts would lose because the list separates tags by blanks."""
+    losses: Counter[str] = Counter()
+    for stored, camera, _ in plan.matched:
+        if stored["tags"] != camera.tags:
+            losses.update(swallowed_tags(stored["tags"], camera.tags) & restricting_tags)
+    return [
+        f"accounts with the tag {tag!r} will lose {format_count(count, 'camera')} and their jobs, "
+        "because it becomes part of a longer tag; if that is not intended, put commas between tags"
+        for tag, count in sorted(losses.items())
+    ]
 
 
 def _preview_row(camera: ListedCamera) -> dict[str, Any]:

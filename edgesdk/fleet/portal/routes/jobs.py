@@ -20,6 +20,7 @@ from edgesdk.fleet.portal.jobs.results import (
     results_csv,
     results_jsonl,
 )
+from edgesdk.fleet.portal.jobs.rows import described_without_results
 from edgesdk.fleet.portal.jobs.supervisor import NewJob
 from edgesdk.fleet.portal.jobs.view import job_document, job_log, names_of
 from edgesdk.fleet.portal.ownership import Owned
@@ -33,7 +34,7 @@ def _named_script(call: Call) -> Owned:
 
 
 def _named_job(call: Call) -> Owned:
-    return Owned("job", call.job()["id"])
+    return Owned("job", call.job(or_own=True)["id"])
 
 
 def _new_job(call: Call) -> Owned:
@@ -100,13 +101,17 @@ def _add_job(call: Call) -> Any:
 
 def _job(call: Call) -> Any:
     """Returns a job's state, progress and recent results. ``log`` has the end of what its script
-    printed; for admins, also the end of the log of its process.
+    printed; for admins, also the end of the log of its process. An owner who has lost one of its
+    cameras gets only the state, with ``withheld`` set to true.
     """
-    row = call.job()
-    process = call.portal.jobs.process(row["id"])
+    row = call.job(or_own=True)
     admin = call.user.has_role("admin")
-    document = job_document(call.cameras, row, process, admin=admin)
-    document["log"] = job_log(call.cameras, row, process, admin=admin)
+    if call.sees_cameras_of(row):
+        process = call.portal.jobs.process(row["id"])
+        document = job_document(call.cameras, row, process, admin=admin)
+        document["log"] = job_log(call.cameras, row, process, admin=admin)
+    else:
+        document = described_without_results(row)
     document["may_change"] = admin or (call.user.has_role("runner") and row["user"] == call.user.id)
     return document
 
