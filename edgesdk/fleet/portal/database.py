@@ -102,14 +102,17 @@ WITH RECURSIVE
     joining (step, stored, tags) AS (
         SELECT 0, tags, ' ' || tags || ' '
         FROM (SELECT tags FROM camera UNION SELECT tags FROM deleted_camera)
+        WHERE EXISTS (SELECT 1 FROM phrase WHERE instr(tags, tag))
         UNION ALL
         SELECT phrase.step, stored,
             replace(tags, ' ' || tag || ' ', ' ' || replace(tag, ' ', char(31)) || ' ')
         FROM joining JOIN phrase ON phrase.step = joining.step + 1)
 INSERT INTO joined_tags
 SELECT stored, trim(tags) FROM joining WHERE step = (SELECT count(*) FROM phrase);
-UPDATE camera SET tags = (SELECT tags FROM joined_tags WHERE stored = camera.tags);
-UPDATE deleted_camera SET tags = (SELECT tags FROM joined_tags WHERE stored = deleted_camera.tags);
+UPDATE camera SET tags = (SELECT tags FROM joined_tags WHERE stored = camera.tags)
+WHERE tags IN (SELECT stored FROM joined_tags);
+UPDATE deleted_camera SET tags = (SELECT tags FROM joined_tags WHERE stored = deleted_camera.tags)
+WHERE tags IN (SELECT stored FROM joined_tags);
 DROP TABLE joined_tags;
 -- Such a row now marks the script of a removed account, and the admins' scripts have none.
 DELETE FROM owner WHERE kind = 'script' AND user IS NULL;

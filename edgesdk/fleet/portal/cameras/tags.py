@@ -46,10 +46,9 @@ def tag_patterns(tag: str) -> tuple[str, str]:
     return f" {tag} ", f" {stored_tag(tag)} "
 
 
-def swallowed_tags(before: str, after: str) -> set[str]:
-    """Returns the names of a camera's stored tags *before* that are only words of a tag *after*."""
-    words = set(tag_name(after).split())
-    return (set(tag_names(before)) - set(tag_names(after))) & words
+def is_swallowed(name: str, stored: str) -> bool:
+    """Returns whether a camera's *stored* tags have the words of *name*, but not that tag."""
+    return f" {name} " in f" {tag_name(stored)} " and name not in tag_names(stored)
 
 
 def account_tag(text: str, camera_tags: Collection[str]) -> str:

@@ -57,4 +57,4 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
 def described_without_results(row: sqlite3.Row) -> dict[str, Any]:
     """Returns the summary of a job for an owner who may no longer see one of its cameras."""
     reason = "your account has lost one of its cameras, so it has no results for you; ask an admin"
-    return {**described(row), "reason": reason, "withheld": True}
+    return {**described(row), "reason": reason, "kept_until": None, "withheld": True}

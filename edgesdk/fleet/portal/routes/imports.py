@@ -12,7 +12,7 @@ from edgesdk.fleet.portal.cameras.addresses import public_text
 from edgesdk.fleet.portal.cameras.fetch import fetch
 from edgesdk.fleet.portal.cameras.merge import ListMerge
 from edgesdk.fleet.portal.cameras.onvif import onvif_list, unusable_devices
-from edgesdk.fleet.portal.cameras.tags import stored_tag, swallowed_tags, tag_name, tag_names
+from edgesdk.fleet.portal.cameras.tags import is_swallowed, stored_tag, tag_name, tag_names
 from edgesdk.fleet.portal.lists.encoding import ENCODINGS
 from edgesdk.fleet.portal.lists.reader import COLUMNS, CameraList, ListedCamera, read_camera_list
 from edgesdk.fleet.portal.lists.table import MAX_BYTES
@@ -64,7 +64,9 @@ def _import(call: Call) -> Any:
     report = {"source": source, **_report(camera_list)}
     if query.get("store") != "1":
         plan = call.cameras.merged(source, camera_list, overwrite=overwrite)
-        report["notes"] = [*_access_notes(plan, call.portal.accounts.tags()), *report["notes"]]
+        accounts = call.portal.accounts.describe_all()
+        tags = {account["tag"] for account in accounts if account["tag"]}
+        report["notes"] = [*_access_notes(plan, tags), *report["notes"]]
         rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEW_ROWS]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
 
@@ -119,12 +121,18 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
     return {"cameras": len(camera_list.cameras), **report, "encodings": ENCODINGS}
 
 
-def _access_notes(plan: ListMerge, restricting_tags: set[str]) -> list[str]:
+def _access_notes(plan: ListMerge, account_tags: set[str]) -> list[str]:
     """Warns of cameras that accounts would lose because the list separates tags by blanks."""
+    changes = Counter(
+        (stored["tags"], camera.tags)
+        for stored, camera, _ in plan.matched
+        if stored["tags"] != camera.tags
+    )
     losses: Counter[str] = Counter()
-    for stored, camera, _ in plan.matched:
-        if stored["tags"] != camera.tags:
-            losses.update(swallowed_tags(stored["tags"], camera.tags) & restricting_tags)
+    for (before, after), count in changes.items():
+        for tag in account_tags.intersection(tag_names(before)):
+            if is_swallowed(tag, after):
+                losses[tag] += count
     return [
         f"accounts with the tag {tag!r} will lose {format_count(count, 'camera')} and their jobs, "
         "because it becomes part of a longer tag; if that is not intended, put commas between tags"
