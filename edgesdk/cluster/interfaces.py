@@ -35,6 +35,7 @@ _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
 _MEMORY_NS = 10_000_000_000  # how long samples and interface speeds are kept
 _MIN_SAMPLE_BYTES = 64 << 10  # less says more about the round-trip time than about the rate
+_SAMPLES_PER_BURST = 10  # a sender on a busy machine pauses often
 _OUTLIER_SAMPLES = 4  # from this many samples on, the fastest is ignored
 _MIN_BPS = 1e5
 
@@ -164,9 +165,9 @@ def estimate_bps(samples: Iterable[RateSample], interface: float | None, assumed
     recent = list(samples)
     rates = sorted(sample.bps for sample in recent)
     # A sample covers one round trip, so the burst that a shaper allows after a pause can exceed
-    # the link's rate many times. A real rate shows more than once.
+    # the link's rate many times. A real rate shows more often than such bursts.
     if len(rates) >= _OUTLIER_SAMPLES:
-        rates.pop()
+        del rates[-(1 + len(rates) // _SAMPLES_PER_BURST) :]
     fastest = max(rates, default=0.0)
     if any(sample.was_full for sample in recent):
         return max(_MIN_BPS, min(fastest, interface or fastest))

@@ -44,6 +44,8 @@ while sock.recv(1 << 16):
         ([(20, True), (900, False)], 1000, 900),  # only one peer is slow
         ([(3000, True)], 1000, 1000),
         ([(20, True), (400, True), (20, True), (19, True)], 1000, 20),  # a shaper's burst
+        ([(20, True)] * 17 + [(185, True), (400, True)], 1000, 20),  # two of them
+        ([(20, True)] * 16 + [(900, False)] * 4, 1000, 900),
         ([(20, True), (900, False), (20, True), (890, False)], 1000, 890),
     ],
 )
