@@ -1,4 +1,4 @@
-"""Writes files atomically or into memory, recognises a full or failed disk, and asks devices."""
+"""Writes and follows files, recognises a full or failed disk, and asks devices."""
 
 from __future__ import annotations
 
@@ -143,3 +143,21 @@ def _link(temporary: Path, file: Path) -> None:
         if file.exists():
             raise FileExistsError from None
         temporary.rename(file)
+
+
+class GrowingFile:
+    """Reads the lines that another process appends to *file*, which may not exist yet."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._offset = 0
+
+    def new_lines(self) -> Iterator[bytes]:
+        """Yields each complete line once."""
+        with suppress(FileNotFoundError), self._file.open("rb") as lines:
+            lines.seek(self._offset)
+            for line in lines:
+                if not line.endswith(b"\n"):
+                    break
+                self._offset += len(line)
+                yield line

@@ -116,6 +116,8 @@ WHERE tags IN (SELECT stored FROM joined_tags);
 DROP TABLE joined_tags;
 -- Such a row now marks the script of a removed account, and the admins' scripts have none.
 DELETE FROM owner WHERE kind = 'script' AND user IS NULL;
+-- The tag that its owner had at its start.
+ALTER TABLE job ADD COLUMN tag TEXT NOT NULL DEFAULT '';
 """,
 )
 

@@ -41,9 +41,9 @@ def seen_by_name(database):
 
 def add_job(portal, user, state="running", camera=1):
     return portal.parts.accounts.database.read.execute(
-        "INSERT INTO job (user, program, fps, seconds, cameras, state, created) "
-        "VALUES (?, 'image_archival', 1, 60, ?, ?, 0)",
-        [user, f"[{camera}]", state],
+        "INSERT INTO job (user, program, fps, seconds, cameras, state, created, tag) "
+        "SELECT id, 'image_archival', 1, 60, ?, ?, 0, tag FROM user WHERE id = ?",
+        [f"[{camera}]", state, user],
     ).lastrowid
 
 

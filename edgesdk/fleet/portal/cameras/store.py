@@ -55,6 +55,11 @@ class Cameras:
         # so that a camera that loses a tag leaves that tag's map at once.
         self._points: dict[str, tuple[float, bytes]] = {}
 
+    @property
+    def tag(self) -> str:
+        """Returns the stored tag to which this view is restricted; empty if it has all cameras."""
+        return self._tag
+
     def tagged(self, tag: str) -> Cameras:
         """Returns a view that is restricted to cameras with *tag*."""
         if not tag:

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from edgesdk.fleet.portal.jobs.results import GrowingFile
 from edgesdk.runtime.scripts.sandbox import LAST_OUTPUT
+from edgesdk.support.files import GrowingFile
 
 __all__ = ["JobLog", "LogEntry", "last_output"]
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.support.files import GrowingFile
 from edgesdk.support.web.spreadsheet import csv_chunks
 
 __all__ = [
@@ -111,24 +112,6 @@ class CameraProgress:
         self.frames[record.state] += 1
         if record.state != "dropped":
             self.failure = (record.reason or "") if record.state == "failed" else ""
-
-
-class GrowingFile:
-    """Reads the lines that another process appends to *file*, which may not exist yet."""
-
-    def __init__(self, file: Path) -> None:
-        self._file = file
-        self._offset = 0
-
-    def new_lines(self) -> Iterator[bytes]:
-        """Yields each complete line once."""
-        with suppress(FileNotFoundError), self._file.open("rb") as lines:
-            lines.seek(self._offset)
-            for line in lines:
-                if not line.endswith(b"\n"):
-                    break
-                self._offset += len(line)
-                yield line
 
 
 class FrameCounter:

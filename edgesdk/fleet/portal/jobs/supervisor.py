@@ -171,8 +171,8 @@ class Jobs:
                 raise PortalError(f"there is no camera {min(missing)}", status=404)
             cursor = connection.execute(
                 "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
-                "on_nodes, usd_per_hour, rented_usd, params) "
-                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?, ?)",
+                "on_nodes, usd_per_hour, rented_usd, params, tag) "
+                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?, ?, ?)",
                 [
                     user.id,
                     new_job.program,
@@ -185,6 +185,7 @@ class Jobs:
                     estimate.usd_per_hour or 0.0,
                     price if estimate.place == "rented" else None,
                     json.dumps(new_job.params),
+                    user.tag,
                 ],
             )
         self._loop.wake()
@@ -237,7 +238,8 @@ class Jobs:
         self, cameras: Cameras, *, user: int | None = None, admin: bool = False
     ) -> list[dict[str, Any]]:
         """Describes the latest 200 jobs, the latest 200 of the account *user*, and the active
-        ones, except other accounts' jobs on cameras that *cameras* hides.
+        ones, except those on cameras that *cameras* hides. If such a camera has lost the tag under
+        which the user started the job, the job's state is still described.
 
         admin: include the details of camera errors.
         """
@@ -257,7 +259,7 @@ class Jobs:
                 own_count += is_own
                 filter_reason = cameras.reasons(camera_ids, admin=admin)
                 jobs.append({**described(row), "reason": filter_reason(row["reason"])})
-            elif is_own:
+            elif is_own and row["tag"] == cameras.tag:
                 own_count += 1
                 jobs.append(described_without_results(row))
         return jobs

@@ -60,10 +60,11 @@ class Call:
         """Returns the database row of the job in the path.
 
         Raises PortalError if the job does not exist, or has a camera that the user cannot see. With
-        *or_own*, the user's own job may have such cameras.
+        *or_own*, a job that the user has started under the present tag may have such cameras.
         """
         row = self.portal.jobs.row(self.path["id"])
-        is_allowed = (or_own and row["user"] == self.user.id) or self.sees_cameras_of(row)
+        is_own = (row["user"], row["tag"]) == (self.user.id, self.user.tag)
+        is_allowed = (or_own and is_own) or self.sees_cameras_of(row)
         if row["hidden"] or not is_allowed:
             raise PortalError(f"there is no job {row['id']}", status=404)
         return row
