@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple, TypeAlias
@@ -10,8 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core._native import ffi, lib
+from edgesdk.core.detection_rows import MAX_ROWS, ROW_BYTES, unpack_rows
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import RingInvalid
+from edgesdk.values import Detections
 
 Pixels: TypeAlias = NDArray[np.uint8]
 
@@ -166,7 +169,16 @@ class Slot:
 class Frame:
     """A frame in a ring. It holds its slot until it and all arrays that refer to it are freed."""
 
-    __slots__ = ("_c_frame", "_chroma_offset", "_data", "_properties", "epoch", "sequence", "slot")
+    __slots__ = (
+        "_c_frame",
+        "_chroma_offset",
+        "_data",
+        "_properties",
+        "detection_rows",
+        "epoch",
+        "sequence",
+        "slot",
+    )
 
     def __init__(
         self, held: Any, data: Pixels, slot: Slot | None = None, chroma_offset: int = 0
@@ -176,6 +188,8 @@ class Frame:
         self.sequence: int = held.sequence
         self.epoch: int = held.epoch
         """The epoch of the frame's writer, which increases each time the writer restarts."""
+        self.detection_rows: bytes | None = None
+        """The writer's unchecked ``edge_detection`` array; see :attr:`detections`."""
         self._c_frame = held  # the edge_frame that the reader has taken
         self._chroma_offset = chroma_offset
         self._properties: FrameProperties | None = None
@@ -200,6 +214,14 @@ class Frame:
                 self._chroma_offset,
             )
         return self._properties
+
+    @property
+    def detections(self) -> Detections | None:
+        """The valid ones of the camera's own detections; None if the frame has no list."""
+        if self.detection_rows is None:
+            return None
+        size = self._c_frame.width or math.inf, self._c_frame.height or math.inf
+        return unpack_rows(self.detection_rows, *size).detections
 
     @property
     def data(self) -> Pixels:
@@ -289,10 +311,11 @@ class Frame:
 class ReaderHandle:
     """Owns the C reader until the RingReader is closed and its last frame is released."""
 
-    __slots__ = ("pointer",)
+    __slots__ = ("pointer", "rows")
 
     def __init__(self, pointer: Any) -> None:
         self.pointer = pointer
+        self.rows = ffi.new("edge_detection[]", MAX_ROWS)  # for the thread that takes frames
 
     def __del__(self) -> None:
         lib.edge_ring_reader_close(self.pointer)
@@ -310,7 +333,11 @@ def hold(handle: ReaderHandle, taken_frame: Any) -> Frame:
     owner = ffi.gc(c_frame.data, release)
     data = np.frombuffer(ffi.buffer(owner, c_frame.bytes), np.uint8)
     data.flags.writeable = False
-    return Frame(c_frame, data, slot, lib.edge_ring_chroma_offset(handle.pointer, c_frame))
+    frame = Frame(c_frame, data, slot, lib.edge_ring_chroma_offset(handle.pointer, c_frame))
+    count = lib.edge_ring_detections(handle.pointer, c_frame, handle.rows, MAX_ROWS)
+    if count >= 0:
+        frame.detection_rows = ffi.buffer(handle.rows, count * ROW_BYTES)[:]
+    return frame
 
 
 _FORMATS = {int(value): value for value in PixelFormat}

@@ -23,6 +23,7 @@ RELEASES_GIL_IF = {
     r"edge_(version|strerror|bell_ring|results_lost)": "0",
     r"edge_ring_(commit|abort|epoch|take|skip|retain|release|get_info)": "0",
     r"edge_ring_(wanted|pause|skip_paused|set_chroma_offset|chroma_offset)": "0",
+    r"edge_ring_(set_detections|detections)": "0",
     r"edge_packets_(take|keyframe_wanted)": "0",
     r"edge_boxes_select": "x0->count > 200",
     r"edge_yolo_detect": "(double)x0->rows * x0->columns * x3 > 400000",

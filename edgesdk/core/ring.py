@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from edgesdk.core._native import ffi, lib
 from edgesdk.core.bell import Bell
 from edgesdk.core.codes import RingFull, RingMissing, check, timeout_ns
+from edgesdk.core.detection_rows import ROW_BYTES, pack_rows
 from edgesdk.core.frames import (
     ColourRange,
     ColourSpace,
@@ -39,6 +40,7 @@ from edgesdk.core.frames import (
     ReaderHandle,
     hold,
 )
+from edgesdk.values import Detections
 
 __all__ = [
     "Bell",
@@ -117,10 +119,20 @@ class RingWriter:
         self._has_begun_frame = True
         return np.frombuffer(ffi.buffer(self._frame.data, nbytes), np.uint8)
 
-    def commit(self, properties: FrameProperties, nbytes: int | None = None) -> int:
+    def commit(
+        self,
+        properties: FrameProperties,
+        nbytes: int | None = None,
+        *,
+        detections: Detections | None = None,
+    ) -> int:
         """Publishes the begun frame, or its first *nbytes*, and returns its sequence number.
 
-        Raises ValueError if the ``chroma_offset`` is not within the frame.
+        *detections* are the camera's own, in the frame's pixels, for ``model = "camera"``. None
+        means that it has not analysed this frame. Of more than 256, the best are kept.
+
+        Raises ValueError if the ``chroma_offset`` is not within the frame, or the columns of
+        *detections* differ in length.
         """
         if not self._has_begun_frame:
             raise ValueError(f"ring {self.name!r}: commit without begin")
@@ -146,6 +158,11 @@ class RingWriter:
                 f"{frame.bytes} bytes; expected the stride times the padded height"
             )
         self._check(lib.edge_ring_set_chroma_offset(self._pointer(), frame, offset))
+        if detections is not None:
+            rows = pack_rows(detections)
+            items = ffi.from_buffer("edge_detection[]", rows)
+            count = len(rows) // ROW_BYTES
+            self._check(lib.edge_ring_set_detections(self._pointer(), frame, items, count))
 
         self._check(lib.edge_ring_commit(self._pointer(), frame))
         self._has_begun_frame = False
@@ -157,10 +174,17 @@ class RingWriter:
             self._has_begun_frame = False
             self._check(lib.edge_ring_abort(self._pointer(), self._frame))
 
-    def publish(self, array: NDArray[np.uint8], properties: FrameProperties) -> int:
-        """Copies *array* into the ring as one frame and returns its sequence number."""
+    def publish(
+        self,
+        array: NDArray[np.uint8],
+        properties: FrameProperties,
+        *,
+        detections: Detections | None = None,
+    ) -> int:
+        """Copies *array* into the ring as one frame and returns its sequence number. See
+        :meth:`commit` for *detections*."""
         self.begin(array.nbytes).reshape(array.shape)[...] = array
-        return self.commit(properties)
+        return self.commit(properties, detections=detections)
 
     def wait_taken(self, timeout: float) -> bool:
         """Waits until every live reader has taken or skipped the newest frame.

@@ -12,6 +12,7 @@
 static edge_ring_writer *writer;
 static edge_ring_reader *reader;
 static unsigned char *clean;
+static edge_detection detections[EDGE_RING_DETECTIONS_MAX];
 
 static void open_once(void)
 {
@@ -50,6 +51,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         case 1:
             if (edge_ring_begin(writer, 64, frames) == 0) {
                 memset(frames[0].data, 1, 64);
+                memset(detections, data[2], sizeof detections);
+                edge_ring_set_detections(writer, frames, detections, data[3]);
                 edge_ring_commit(writer, frames);
             }
             break;
@@ -66,6 +69,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             }
             (void)bytes[0];
             (void)bytes[63];
+            int count = edge_ring_detections(reader, &frames[i], detections, UINT32_MAX);
+            if (count > 0 && memchr(detections[count - 1].label, 0, EDGE_RESULT_TEXT) == NULL) {
+                abort();
+            }
         }
         edge_ring_release(reader, frames, n > 0 ? (uint32_t)n : 0);
     }

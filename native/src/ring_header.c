@@ -42,6 +42,7 @@ int ring_header_make(struct ring_header *header, uint32_t kind, const edge_ring_
     }
     uint64_t state = sizeof(struct ring_state) + slots * sizeof(struct ring_slot);
     uint64_t stride = whole_pages(config->slot_bytes);
+    stride += kind == RING_KIND_FRAMES ? RING_DETECTIONS_BYTES : 0;
     uint64_t frames = RING_STATE_OFFSET + whole_pages(state);
     *header = (struct ring_header){
         .major = RING_MAJOR,
@@ -89,6 +90,15 @@ int ring_header_check(const struct ring_header *copy, uint64_t file_bytes, uint3
         return -EDGE_E_HEADER;
     }
     return file_bytes < copy->segment_bytes ? -EDGE_E_TRUNCATED : 0;
+}
+
+uint64_t ring_detections_offset(const struct ring_header *header, uint32_t slot)
+{
+    if (header->slot_stride - header->slot_bytes < RING_DETECTIONS_BYTES) {
+        return 0;
+    }
+    return header->frames_offset + (slot + UINT64_C(1)) * header->slot_stride -
+           RING_DETECTIONS_BYTES;
 }
 
 int ring_header_read(int fd, uint64_t file_bytes, uint32_t kind, struct ring_header *copy)

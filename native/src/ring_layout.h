@@ -3,7 +3,7 @@
  *     0       header     written once; readers copy it and validate the copy
  *     4096    control    written by readers: their entries, and which of them are waiting
  *     12288   state      written by the writer: head, trail, slot descriptors
- *     ...     frames     slots x slot_stride
+ *     ...     frames     slots x slot_stride; in a ring of frames, each slot ends with detections
  *
  * Readers map the whole segment read-only, and `control` a second time as writable.
  * tests/layout.golden records the offsets. Increment RING_MAJOR for a layout change, and RING_MINOR
@@ -21,7 +21,8 @@
 
 #define RING_MAGIC UINT64_C(0x474e495245474445) /* "EDGERING" in memory */
 #define RING_MAJOR 1
-#define RING_MINOR 2 /* 1: `released` and `blocked`; 2: pauses, chroma offsets and packets */
+/* 1: `released` and `blocked`; 2: pauses, chroma offsets and packets; 3: detections */
+#define RING_MINOR 3
 #define RING_KIND_FRAMES 1
 #define RING_KIND_RESULTS 2
 #define RING_KIND_MEASUREMENTS 3
@@ -30,6 +31,7 @@
 #define RING_CONTROL_OFFSET UINT64_C(4096)
 #define RING_CONTROL_BYTES UINT64_C(8192)
 #define RING_STATE_OFFSET UINT64_C(12288)
+#define RING_DETECTIONS_BYTES ((uint64_t)EDGE_RING_DETECTIONS_MAX * sizeof(edge_detection))
 #define RING_TRAIL 64
 #define RING_SLOT_BITS 6 /* the low bits of a trail's entry; the others hold the sequence */
 #define RING_SLOT_MASK ((1 << RING_SLOT_BITS) - 1)
@@ -102,7 +104,9 @@ struct ring_slot {
     uint32_t epoch;
     uint32_t chroma_offset;
     uint32_t chroma_epoch; /* unless it equals `epoch`, a writer of minor version 1 has left both */
-    uint32_t reserved[13];
+    uint32_t detections;   /* their number + 1; 0 if the frame has no list */
+    uint32_t detections_epoch; /* as chroma_epoch, for a writer of minor version 2 */
+    uint32_t reserved[11];
 };
 
 #define RING_ENDED 1U
@@ -125,6 +129,7 @@ _Static_assert(sizeof(struct ring_header) == 128, "layout");
 _Static_assert(offsetof(struct ring_header, segment_bytes) == 24, "layout");
 _Static_assert(offsetof(struct ring_header, slot_bytes) == 48, "layout");
 _Static_assert(offsetof(struct ring_header, frames_offset) == 80, "layout");
+_Static_assert(RING_DETECTIONS_BYTES % RING_PAGE == 0, "layout");
 _Static_assert(sizeof(struct ring_place) == 128, "layout");
 _Static_assert(offsetof(struct ring_place, bell_name) == 64, "layout");
 _Static_assert(offsetof(struct ring_control, place) == 64, "layout");
@@ -142,6 +147,10 @@ int ring_header_make(struct ring_header *header, uint32_t kind, const edge_ring_
 /* Validates a header copied from a file of `file_bytes`: 0 or -EDGE_E_*. Reads only the copy, which
  * no other process can change after the check. `kind` 0 accepts any kind. */
 int ring_header_check(const struct ring_header *copy, uint64_t file_bytes, uint32_t kind);
+
+/* Returns where the detections of `slot` begin in the segment, or 0 if its slots have no room for
+ * any, as in minor version 2. The header must have been checked. */
+uint64_t ring_detections_offset(const struct ring_header *header, uint32_t slot);
 
 /* Reads and checks the header of `fd`. */
 int ring_header_read(int fd, uint64_t file_bytes, uint32_t kind, struct ring_header *copy);

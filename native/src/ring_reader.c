@@ -408,6 +408,30 @@ uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const edge_fram
     return slot->chroma_epoch == frame->epoch ? slot->chroma_offset : 0;
 }
 
+int edge_ring_detections(const edge_ring_reader *reader, const edge_frame *frame,
+                         edge_detection *items, uint32_t n)
+{
+    int error = usable(reader);
+    if (error != 0 || frame == NULL || items == NULL || !viewed(reader, frame)) {
+        return error != 0 ? error : -EINVAL;
+    }
+    const struct ring_slot *slot = &reader->at.state->slot[frame->slot];
+    /* Read once, because another process can change it after the check. */
+    uint32_t stored = *(const volatile uint32_t *)&slot->detections;
+    uint64_t offset = ring_detections_offset(&reader->at.header, frame->slot);
+    if (stored == 0 || stored > EDGE_RING_DETECTIONS_MAX + 1 || offset == 0 ||
+        slot->detections_epoch != frame->epoch) {
+        return -ENODATA;
+    }
+
+    uint32_t count = stored - 1 < n ? stored - 1 : n;
+    memcpy(items, reader->at.base + offset, count * sizeof *items);
+    for (uint32_t i = 0; i < count; i++) {
+        items[i].label[sizeof items[i].label - 1] = '\0';
+    }
+    return (int)count;
+}
+
 int edge_ring_retain(edge_ring_reader *reader, const edge_frame *frame)
 {
     int error = usable(reader);

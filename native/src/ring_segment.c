@@ -108,6 +108,10 @@ void writer_carry_frame(edge_ring_writer *writer, uint32_t slot, uint64_t bytes)
     const struct ring_header *header = &writer->at.header;
     uint64_t offset = header->frames_offset + (uint64_t)slot * header->slot_stride;
     memcpy(writer->at.base + offset, recovery->deleted.base + offset, (size_t)bytes);
+    if (writer->detections[slot] != 0) {
+        offset = ring_detections_offset(header, slot);
+        memcpy(writer->at.base + offset, recovery->deleted.base + offset, RING_DETECTIONS_BYTES);
+    }
 
     recovery->begun &= ~(UINT64_C(1) << slot);
     if (recovery->begun == 0) {
@@ -145,6 +149,9 @@ static int adopt(edge_ring_writer *writer)
 
 static int fits(const struct ring_header *found, const struct ring_header *wanted)
 {
+    if (ring_detections_offset(wanted, 0) != 0 && ring_detections_offset(found, 0) == 0) {
+        return 0;
+    }
     return found->slots == wanted->slots && found->slot_bytes >= wanted->slot_bytes &&
            found->max_holds == wanted->max_holds && found->max_begun == wanted->max_begun;
 }

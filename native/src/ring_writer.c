@@ -237,6 +237,7 @@ int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_frame *frame)
     writer->begun |= UINT64_C(1) << slot;
     writer->begun_bytes[slot] = bytes;
     writer->chroma_offset[slot] = 0;
+    writer->detections[slot] = 0;
     const struct ring_header *header = &writer->at.header;
     *frame = (edge_frame){
         .data = writer->at.base + header->frames_offset + (uint64_t)slot * header->slot_stride,
@@ -273,6 +274,28 @@ int edge_ring_set_chroma_offset(edge_ring_writer *writer, const edge_frame *fram
     return error;
 }
 
+int edge_ring_set_detections(edge_ring_writer *writer, const edge_frame *frame,
+                             const edge_detection *items, uint32_t count)
+{
+    int error = begun(writer, frame);
+    if (error != 0) {
+        return error;
+    }
+    uint64_t offset = ring_detections_offset(&writer->at.header, frame->slot);
+    if (offset == 0 || (items == NULL && count != 0)) {
+        return -EINVAL;
+    }
+
+    count = count < EDGE_RING_DETECTIONS_MAX ? count : EDGE_RING_DETECTIONS_MAX;
+    if (count != 0) {
+        int is_in_deleted = (writer->recovery.begun >> frame->slot & 1) != 0;
+        unsigned char *base = is_in_deleted ? writer->recovery.deleted.base : writer->at.base;
+        memcpy(base + offset, items, count * sizeof *items);
+    }
+    writer->detections[frame->slot] = count + 1;
+    return (int)count;
+}
+
 int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
 {
     int error = begun(writer, frame);
@@ -302,6 +325,8 @@ int edge_ring_commit(edge_ring_writer *writer, edge_frame *frame)
     slot->epoch = frame->epoch;
     slot->chroma_offset = writer->chroma_offset[frame->slot];
     slot->chroma_epoch = frame->epoch;
+    slot->detections = writer->detections[frame->slot];
+    slot->detections_epoch = frame->epoch;
     order_generation_publish(&slot->generation, sequence);
     plain_set_long(&state->trail[sequence % RING_TRAIL], sequence << RING_SLOT_BITS | frame->slot);
     if (plain_word(&state->flags) & RING_ENDED) {

@@ -35,6 +35,7 @@ struct edge_ring_writer {
     uint64_t begun;     /* one bit per slot */
     uint64_t begun_bytes[EDGE_RING_SLOTS_MAX];
     uint32_t chroma_offset[EDGE_RING_SLOTS_MAX]; /* of the begun frames */
+    uint32_t detections[EDGE_RING_SLOTS_MAX];    /* likewise; see struct ring_slot */
     uint64_t in_slot[EDGE_RING_SLOTS_MAX];       /* sequence of the frame in each slot; 0 none */
     edge_ns reaped;
     struct writer_bell bell[EDGE_RING_READERS_MAX];
@@ -56,8 +57,8 @@ int writer_find_segment(edge_ring_writer *writer, const struct ring_header *head
  * that fails, the writer keeps its segment and its readers, and a later call tries again. */
 void writer_recover(edge_ring_writer *writer, edge_ns now);
 
-/* Ends a frame that was begun in the deleted segment, and copies its first `bytes` to the same slot
- * of the current one. No effect on other frames. */
+/* Ends a frame that was begun in the deleted segment, and copies its first `bytes` and its detections
+ * to the same slot of the current one. No effect on other frames. */
 void writer_carry_frame(edge_ring_writer *writer, uint32_t slot, uint64_t bytes);
 
 /* edge_ring_unlink() by the ring's paths. */

@@ -39,6 +39,7 @@
 
 #include <edgesdk/bell.h>
 #include <edgesdk/edgesdk.h>
+#include <edgesdk/results.h>
 
 #ifdef __cplusplus
 extern "C" {
@@ -48,6 +49,7 @@ extern "C" {
 #define EDGE_RING_SLOTS_MIN 3
 #define EDGE_RING_SLOTS_MAX 64
 #define EDGE_RING_READERS_MAX 32
+#define EDGE_RING_DETECTIONS_MAX 256
 
 /* Pixel formats. NV12, NV21 and I420 have height * 3 / 2 rows of `stride` bytes (I420 chroma rows
  * have stride / 2 bytes). Their planes are contiguous, unless edge_ring_set_chroma_offset() is
@@ -110,7 +112,7 @@ typedef struct edge_ring_reader edge_ring_reader;
  * A segment left by a previous writer is reused if it matches `config`: it gets the new mode, and
  * its readers stay attached. A segment that does not match is replaced, and sequence numbers
  * continue. A corrupt segment is replaced, and sequence numbers restart at 1. Allocates memory and
- * prefaults the segment (slots x slot_bytes in /dev/shm), which takes milliseconds.
+ * prefaults the segment (slots x (slot_bytes + 16 KiB) in /dev/shm), which takes milliseconds.
  *
  * Errors: -EDGE_E_WRITER if another writer is alive, -EDGE_E_OWNER if the name belongs to another
  * user, -EINVAL for an invalid config, -ENOSPC if /dev/shm is full, -EDGE_E_NAME, -ENOMEM, -EMFILE.
@@ -139,6 +141,16 @@ EDGE_API int edge_ring_begin(edge_ring_writer *writer, uint64_t bytes, edge_fram
  * offset is not within it. */
 EDGE_API int edge_ring_set_chroma_offset(edge_ring_writer *writer, const edge_frame *frame,
                                          uint32_t offset);
+
+/* Attaches the camera's own detections to a begun frame, for model = "camera". `count` may be 0,
+ * and `items` then NULL: the frame was analysed, and has no objects. A frame without this call was
+ * not analysed. A second call replaces the list.
+ *
+ * Boxes are in the frame's pixels, and `track_id` is ignored. Copies the first
+ * EDGE_RING_DETECTIONS_MAX items, so put the best first, and returns their number. Does not block.
+ * Returns -EINVAL if the frame was not begun. */
+EDGE_API int edge_ring_set_detections(edge_ring_writer *writer, const edge_frame *frame,
+                                      const struct edge_detection *items, uint32_t count);
 
 /* Publishes a begun frame, sets frame->sequence and frame->epoch, and wakes waiting readers. The
  * caller must not access the data afterwards. Makes a system call only if a reader is waiting or a
@@ -204,6 +216,11 @@ EDGE_API int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_
 /* Returns the chroma offset of a held frame, or 0 if its writer has stated none. It is not checked
  * against the frame's size. */
 EDGE_API uint32_t edge_ring_chroma_offset(const edge_ring_reader *reader, const edge_frame *frame);
+
+/* Copies up to `n` detections of a held frame, and returns their number. Labels are terminated, but
+ * nothing else is checked. Errors: -ENODATA if the frame has no list; -EINVAL if it is not held. */
+EDGE_API int edge_ring_detections(const edge_ring_reader *reader, const edge_frame *frame,
+                                  struct edge_detection *items, uint32_t n);
 
 /* Tells edge_ring_wanted() that this reader needs no frame that is captured after `after_mono_ns`
  * and before `before_mono_ns`. It replaces the previous pause, and two zeros end that. The reader
