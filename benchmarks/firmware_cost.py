@@ -10,6 +10,9 @@ own node, which analyses 5 FPS, and all run in the same seconds:
   ring           every 1080p frame, without recording
   supervision    the same ring and the loop of firmware_peer.py, if trackers is installed
 
+In a set-up "with boxes", the firmware attaches the walkers' true boxes to each frame. Its node has
+model = "camera", and its loop detects nothing.
+
 With --other, both rings are also read by the nodes of that Python.
 
 CPU time is that of the node's processes without the mock accelerator, and that of firmware's calls
@@ -36,6 +39,7 @@ import firmware_scene as scene
 import numpy as np
 from host_cost import Program
 
+from edgesdk import Detections
 from edgesdk.core.packets import PacketWriter
 from edgesdk.core.results import ResultReader
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingMissing, RingWriter
@@ -48,6 +52,7 @@ FRAME_NS = round(1e9 / scene.FPS)
 EMPTY_LOOP_FRAMES = 2 * scene.FPS
 SETTLING_S = 6
 COMPARED_RESULTS = 20
+WITH_BOXES = " with boxes"
 CONFIGURATION = """schema = 1
 [node]
 state = "{name}.state"
@@ -87,7 +92,8 @@ class SetUp:
         self._shrink = 1
         self._packets = None
         camera = f'uri = "ring:{self.name}"\n'
-        if label == "two outputs":
+        self._has_boxes = label.endswith(WITH_BOXES)
+        if label.startswith("two outputs"):
             self._shrink = SHRINK
             self._packets = stack.enter_context(PacketWriter(self.name, "h264"))
             camera = f'uri = "packets:{self.name}"\nsubstream = "ring:{self.name}"\n'
@@ -97,9 +103,12 @@ class SetUp:
         self._ring = stack.enter_context(RingWriter(self.name, slot_bytes=slot_bytes, slots=6))
 
         config = Path(f"{self.name}.toml")
-        config.write_text(CONFIGURATION.format(name=self.name, card=card, rate=RATE, camera=camera))
+        model = "camera" if self._has_boxes else card
+        config.write_text(
+            CONFIGURATION.format(name=self.name, card=model, rate=RATE, camera=camera)
+        )
         command = [python, "-m", "edgesdk", "agent", "--config", str(config)]
-        if label == "supervision":
+        if label.startswith("supervision"):
             command = [python, "-m", "firmware_peer", self.name, str(RATE)]
 
         self._device_cpu_s = np.memmap(f"{self.name}.cpu", np.float64, "w+", shape=1)
@@ -107,7 +116,7 @@ class SetUp:
         self.node = Program(command, Path(f"{self.name}.log"), None, ())
         stack.callback(self.node.stop)
 
-    def publish(self, nv12: Any, packet: bytes | None, capture_ns: int) -> None:
+    def publish(self, nv12: Any, packet: bytes | None, capture_ns: int, boxes: Any) -> None:
         """Hands over a frame of the sensor, and collects the results."""
         nv12 = shrunk(nv12, self._shrink)
         width = nv12.shape[1]
@@ -116,9 +125,16 @@ class SetUp:
             *size, PixelFormat.NV12, width, capture_ns, 0, frame_rate=scene.FPS
         )
 
+        detections = None
+        if self._has_boxes:
+            scores, label_ids = np.full(len(boxes), 0.9, np.float32), np.zeros(len(boxes), np.int32)
+            detections = Detections(
+                boxes / self._shrink, scores, label_ids, ("person",) * len(boxes)
+            )
+
         start_s = time.thread_time()
         if self._packets is None or self._ring.is_wanted(capture_ns):
-            self._ring.publish(nv12, properties)
+            self._ring.publish(nv12, properties, detections=detections)
         if self._packets is not None and packet is not None:
             self._packets.publish(packet, capture_ns)
             self.packets_sent += 1
@@ -127,6 +143,14 @@ class SetUp:
         with suppress(RingMissing):
             self._reader = self._reader or ResultReader(self.name)
             self.results += [result for result in self._reader.take() if result.state == "ok"]
+
+    def memory_mb(self) -> float:
+        """Returns the resident memory of the node's processes, without the frames of the ring."""
+        maps = [part for process in self.node.family() for part in process.memory_maps()]
+        resident = {part.path: part.rss for part in maps if part.path.startswith("/")}
+        anonymous = sum(part.pss for part in maps if not part.path.startswith("/"))
+        files = sum(size for path, size in resident.items() if not path.startswith("/dev/shm"))
+        return (anonymous + files) / 1e6
 
     def read(self) -> Reading:
         self.node.frames()  # which raises if it has ended
@@ -160,11 +184,13 @@ class Camera:
         for _ in range(-(-round(seconds * scene.FPS) // EMPTY_LOOP_FRAMES) * EMPTY_LOOP_FRAMES):
             nv12 = scene.draw(self._backgrounds, self._number, is_empty=is_empty)
             packet = video[self._number % len(video)] if encodes else None
+            walkers = [] if is_empty else scene.walker_boxes(self._number)
+            boxes = np.array(walkers, np.float32).reshape(-1, 4)
             self._number += 1
             self._capture_ns += FRAME_NS
             time.sleep(max(0.0, (self._capture_ns - time.monotonic_ns()) / 1e9))
             for set_up in self.set_ups:
-                set_up.publish(nv12, packet, self._capture_ns)
+                set_up.publish(nv12, packet, self._capture_ns, boxes)
 
     def measure(self, seconds: float, *, is_empty: bool) -> list[Cost]:
         self.film(SETTLING_S, is_empty=is_empty)
@@ -217,8 +243,10 @@ def run(stack: ExitStack, folder: Path, other: str | None, seconds: float) -> No
         camera.set_ups.append(SetUp(stack, label, sys.executable, card))
         if other:
             camera.set_ups.append(SetUp(stack, f"{label} of other", other, card))
+    labels = ["two outputs" + WITH_BOXES, "ring" + WITH_BOXES]
     if find_spec("trackers"):
-        camera.set_ups.append(SetUp(stack, "supervision", sys.executable, card))
+        labels += ["supervision", "supervision" + WITH_BOXES]
+    camera.set_ups += [SetUp(stack, label, sys.executable, card) for label in labels]
     while min(set_up.read().results for set_up in camera.set_ups) < RATE:
         camera.film(1, encodes=False)
 
@@ -227,12 +255,14 @@ def run(stack: ExitStack, folder: Path, other: str | None, seconds: float) -> No
     results = pair.results[first_result:]
     empty = camera.measure(seconds, is_empty=True)
     camera.film(1, is_empty=True, encodes=False)
+    memories_mb = [set_up.memory_mb() for set_up in camera.set_ups]
     pair.node.stop()
 
-    print(f"{'':24}{'node, ms':>10}{'firmware, ms':>14}{'empty, % of a core':>20}")
-    for set_up, cost, empty_cost in zip(camera.set_ups, busy, empty, strict=True):
-        figures = f"{cost.node_ms:10.1f}{cost.firmware_ms:14.1f}{empty_cost.core_percent:20.2f}"
-        print(f"{set_up.label:24}{figures}")
+    print(f"{'':24}{'node, ms':>10}{'firmware, ms':>14}{'empty, % of a core':>20}{'MB':>6}")
+    rows = zip(camera.set_ups, busy, empty, memories_mb, strict=True)
+    for set_up, cost, empty_cost, memory_mb in rows:
+        figures = f"{cost.node_ms:10.2f}{cost.firmware_ms:14.1f}{empty_cost.core_percent:20.2f}"
+        print(f"{set_up.label:24}{figures}{memory_mb:6.0f}")
 
     history = Path(f"{pair.name}.history")
     print(f"recorded frames: {recorded_frames(history)} of {pair.packets_sent}")

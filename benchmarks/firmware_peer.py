@@ -3,7 +3,8 @@
 usage: python firmware_peer.py RING FPS
 
 It converts each sampled frame, detects in the whole of it, tracks with ByteTrack, counts a line and
-publishes the result. It has no motion gate, and seeks no small objects.
+publishes the result. It has no motion gate, and seeks no small objects. If the firmware has
+attached its own boxes to a frame, it takes those, and reads no pixel.
 """
 
 from __future__ import annotations
@@ -51,9 +52,13 @@ def main() -> None:
             for frame in reader.take():
                 if frame.sequence % (scene.FPS // fps):
                     continue
-                rgb = cv2.cvtColor(frame.pixels(), cv2.COLOR_YUV2RGB_NV12)
-                image[: SCALED_SIZE[1]] = cv2.resize(rgb, SCALED_SIZE)
-                tracks = tracker.update(detections_in(device.infer(image)).with_nms(NMS_IOU))
+                if (own := frame.detections) is not None:
+                    found = sv.Detections(own.boxes, confidence=own.scores, class_id=own.label_ids)
+                else:
+                    rgb = cv2.cvtColor(frame.pixels(), cv2.COLOR_YUV2RGB_NV12)
+                    image[: SCALED_SIZE[1]] = cv2.resize(rgb, SCALED_SIZE)
+                    found = detections_in(device.infer(image)).with_nms(NMS_IOU)
+                tracks = tracker.update(found)
                 line.trigger(tracks[tracks.tracker_id >= 0])
                 counts = line.in_count, line.out_count
                 results.publish(

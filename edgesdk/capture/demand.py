@@ -79,6 +79,7 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
             the main stream's rate.
         idle: None during motion. While nothing moves, a mask of the pixels in which a change counts
             as new motion: ``np.packbits`` of an array of :data:`WATCHED_SHAPE`.
+        needs_detections: Whether a rate picks among the frames with the camera's own detections.
     """
 
     rates: tuple[Rate, ...] | None = None
@@ -87,6 +88,7 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
     full_frames: bool = False
     analysed_fps: float = 0.0
     idle: bytes | None = None
+    needs_detections: bool = False
 
     def next_due_ns(self, capture_ns: int, frame_rate: float) -> int:
         """Returns from when a frame of a live camera is needed again after one at *capture_ns*.

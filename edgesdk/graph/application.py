@@ -15,7 +15,7 @@ from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.application_params import convert_params, missing_params
 from edgesdk.graph.model_lookup import has_reference, locate_model
-from edgesdk.graph.node import Build, DeclaredSink, GraphNode
+from edgesdk.graph.node import ANALYSED_BY_CAMERA, Build, DeclaredSink, GraphNode
 from edgesdk.graph.place import Place, format_user_error, graph_error
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
@@ -217,24 +217,38 @@ class Application(Generic[Returned]):
                 value and the line in the user's code.
         """
         built = self._build(camera)
-        if self.rate is None:
+        first_build = next(iter(built.outputs.values())).node.build
+        # Another detector may have replaced the camera's, as in a recount.
+        has_detections = first_build.asks_for_camera_detections and not self._detector
+        if self.rate is None and not has_detections:
             return built
 
-        # The first build has shown the rates in the code. A second one applies the requested rate.
-        first_output = next(iter(built.outputs.values()))
-        sample_rates = first_output.node.build.rates
-        if not sample_rates:
-            return self._build(camera, camera_fps=self.rate)
-        return self._build(camera, pace=self.rate / max(sample_rates))
+        # The first build has shown the rates and models in the code. A second one applies them.
+        pace, camera_fps = 1.0, self.rate
+        if self.rate is not None and first_build.rates:
+            pace, camera_fps = self.rate / max(first_build.rates), None
+        return self._build(camera, pace=pace, camera_fps=camera_fps, has_detections=has_detections)
 
     def _build(
-        self, camera: str, *, pace: float = 1.0, camera_fps: float | None = None
+        self,
+        camera: str,
+        *,
+        pace: float = 1.0,
+        camera_fps: float | None = None,
+        has_detections: bool = False,
     ) -> BuiltApplication:
         """Calls the function once. *pace* scales the rate of each ``sample()``. With *camera_fps*,
-        the camera is sampled before the function receives it."""
+        the camera is sampled before the function receives it. With *has_detections*, it has only
+        the frames that the camera has analysed itself."""
         build = Build(self.name, camera, self.place, pace=pace, keyframes=self.keyframes)
+        build.has_camera_detections = has_detections
         source = GraphNode("camera", "source", build, self.place, "frames")
         frames = Camera(source)
+        if has_detections:
+            analysed = GraphNode(
+                ANALYSED_BY_CAMERA, "selector", build, self.place, "selection", (source,)
+            )
+            frames = Camera(source, (analysed,))
         if camera_fps is not None:
             frames = Camera(source, frames.sample(fps=camera_fps)._selectors)
 

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     from edgesdk.core.yuv import YuvImage
     from edgesdk.graph.reduced_frames import ReducedFrame
+    from edgesdk.values import Detections
 
 Colour = Literal["BGR", "RGB", "GRAY"]
 _serials = itertools.count(1)
@@ -155,3 +156,15 @@ class FrameView:
             return self.image
         x1, y1, x2, y2 = self.box
         return self.image[y1:y2, x1:x2]
+
+
+def with_camera_detections(view: FrameView, detections: Detections | None) -> FrameView:
+    """Returns a copy of *view* that carries the camera's own *detections*."""
+    copy = view.with_box(view.box)
+    vars(copy)["_camera_detections"] = detections
+    return copy
+
+
+def camera_detections_of(view: FrameView) -> Detections | None:
+    """Returns the camera's own detections in *view*; None if it has not analysed that frame."""
+    return vars(view).get("_camera_detections")

@@ -16,6 +16,11 @@ Role = Literal["source", "selector", "value", "inference", "stateful"]
 whether a frame passes. An *inference* runs a model. A *value* depends on the current frame only,
 and a *stateful* operator also on earlier ones."""
 
+CAMERA_DETECTIONS = "camera_detections"
+"""The kind of the inference that a camera has done itself. It has no model."""
+ANALYSED_BY_CAMERA = "analysed_by_camera"
+"""The kind of the selector that precedes all others in an application with such an inference."""
+
 
 @dataclass(frozen=True, eq=False)
 class DeclaredSink:
@@ -39,6 +44,9 @@ class Build:
         keyframes: Whether each ``sample()`` prefers keyframes.
         rates: The rates of the ``sample()`` calls as written, without *pace*.
         detectors: The model references of the ``detect()`` calls.
+        asks_for_camera_detections: Whether a ``detect()`` has named the camera as its model.
+        has_camera_detections: Whether the camera's stream has only the frames with its own
+            detections. A second build sets it if the first has asked for them.
         mock_detectors: For tests, the nodes that replace the inference of ``detect()``, by model
             reference. The key None matches any model.
     """
@@ -52,6 +60,8 @@ class Build:
     keyframes: bool = False
     rates: list[float] = field(default_factory=list)
     detectors: list[str] = field(default_factory=list)
+    asks_for_camera_detections: bool = False
+    has_camera_detections: bool = False
     mock_detectors: dict[str | None, GraphNode] = field(default_factory=dict)
 
     def __str__(self) -> str:

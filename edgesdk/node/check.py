@@ -37,6 +37,7 @@ from edgesdk.runtime.node_spec import (
     resolve,
     state_directory,
 )
+from edgesdk.runtime.pipeline.feed.camera_detections import check_detecting_sources
 from edgesdk.support.model_references import is_address
 
 
@@ -211,10 +212,13 @@ def _check_application(config: Config, registry: ModelRegistry) -> _CheckedAppli
 
         config = with_cameras(config, choose_cameras(config, {}, strict=True))
     with ApplicationWorkers() as workers:
-        (placement,) = resolve(config, standing=True, workers=workers).placements
+        spec = resolve(config, standing=True, workers=workers)
+        (placement,) = spec.placements
         # Without a camera here, it is still installed for peers and for cameras that come later.
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
+    if placement.cameras:
+        check_detecting_sources(plan, spec.sources)
 
     card_of = partial(local_card, registry, has_peers=config.cluster is not None)
     plan = without_unfit_default(plan, card_of)

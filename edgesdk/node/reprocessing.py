@@ -138,6 +138,8 @@ class SharedRun:
         for stage in graph.pixel_stages:
             if stage.own or stage.planned.is_private:
                 raise UsageError(f"{stage.where} needs the decoded video on this node")
+        if graph.camera_detector is not None:
+            raise UsageError(f"camera {camera} has its own detections, which are on this node")
         if needs_all_keyframes(graph):
             raise UsageError(f"camera {camera} has several samplers, and one prefers keyframes")
 

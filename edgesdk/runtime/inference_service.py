@@ -18,6 +18,7 @@ from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import Source
 from edgesdk.errors import BackendError
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.inference.host import processor
 from edgesdk.runtime.accounting.ledger import Ledger
@@ -44,6 +45,16 @@ log = logging.getLogger(__name__)
 
 _SMALLER_INPUTS_DELAY_S = 5.0  # compiling them must not compete with the start of the cameras
 _CLIENT_MEMORY_NS = 2 * MINUTE  # an NVR sends requests only while it sees motion
+_CAMERA_EXECUTION = Execution(
+    node="",
+    model="",
+    backend="camera",
+    backend_version="",
+    device="camera",
+    executed_on="camera",
+    hardware="",
+    precision="",
+)
 _MAX_CACHED_EXECUTIONS = 64  # cached per operator and camera
 _Offloads = dict[tuple[Execution, Execution | None], tuple[Offload, Provenance]]
 Observer = Callable[[str, FrameInfo, FrameView, Sequence[FrameResult]], None]
@@ -377,6 +388,8 @@ class InferenceService:
         """Returns the local execution of *planned*, without the node name; None if it never ran."""
         if planned.custom is not None:
             return execution_of(planned.custom)
+        if planned.kind == CAMERA_DETECTIONS:
+            return _CAMERA_EXECUTION
         return self.model_manager.executions.get(planned.card_digest or "")
 
     def _settle(self, request: Request, outcome: Outcome) -> None:

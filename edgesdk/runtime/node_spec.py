@@ -31,6 +31,7 @@ from edgesdk.runtime.isolation.applications import (
     IsolatedApplication,
 )
 from edgesdk.runtime.loader import load_application, load_entry
+from edgesdk.runtime.pipeline.feed.camera_detections import check_detecting_sources
 
 log = logging.getLogger(__name__)
 
@@ -204,7 +205,9 @@ class NodeSpec:
 
     def compile(self, resolve: Callable[[str], Card], since: Pairs) -> ExecutionPlan:
         """Returns the plan of all applications on their cameras. Raises GraphError."""
-        return compile_applications(self._applications_on_cameras(), resolve, since)
+        plan = compile_applications(self._applications_on_cameras(), resolve, since)
+        check_detecting_sources(plan, self.sources)
+        return plan
 
     def _applications_on_cameras(self) -> list[tuple[Application[Any], str]]:
         pairs: list[tuple[Application[Any], str]] = []

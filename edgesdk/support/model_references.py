@@ -8,6 +8,8 @@ TASKS = ("detect", "classify", "embed", "raw")
 CARD_SUFFIXES = (".toml", ".json")
 MODEL_SUFFIXES = (".onnx", ".tflite", ".xml", ".pb", ".hef", ".rknn")
 PYTORCH_SUFFIXES = (".pt", ".pth")
+CAMERA_MODEL = "camera"
+"""Stands for the detections that a camera makes itself, and sends with its frames."""
 PINNED = "pinned:"
 """Begins the reference to a deployment's model: its pin and its backbones', joined by ``+``."""
 

@@ -88,6 +88,7 @@ class OperatorSpec(NamedTuple):
 
 
 OPERATORS: Mapping[str, OperatorSpec] = {
+    "analysed_by_camera": OperatorSpec("sample:AnalysedByCamera"),
     "attach": OperatorSpec("detections:Attach"),
     "burst": OperatorSpec("sample:Burst"),
     "count": OperatorSpec(

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.motion import Blob, compare, find_objects, measure_lighting, normalise
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameInfo, FrameView, camera_detections_of
 from edgesdk.graph.operators.gate_areas import GateAreas
 from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.operators.motion_images import SIDE, small_grey
@@ -86,6 +86,8 @@ class Gate:
     While it sees motion and :meth:`expect_motion` confirms that, it examines only about one frame
     per second, and passes the others.
 
+    With *passes_detections*, any of the camera's own detections counts as motion.
+
     The first frame passes, and so does the first after the source reconnected, changed its size, or
     its clock went back. Time is capture time: missing frames affect only the age of earlier ones.
     """
@@ -101,7 +103,9 @@ class Gate:
         zone: Points | None,
         ignore: Sequence[Points] = (),
         ignore_until_entered: Sequence[Points] = (),
+        passes_detections: bool = False,
     ) -> None:
+        self._passes_detections = passes_detections
         self._threshold = threshold
         self._hold_ns = hold_ns
         self._sensitivity = sensitivity
@@ -157,7 +161,9 @@ class Gate:
 
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now_ns = info.capture_mono_ns
-        if now_ns == self._expected_motion_ns and self._may_assume_motion(view, info):
+        has_objects = self._passes_detections and bool(camera_detections_of(view))
+        is_expected = now_ns == self._expected_motion_ns
+        if has_objects or (is_expected and self._may_assume_motion(view, info)):
             self._unexamined_count += 1
             self._last_frame_ns = now_ns
             self._last_motion_ns = now_ns

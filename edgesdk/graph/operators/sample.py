@@ -1,9 +1,9 @@
-"""Samples frames by capture time, or in bursts of consecutive frames."""
+"""Samples frames: by capture time, in bursts, or those that their camera has analysed."""
 
 from __future__ import annotations
 
 from edgesdk.core.sampling import RateSampler
-from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.frames import FrameInfo, FrameView, camera_detections_of
 
 
 class Sample:
@@ -24,6 +24,13 @@ class Sample:
         if is_due:
             self._sampler.picked(time_ns, info.incarnation)
         return is_due
+
+
+class AnalysedByCamera:
+    """Passes the frames that have a list of the camera's own detections, even an empty one."""
+
+    def step(self, view: FrameView, info: FrameInfo) -> bool:
+        return camera_detections_of(view) is not None
 
 
 class Burst:

@@ -10,11 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
-from edgesdk.graph.node import GraphNode, box_of
+from edgesdk.graph.node import CAMERA_DETECTIONS, GraphNode, box_of
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.regions import MODES, keeps_state
 from edgesdk.graph.streams.base import ClassificationStream, EmbeddingStream, RawStream, Stream
 from edgesdk.graph.streams.detections import DetectionStream
+from edgesdk.support.model_references import CAMERA_MODEL
 
 # The lowest score that an inference keeps. The steps are fixed so that a detector's output depends
 # on its own application only, and so that all thresholds from 0.05 up share one inference.
@@ -69,7 +70,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         """Passes frames that contain motion and holds the rest (a motion gate).
 
         The first frame always passes. Lighting changes, noise, rain, snow and screens do not count
-        as motion.
+        as motion. With ``detect("camera")``, each of the camera's detections does.
 
         Args:
             threshold: The fraction of the frame that a moving object must change, which is twice
@@ -100,6 +101,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
                 "gate", ignore=ignore, ignore_until_entered=ignore_until_entered
             ),
         }
+        if self._node.build.has_camera_detections:
+            params["passes_detections"] = True
         return self._select("gate", params)
 
     def _select(self, kind: str, params: dict[str, Any]) -> Frames:
@@ -157,7 +160,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
                 or HTTPS address, ``sha256:...``, or requirements such as ``"detect, has class
                 person"``. A list names detectors from the best to the cheapest. Each frame then
                 gets the best one for which this node or a peer has spare capacity, and its result
-                has the classes and the score scale of the last one.
+                has the classes and the score scale of the last one. ``"camera"`` takes the
+                detections that firmware sends with its frames, and ignores *iou* and *regions*.
+                The application then gets only the frames that the camera has analysed.
             classes: The classes to keep (case-insensitive). None keeps all.
             score: The minimum score.
             iou: The IoU threshold for non-maximum suppression. None uses the model card's.
@@ -191,6 +196,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
 
         build = self._node.build
         build.detectors += [*better_models, last_model]
+        if CAMERA_MODEL in (*better_models, last_model):
+            inference = self._camera_inference(inference, model)
         for reference in (None, *better_models, last_model):
             inference = build.mock_detectors.get(reference, inference)
 
@@ -206,6 +213,22 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             "filter", "value", "detections", filter_params, inputs=(inference,), written="detect"
         )
         return DetectionStream(node, self._selectors)
+
+    def _camera_inference(self, inference: GraphNode, argument: object) -> GraphNode:
+        """Returns what replaces a detector's *inference* whose model *argument* is the camera."""
+        if inference.better_models:
+            reason = 'a list without "camera", or "camera" alone: the node cannot choose which '
+            raise check.wrong("detect", "model", argument, reason + "frames a camera analyses")
+        if self._node.role != "source":
+            reason = "a model, because the camera's detections are of the whole frame; in place of "
+            raise check.wrong("detect", "model", argument, reason + "a crop, use filter(zone=)")
+
+        build = self._node.build
+        if build.mock_detectors.keys().isdisjoint([None, CAMERA_MODEL]):
+            build.asks_for_camera_detections = True
+        if not build.has_camera_detections:
+            return inference
+        return self._add(CAMERA_DETECTIONS, "inference", "detections", written="detect")
 
     def _infer(
         self, kind: str, output_kind: str, model: Model, params: dict[str, Any]

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.graph.operators.geometry import anchors_in, ignored, inside
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.replay.evaluation import EvaluatedFrame
@@ -224,6 +225,10 @@ class _Walk:
         return " (in a {}x{} {} region)".format(*regions[0]) if regions else ""
 
     def _undetected_finding(self, planned: PlannedOperator) -> Finding:
+        if planned.kind == CAMERA_DETECTIONS:
+            reason = "the camera sent no detection at that point"
+            return Finding(planned.name, planned.location, False, reason)
+
         min_score = float(planned.params.get("score") or 0.0)
         reason = f"no detection at that point with a score of at least {min_score:g}"
         mode = planned.params.get("regions")

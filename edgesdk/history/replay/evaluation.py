@@ -16,15 +16,18 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.replay.stored_camera import StoredCamera
+from edgesdk.history.store.values import ValueReader
 from edgesdk.runtime.pipeline.score_heads import is_rescored
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
 from edgesdk.runtime.pipeline.tracking import Tracking
 from edgesdk.values import Detections
+
+_BLANK_VIEW = FrameView(np.zeros((1, 1, 3), np.uint8))
 
 
 class EvaluatedFrame(NamedTuple):
@@ -107,6 +110,14 @@ def evaluate_all(
         _discard_states(graph)
 
 
+def blank_view(graph: StageGraph, values: ValueReader, info: FrameInfo) -> FrameView:
+    """Returns what the selectors of *graph* get of a recorded frame that is not decoded."""
+    if graph.camera_detector is None:
+        return _BLANK_VIEW
+    detections = values.detections(graph.camera_detector.planned.id, info)
+    return with_camera_detections(_BLANK_VIEW, detections)
+
+
 def _discard_states(graph: StageGraph) -> None:
     for stage in graph.stages.values():
         stage.discard()
@@ -141,12 +152,12 @@ class Evaluation:
 
     def frames(self, rows: NDArray[np.void]) -> Iterator[EvaluatedFrame]:
         """Evaluates *rows*, which follow those of the previous call."""
-        blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
         keyframes = KeyframeClock()
         for row in rows:
             frame = _Frame(FrameInfo(**frame_of(row, keyframes)))
             gates = _Gates(self._stored)
-            active, _ = self._graph.select(frame.info, blank_view, gates)  # type: ignore[arg-type]
+            view = blank_view(self._graph, self._stored.values, frame.info)
+            active, _ = self._graph.select(frame.info, view, gates)  # type: ignore[arg-type]
             for stage in active.stages:
                 if stage.index in self._only:
                     self._evaluate(stage, frame)

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import hour_folder
+from edgesdk.graph.node import ANALYSED_BY_CAMERA
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.counts.logs import (
     HOUR_US,
@@ -241,9 +242,13 @@ class StoredCounting:
         coverage = {}
         has_passed: dict[int, _Flags] = {}
         with closing(self.stored.values) as stored:
+            detector = self._graph.camera_detector
             for stage in self._stages:
                 planned = stage.planned
                 is_reached = np.ones(len(rows), np.bool_)
+                # No later run can supply a list that the camera did not send.
+                if detector and (stage is detector or planned.kind == ANALYSED_BY_CAMERA):
+                    is_reached = stored.has_result(rows, detector.planned.id)
                 for selector in planned.selectors:
                     is_reached &= has_passed[selector]
 

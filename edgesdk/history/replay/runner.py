@@ -20,9 +20,10 @@ from edgesdk.config import Config
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import UsageError
 from edgesdk.graph import Application
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.configured import PresentSettings
+from edgesdk.history.replay.evaluation import blank_view
 from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.replay.updates import UpdatedValues
 from edgesdk.history.store.archive import Archive
@@ -315,7 +316,6 @@ def _examine_rows(
     pixel_readers = {
         stage.index for stage in graph.stages.values() if stage.own and stage.takes_frames
     }
-    blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
     flags = _RowFlags(len(rows))
 
     for number, row in enumerate(rows):
@@ -323,7 +323,7 @@ def _examine_rows(
         frame = info.incarnation, info.sequence
         gates.was_undecided = False
         gates.decided = False
-        active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
+        active, _ = graph.select(info, blank_view(graph, values, info), gates)  # type: ignore[arg-type]
 
         stored_stages = []
         unstored_stages = []

@@ -20,6 +20,7 @@ from edgesdk.runtime.pipeline.services import Replay, Start
 from edgesdk.runtime.pipeline.tracking import MODEL_RANK_KEY, SWEEPING_KEY
 from edgesdk.support.durations import format_time
 from edgesdk.support.records import PeerShare
+from edgesdk.values import Detections
 
 # Such a run has no deadline, and what it computed should not be lost.
 _CLOSE_SECONDS = 15.0
@@ -73,6 +74,11 @@ class ReplayHistory(BlankHistory, Replay):
 
     def value_key(self, camera: str, operator: str, info: FrameInfo) -> str:
         return self.stored(camera).value_key(camera, operator, info)
+
+    def camera_detections(self, camera: str, operator: str, info: FrameInfo) -> Detections | None:
+        detections = self.stored(camera).values.detections(operator, info)
+        self.reused += detections is not None
+        return detections
 
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         return self.stored(camera).start_between(camera, earlier, later)

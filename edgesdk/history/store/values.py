@@ -31,6 +31,7 @@ from edgesdk.support.locks import locked_folder, refuses_lock_upgrades
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_version, open_without_shared_memory
 from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
@@ -472,6 +473,11 @@ class ValueReader:
         self._hours: dict[Path, sqlite3.Connection | None] = {}
         self._tables: dict[Path, set[str]] = {}
         self._provenance: dict[tuple[Path, str], Provenance] = {}
+
+    def detections(self, operator: str, info: FrameInfo) -> Detections | None:
+        """Returns the one value of the detector *operator* for a frame, if it is stored."""
+        stored = self.value(operator, (info.incarnation, info.sequence), info.capture_utc_ns, 1)
+        return None if stored is None else stored.values[0]
 
     def value(
         self, operator: str, frame: tuple[int, int], utc_ns: int, expected: int

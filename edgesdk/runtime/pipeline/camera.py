@@ -35,9 +35,10 @@ from edgesdk.capture.policies.capture_times import CaptureTimes
 from edgesdk.capture.source import LOOP_RING_PREFIX, Kind
 from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
+from edgesdk.runtime.pipeline.feed.camera_detections import CameraDetections
 from edgesdk.runtime.pipeline.feed.firmware import FirmwareProducer
 from edgesdk.runtime.pipeline.feed.incarnations import IncarnationNumbers
 from edgesdk.runtime.pipeline.feed.producer import FrameProducer
@@ -183,6 +184,7 @@ class CameraFeed:
         self._producer = (
             FirmwareProducer(name, source, supervisor) if is_firmware else FrameProducer()
         )
+        self._camera_detections = CameraDetections(name)
         self._recording: FeedRecording | None = None
         if history is not None and (source.is_raw() or source.main_stream):
             self._recording = FeedRecording(name, source, supervisor, history)
@@ -447,7 +449,10 @@ class CameraFeed:
     def _read_status(self) -> CameraStatus:
         with contextlib.suppress(UsageError):  # the supervisor is closing
             status = self._supervisor.status(self.name)
-            if advice := self._producer.advice:
+            advice = self._producer.advice
+            if self.pipeline.graph.camera_detector is not None:
+                advice += self._camera_detections.advice
+            if advice:
                 status = msgspec.structs.replace(status, advice=status.advice + advice)
             self.status = status
         return self.status
@@ -658,6 +663,11 @@ class CameraFeed:
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
+            graph = self.pipeline.graph
+            if graph.camera_detector is not None and self._recorded_frames is None:
+                received = self._producer.detections_of(frame, view.size)
+                detections = self._camera_detections.receive(received, graph, now_ns)
+                view = with_camera_detections(view, detections)
             if recording is None:
                 self.pipeline.frame(info, view, now_ns, lease, delay_ns)
             else:
@@ -786,11 +796,15 @@ def demand_of(
     """Returns the frames that a worker must publish for *graph*; see :meth:`CameraFeed.watch`."""
     # The frames of a recording are already selected.
     needs_all_frames = watched or source.kind is Kind.RECORDING
+    needs_detections = graph.camera_detector is not None
+    if needs_detections and source.kind is not Kind.RING:  # a worker cannot tell which have any
+        needs_all_frames = True
     fps = max(graph.sampled_fps.values())
     return FrameDemand(
         rates=None if needs_all_frames else graph.rates(),
         full_frames=full_frames or graph.copies_before_gate,
         analysed_fps=fps if math.isfinite(fps) else 0.0,
+        needs_detections=needs_detections,
     )
 
 

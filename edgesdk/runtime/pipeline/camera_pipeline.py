@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from edgesdk.core.sampling import periods_between
-from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.frames import FrameInfo, FrameView, camera_detections_of, with_camera_detections
 from edgesdk.graph.operators.identify import SKIPPED, Identify
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.accounting.count_rates import CountRates
@@ -40,7 +40,7 @@ from edgesdk.runtime.pipeline.services import LOSSLESS_OPEN as LOSSLESS_OPEN
 from edgesdk.runtime.pipeline.services import MAX_PARALLEL as MAX_PARALLEL
 from edgesdk.runtime.pipeline.services import NO_DEADLINE_NS as NO_DEADLINE_NS
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
-from edgesdk.runtime.pipeline.services import PipelineServices
+from edgesdk.runtime.pipeline.services import PipelineServices, replay_of
 from edgesdk.runtime.pipeline.services import Port as Port
 from edgesdk.runtime.pipeline.stages import RequestedOutputs, Stage, StageClock, StageGraph
 from edgesdk.support.records import Provenance
@@ -167,6 +167,11 @@ class CameraPipeline:
         The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
         the time for which its source has buffered it on purpose; deadlines count from its end.
         """
+        detector = self.graph.camera_detector
+        if detector is not None and (replay := replay_of(self._services.history)):
+            stored = replay.camera_detections(self.graph.camera, detector.planned.id, info)
+            view = with_camera_detections(view, stored)
+
         self._open_gates_for_sweeps(info)
         # A file is gated ahead of its detector, by a distance that depends on the machine's speed.
         if not self.lossless:
@@ -430,8 +435,20 @@ class CameraPipeline:
             task.computed.append(stage.index)
             task.values[stage.index] = Mark.RUNNING
             self._call_custom(task, stage, inputs)
+        elif stage is self.graph.camera_detector:
+            self._take_camera_detections(task, stage, inputs[0])
         else:
             task.values[stage.index] = self._run_built_in(task, stage, inputs)
+
+    def _take_camera_detections(self, task: FrameTask, stage: Stage, view: FrameView) -> None:
+        """Makes the frame's list the value of *stage*, and stores it like a model's output."""
+        detections = camera_detections_of(view)
+        task.computed.append(stage.index)
+        task.values[stage.index] = detections
+        history = self._services.history
+        if history is not None and replay_of(history) is None:
+            provenance = self._runner.provenance(task, stage)
+            history.keep(self.graph.camera, stage.planned.id, task.info, [detections], provenance)
 
     def settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
         """Stores a value that arrives after the start of its stage, and advances the task."""

@@ -12,6 +12,7 @@ from edgesdk.runtime.execution.request import MAX_GROUP
 from edgesdk.sinks import Sink
 from edgesdk.support.records import Provenance
 from edgesdk.support.time_units import HOUR, MILLISECOND
+from edgesdk.values import Detections
 
 if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult
@@ -139,6 +140,10 @@ class Replay:
     def value_key(self, camera: str, operator: str, info: FrameInfo) -> str:
         """Returns the key of the frame's value of *operator* with the camera's present update."""
         return operator
+
+    def camera_detections(self, camera: str, operator: str, info: FrameInfo) -> Detections | None:
+        """Returns the list that the camera sent with the frame, if *operator* has stored it."""
+        return None
 
     def start_between(self, camera: str, earlier: FrameInfo, later: FrameInfo) -> Start:
         """Returns what happened live between two frames of different incarnations."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.capture.demand import Rate
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.node import ANALYSED_BY_CAMERA, CAMERA_DETECTIONS
 from edgesdk.graph.operators.gate import Gate
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, Step, Verdict
@@ -283,6 +284,7 @@ class StageGraph:
         deadlines_ns: The time from capture to result that each application on the camera allows.
         stages: By index, in topological order.
         source: The index of the stage that yields the camera's frames.
+        camera_detector: The stage of the camera's own detections, if an application uses them.
         optional_inferences: Those of the better models in lists. ``inferences`` has the others.
         pixel_stages: The stages that hold a frame's pixels while they wait or run on another
             thread.
@@ -313,6 +315,10 @@ class StageGraph:
         stages = self.stages.values()
         self.source = next((stage.index for stage in stages if stage.planned.role == "source"), -1)
         inferences = [stage for stage in stages if stage.planned.role == "inference"]
+        self.camera_detector = next(
+            (stage for stage in inferences if stage.planned.kind == CAMERA_DETECTIONS), None
+        )
+        inferences = [stage for stage in inferences if stage is not self.camera_detector]
         self.inferences = [stage for stage in inferences if not stage.planned.is_optional]
         self.optional_inferences = [stage for stage in inferences if stage.planned.is_optional]
         custom_stages = [stage for stage in stages if stage.own]
@@ -500,16 +506,22 @@ class StageGraph:
     def rates(self) -> tuple[Rate, ...] | None:
         """Returns the sampling rates that select every frame which any stage or output needs.
 
-        Returns None if something reads the camera without sampling it first.
+        Returns None if something reads the camera without sampling it first. The frames that the
+        camera has analysed itself are taken for all of its frames.
         """
-        unselected_work = self._active_stages(frozenset())
+        analysed = frozenset(
+            stage.index for stage in self._selectors if stage.planned.kind == ANALYSED_BY_CAMERA
+        )
+        unselected_work = self._active_stages(analysed)
         if unselected_work.stages:
             return None
         if any(requested.verdict != "skipped_sample" for requested in unselected_work.requested):
             return None
 
         first_selectors = [
-            stage.planned for stage in self._selectors if not stage.planned.selectors
+            stage.planned
+            for stage in self._selectors
+            if stage.planned.selectors <= analysed and stage.index not in analysed
         ]
         if any(planned.kind != "sample" for planned in first_selectors):
             return None
@@ -597,7 +609,7 @@ class StageGraph:
         for index in planned.selectors - passed:
             selector = self.stages[index].planned
             has_run = selector.selectors <= passed
-            if has_run and selector.kind != "sample":
+            if has_run and selector.kind not in ("sample", ANALYSED_BY_CAMERA):
                 return True
             if not has_run and self._is_gated_out(selector, passed):
                 return True

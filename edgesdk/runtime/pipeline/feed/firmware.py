@@ -68,9 +68,11 @@ class FirmwareProducer(FrameProducer):
     def on_frame(
         self, reader: RingReader, frame: Frame, info: FrameInfo, demand: FrameDemand, now_ns: int
     ) -> None:
-        if self.pauses_between_samples:
+        # Samplers may still wait for a list, and another clock says nothing about their picks.
+        lacks_list = demand.needs_detections and frame.detection_rows is None
+        if self.pauses_between_samples and not lacks_list:
             self._pause.begin(reader, demand, info.capture_mono_ns, info.frame_rate, now_ns)
-        else:  # its clock says nothing about the frames that samplers will pick
+        else:
             self._pause.end(reader)
         self._note_advice(frame)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from edgesdk.capture import CameraStatus
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.policies.capture_times import CaptureTimes
+from edgesdk.core.detection_rows import CameraList, unpack_rows
 from edgesdk.core.ring import Frame, RingReader
 from edgesdk.graph.frames import FrameInfo
 
@@ -65,6 +66,11 @@ class FrameProducer:
         self, reader: RingReader, frame: Frame, info: FrameInfo, demand: FrameDemand, now_ns: int
     ) -> None:
         """Handles what *frame* carries besides its pixels, just before the pipeline gets it."""
+
+    def detections_of(self, frame: Frame, size: tuple[int, int]) -> CameraList | None:
+        """Returns the camera's own detections in *frame*, which has that width and height; None if
+        the camera has not analysed it."""
+        return None if frame.detection_rows is None else unpack_rows(frame.detection_rows, *size)
 
     def may_be_misdated(self, frame: Frame, times: CaptureTimes, now_ns: int) -> bool:
         """Returns whether *frame* might be recorded at a wrong time."""
