@@ -57,8 +57,8 @@ int writer_find_segment(edge_ring_writer *writer, const struct ring_header *head
  * that fails, the writer keeps its segment and its readers, and a later call tries again. */
 void writer_recover(edge_ring_writer *writer, edge_ns now);
 
-/* Ends a frame that was begun in the deleted segment, and copies its first `bytes` and its detections
- * to the same slot of the current one. No effect on other frames. */
+/* Ends a frame that was begun in the deleted segment, and copies its first `bytes` and its
+ * detections to the same slot of the current one. No effect on other frames. */
 void writer_carry_frame(edge_ring_writer *writer, uint32_t slot, uint64_t bytes);
 
 /* edge_ring_unlink() by the ring's paths. */
