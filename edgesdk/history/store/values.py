@@ -81,6 +81,7 @@ _WAITING = 20_000
 # the time to write it, a crash loses at most ten seconds.
 _LIVE_BATCH_SECONDS = 9.0
 _REPLAY_BATCH_SECONDS = 0.5
+_COLLECT_S = 1.0  # in which the queue cannot fill
 STORED_WITHIN_NS = 12 * SECOND
 """A running node has stored a frame's values within this time of its capture."""
 _FRAMES = """
@@ -140,7 +141,7 @@ class ValueWriter:
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
         self._batch_size = 0  # of the batch that is being written
         self._next_log_at = 0.0
-        self._closed = False
+        self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
         self._thread.start()
 
@@ -175,9 +176,9 @@ class ValueWriter:
 
     def close(self, timeout: float = 1.0) -> None:
         """Flushes for up to *timeout* seconds, and stops. Idempotent."""
-        if self._closed:
+        if self._closing.is_set():
             return
-        self._closed = True
+        self._closing.set()
         deadline_s = time.monotonic() + timeout
         with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=timeout)
@@ -224,10 +225,12 @@ class ValueWriter:
             _LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS
         )
         while (remaining_s := deadline_s - time.monotonic()) > 0 and len(entries) < _WAITING:
-            try:
-                entry = self._queue.get(timeout=remaining_s)
-            except queue.Empty:
-                break
+            # Waking for each entry would cost more than storing it.
+            if self._queue.empty():
+                self._closing.wait(min(remaining_s, _COLLECT_S))
+                if self._queue.empty() and not self._closing.is_set():
+                    continue
+            entry = self._queue.get()
             if entry is None:
                 return entries, True
             entries.append(entry)
