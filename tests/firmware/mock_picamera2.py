@@ -6,8 +6,10 @@ repository's folder ``picamera2``. The encoder's output is not real video.
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,6 +30,10 @@ SENSOR_MODES = {
         ((1640, 1232), 41.85, (0, 0, 3280, 2464)),
         ((1920, 1080), 47.57, (680, 692, 1920, 1080)),
         ((3280, 2464), 21.19, (0, 0, 3280, 2464)),
+    ],
+    "imx500": [
+        ((2028, 1520), 30.02, (0, 0, 4056, 3040)),
+        ((4056, 3040), 10.0, (0, 0, 4056, 3040)),
     ],
     "ov5647": [
         ((640, 480), 58.92, (16, 0, 2560, 1920)),
@@ -114,7 +120,8 @@ class MockPicamera2:
     def create_video_configuration(
         self, main: Any, lores: Any, *, sensor: Any, colour_space: str, controls: Any
     ) -> dict[str, Any]:
-        return {"main": main, "lores": lores, "sensor": sensor, "colour_space": colour_space}
+        streams = {"main": main, "lores": lores}
+        return {**streams, "sensor": sensor, "colour_space": colour_space, "controls": controls}
 
     def configure(self, configuration: dict[str, Any]) -> None:
         # libcamera chooses the stride (line 1134).
@@ -133,15 +140,52 @@ class MockPicamera2:
     def stop_recording(self) -> None:
         self.encoder.flush()
 
-    def deliver(self, sensor_ns: int, yuv: tuple[int, int, int]) -> None:
+    def deliver(self, sensor_ns: int, yuv: tuple[int, int, int], **metadata: Any) -> None:
         """Gives a frame of one colour to the callback and then to the encoder (lines 1468-1473)."""
         request = SimpleNamespace(
             config=self._configuration,
-            get_metadata=lambda: {"SensorTimestamp": sensor_ns},
+            get_metadata=lambda: {"SensorTimestamp": sensor_ns, **metadata},
+            picam2=self,
             yuv=yuv,
         )
         self.post_callback(request)
         self.encoder.encode(request)
+
+
+class MockIntrinsics(SimpleNamespace):
+    """Follows devices/imx500/imx500.py, NetworkIntrinsics: what the file omits is None."""
+
+    task = inference_rate = postprocess = None
+    labels = ignore_dash_labels = bbox_normalization = bbox_order = None
+
+
+class MockIMX500:
+    """Follows devices/imx500/imx500.py, IMX500. Its network file holds the intrinsics as JSON, and
+    the metadata holds the output tensors already split. The ISP does not crop."""
+
+    camera_num = 1
+
+    def __init__(self, network_file: str) -> None:
+        if not Path(network_file).is_file():  # line 807
+            raise RuntimeError("no such firmware file")
+        values = json.loads(Path(network_file).read_text())
+        self.network_intrinsics = MockIntrinsics(**values) if values else None
+
+    def get_input_size(self) -> tuple[int, int]:
+        return 320, 320
+
+    def get_outputs(self, metadata: dict[str, Any]) -> list[Any] | None:
+        tensors = metadata.get("CnnOutputTensor")  # line 662
+        return [np.array(tensor, np.float32) for tensor in tensors] if tensors else None
+
+    def convert_inference_coords(
+        self, coords: Any, metadata: Any, picam2: MockPicamera2, stream: str = "main"
+    ) -> tuple[int, ...]:
+        """Returns x, y, width and height. A negative one becomes 0, and the others stay."""
+        top, left, bottom, right = coords
+        size = picam2.camera_configuration()[stream]["size"]
+        box = np.array([left, top, right - left, bottom - top]) * (*size, *size)
+        return tuple(max(0, int(value)) for value in box)
 
 
 def mock_mapped_array(request: Any, stream: str) -> Any:
@@ -162,6 +206,9 @@ def mock_modules(encoder: type[MockOldEncoder]) -> dict[str, Any]:
         "libcamera": SimpleNamespace(ColorSpace=SimpleNamespace(Rec709=lambda: "Rec709")),
         "picamera2": SimpleNamespace(
             CompletedRequest=SimpleNamespace, MappedArray=mock_mapped_array, Picamera2=MockPicamera2
+        ),
+        "picamera2.devices.imx500": SimpleNamespace(
+            IMX500=MockIMX500, NetworkIntrinsics=MockIntrinsics
         ),
         "picamera2.encoders": SimpleNamespace(
             H264Encoder=encoder, LibavH264Encoder=MockSoftwareEncoder

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from edgesdk.core.detection_rows import ROW_BYTES
 from edgesdk.core.packets import PacketReader
 from edgesdk.core.results import ResultWriter
 from edgesdk.core.ring import ColourRange, ColourSpace, RingReader
@@ -31,6 +34,9 @@ NAME = f"test.picamera2.{os.getpid()}"
 FIRST_NS = 5_000_000_123
 PERIOD_NS = 33_333_333
 YUV = (100, 90, 160)
+LABELS = ["person", "-", "car"]
+BOX = [0.25, 0.5, 0.75, 1]  # top, left, bottom, right
+LORES_BOX = [320, 119, 640, 358]
 
 
 def load(monkeypatch: pytest.MonkeyPatch, encoder: type[MockOldEncoder] = MockEncoder) -> Any:
@@ -152,3 +158,108 @@ def test_both_outputs_have_the_sensors_whole_view(monkeypatch, sensor, mode, vid
     configuration = camera.camera_configuration()
     assert configuration["sensor"] == {"output_size": mode, "bit_depth": 10}
     assert (configuration["main"]["size"], configuration["lores"]["size"]) == (video, small)
+
+
+def detect_with(example, tmp_path, intrinsics, *outputs):
+    """Runs the example with a network. Returns the camera, and each frame's rows or None."""
+    network = tmp_path / "network.rpk"
+    network.write_text(json.dumps(intrinsics))
+    camera = MockPicamera2("imx500")
+    lists = []
+
+    def open_camera(number):
+        assert number == 1
+        return nullcontext(camera)
+
+    def scenario(name):
+        with RingReader(name) as ring:
+            for number, tensors in enumerate(outputs):
+                camera.deliver(sensor_ns(number), YUV, CnnOutputTensor=tensors)
+                (frame,) = ring.take()
+                assert (
+                    frame.properties.frame_rate
+                    == camera.camera_configuration()["controls"]["FrameRate"]
+                )
+                found = frame.detections
+                if found is not None:
+                    assert len(frame.detection_rows) == len(found) * ROW_BYTES  # none is invalid
+                    found = list(zip(found.labels, found.boxes.tolist(), strict=True))
+                lists.append(found)
+
+    example.Picamera2 = open_camera
+    example.print_results = scenario
+    example.main(NAME, str(network))
+    return camera, lists
+
+
+def test_only_analysed_frames_have_a_list_and_only_of_valid_rows(monkeypatch, tmp_path):
+    boxes = [BOX, [-0.25, -0.25, 0.5, 0.5], BOX, BOX, [0] * 4, [np.nan] * 4, BOX]
+    tensors = boxes, [0.9, 0.2, 0.05, 0.9, 0.9, 0.9, 0.9], [0, 2, 0, 1, 0, 0, 0]
+    outputs = None, [*tensors, [0]], [*tensors, [6]], None
+    _, lists = detect_with(load(monkeypatch), tmp_path, {"labels": LABELS}, *outputs)
+    assert lists == [None, [], [("person", LORES_BOX), ("car", [0, 0, 320, 239])], None]
+
+
+@pytest.mark.parametrize(
+    ("intrinsics", "box", "number"),
+    [
+        ({"task": "object detection"}, BOX, 2),
+        ({"ignore_dash_labels": True}, BOX, 1),
+        ({"bbox_normalization": True}, [80, 160, 240, 320], 2),
+        ({"bbox_order": "xy"}, [0.5, 0.25, 1, 0.75], 2),
+    ],
+)
+def test_the_intrinsics_describe_the_outputs(monkeypatch, tmp_path, intrinsics, box, number):
+    intrinsics = {"labels": LABELS, **intrinsics}
+    _, lists = detect_with(load(monkeypatch), tmp_path, intrinsics, [[box], [0.9], [number]])
+    assert lists == [[("car", LORES_BOX)]]
+
+
+def test_constants_replace_missing_intrinsics(monkeypatch, tmp_path):
+    example = load(monkeypatch)
+    example.LABELS, example.BBOX_NORMALIZATION, example.BBOX_ORDER = ["cat"], True, "xy"
+    _, lists = detect_with(example, tmp_path, None, [[[160, 80, 320, 240]], [0.9], [0], [1]])
+    assert lists == [[("cat", LORES_BOX)]]
+
+
+@pytest.mark.parametrize(("rate", "fps"), [(None, 30), (16.5, 16), (60, 30)])
+def test_the_camera_is_no_faster_than_the_network(monkeypatch, tmp_path, rate, fps):
+    intrinsics = {"labels": LABELS, "inference_rate": rate}
+    camera, _ = detect_with(load(monkeypatch), tmp_path, intrinsics, None)
+    assert camera.camera_configuration()["controls"] == {"FrameRate": fps}
+
+
+@pytest.mark.parametrize(
+    ("intrinsics", "message"),
+    [
+        ({"task": "segmentation"}, "segmentation outputs of .*network.rpk"),
+        ({"task": "object detection", "postprocess": "nanodet"}, "nanodet outputs"),
+        (None, "set LABELS"),
+    ],
+)
+def test_an_unsuitable_network_is_refused(monkeypatch, tmp_path, intrinsics, message):
+    example = load(monkeypatch)
+    with pytest.raises(example.NetworkError, match=message):
+        detect_with(example, tmp_path, intrinsics)
+
+
+def test_a_missing_network_is_refused(monkeypatch, tmp_path):
+    example = load(monkeypatch)
+    with pytest.raises(example.NetworkError, match=r"cannot load .*missing"):
+        example.main(NAME, str(tmp_path / "missing.rpk"))
+
+
+@pytest.mark.parametrize(
+    ("tensors", "message"),
+    [
+        ([[0.1, 0.9]], "shapes are [(2,)]"),
+        ([[[80, 160, 240, 320]], [0.9], [0]], "set BBOX_NORMALIZATION"),
+        ([[BOX], [0.9], [3]], "class 3 has no label"),
+    ],
+)
+def test_unknown_outputs_are_reported_once_and_cost_no_frame(
+    monkeypatch, tmp_path, capsys, tensors, message
+):
+    _, lists = detect_with(load(monkeypatch), tmp_path, {"labels": LABELS}, tensors, tensors)
+    assert lists == [None, None]
+    assert capsys.readouterr().err.count(message) == 1
