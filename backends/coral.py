@@ -30,7 +30,6 @@ from edgesdk.backends import litert
 from edgesdk.errors import DeviceUnavailable, EdgeError, ModelUnsupported, UsageError
 from edgesdk.inference import Artifact, LoadOptions, Probe, Session
 from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.model_file import check_outputs
 from edgesdk.inference.runtimes.imports import import_runtime
 from edgesdk.inference.worker import WorkerBackend, evidence
 from edgesdk.inference.worker_process import amended
@@ -363,25 +362,14 @@ def delegate_empty_operator(device: str) -> None:
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     """Loads a model on *device* in this process."""
     name = device.partition("?")[0]
-    delegate = _delegate(device)
-    runtime, _ = _runtime()
-
     model = artifact.model
-    interpreter = litert.Interpreter(model, threads=1, batch=1, delegates=(delegate,))
-    check_outputs(model, [spec.name for spec in interpreter.outputs])
+    interpreter = litert.delegated_interpreter(model, _delegate(device))
     if OPERATOR not in model.path.read_bytes():
         raise ModelUnsupported(
             f"{model.path.name} is not compiled for the Edge TPU: {Coral.variant_from}"
         )
 
-    session: Session = litert.LiteRtSession(
-        [{1: interpreter}],
-        model,
-        runtime.version,
-        threads=1,
-        backend="coral",
-        device=name,
-        executed_on=f"EdgeTPU {name}",
-        evidence=evidence(_library_version()),
+    session: Session = litert.delegated_session(
+        interpreter, model, "coral", name, f"EdgeTPU {name}", evidence(_library_version())
     )
     return session

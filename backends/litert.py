@@ -48,6 +48,7 @@ PACKAGES = (
     ("tflite-runtime", "tflite_runtime.interpreter"),
     ("tensorflow", "tensorflow.lite.python.interpreter"),
 )
+_DELEGATE = "DELEGATE"  # the operator that replaces those which a delegate takes
 _POST_PROCESSING = "TFLite_Detection_PostProcess"
 _POST_PROCESSING_ROLES = ("boxes", "classes", "scores", "count")  # of its outputs, in order
 # Limits on the metadata that is read from a model's zip.
@@ -131,6 +132,8 @@ class Interpreter:
 
     Attributes:
         class_count: The number of classes of the model's post-processing operator, if it has one.
+        delegated_operators: How many operators its *delegates* took, and the file's total; zeros
+            without a delegate.
     """
 
     def __init__(
@@ -145,6 +148,8 @@ class Interpreter:
         except Exception as error:
             invalid = ModelInvalid(f"LiteRT cannot read {model.path}: {LiteRt.brief(error)}")
             raise LiteRt.refusal(model.path, "CPU", error) or invalid from error
+        # Allocation applies XNNPACK, which is a delegate too.
+        self.delegated_operators = _count_delegated(self._operators() if delegates else [])
         self._allocate(model, batch, has_fixed_shapes=bool(delegates))
 
         input_details = self._runtime.get_input_details()
@@ -202,15 +207,18 @@ class Interpreter:
         except Exception as error:
             raise _allocation_error(model, batch, error) from error
 
+    def _operators(self) -> list[Any]:
+        # A private method of the runtime, which not every version has.
+        operators: list[Any] = getattr(self._runtime, "_get_ops_details", list)()
+        return operators
+
     def _post_processing(self) -> tuple[dict[int, str], int | None]:
         """Returns the output roles of the op TFLite_Detection_PostProcess by tensor, and its class
         count.
 
         Output names and order vary between files, but the op's order does not.
         """
-        # A private method of the runtime, which not every version has.
-        operators: list[Any] = getattr(self._runtime, "_get_ops_details", list)()
-        for operator in operators:
+        for operator in self._operators():
             if operator["op_name"] != _POST_PROCESSING:
                 continue
             output_indices = map(int, operator["outputs"])
@@ -221,6 +229,46 @@ class Interpreter:
             shapes = {detail["index"]: detail["shape"] for detail in details}
             return roles, int(shapes[scores_index][-1])
         return {}, None
+
+
+def _count_delegated(operators: list[Any]) -> tuple[int, int]:
+    """Returns how many of a file's operators were replaced by a delegate's, and their total.
+
+    LiteRT goes on listing them: they are those between the inputs and outputs of a replacement.
+    """
+    own = [operator for operator in operators if operator["op_name"] != _DELEGATE]
+    producers = {tensor: operator for operator in own for tensor in operator["outputs"]}
+    replaced = set()
+    for replacement in operators:
+        pending = list(replacement["outputs"]) if replacement["op_name"] == _DELEGATE else []
+        while pending:
+            producer = producers.get(pending.pop())
+            if producer is not None and producer["index"] not in replaced:
+                replaced.add(producer["index"])
+                pending += set(producer["inputs"]) - set(replacement["inputs"])
+    return len(replaced), len(own)
+
+
+def delegated_interpreter(model: ModelFile, delegate: object) -> Interpreter:
+    """Returns an interpreter for single images that hands *model* to *delegate*."""
+    interpreter = Interpreter(model, threads=1, batch=1, delegates=(delegate,))
+    check_outputs(model, [spec.name for spec in interpreter.outputs])
+    return interpreter
+
+
+def delegated_session(
+    interpreter: Interpreter,
+    model: ModelFile,
+    backend: str,
+    device: str,
+    executed_on: str,
+    evidence: str,
+) -> LiteRtSession:
+    """Returns the session of a :func:`delegated_interpreter`, with these fields in its IOSpec."""
+    fields = {"backend": backend, "device": device, "executed_on": executed_on}
+    return LiteRtSession(
+        [{1: interpreter}], model, runtime().version, threads=1, evidence=evidence, **fields
+    )
 
 
 def _completed_shape(

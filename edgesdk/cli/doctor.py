@@ -58,7 +58,8 @@ def doctor(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Also check this configuration's places, and that it fits into the memory.",
+            help="Also check this configuration's devices and places, and that it fits into the "
+            "memory.",
         ),
     ] = None,
 ) -> None:
@@ -87,10 +88,12 @@ def doctor(
     place_checks = []
     if config is not None:
         from edgesdk.config import load_config
+        from edgesdk.inference.discovery import declare_devices
         from edgesdk.node.check import check_node
         from edgesdk.site.places.check import check_places
 
         settings = load_config(config)
+        declare_devices(settings.node.devices)
         checked = check_node(settings)
         needed_bytes = checked.memory
         place_checks = check_places(settings, checked.warnings)

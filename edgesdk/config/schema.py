@@ -112,7 +112,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             ``[serve]`` while its deadlines and load allow.
         backends: Backends to use, in order of preference, such as ``["openvino"]``. Default: all,
             by measured cost.
-        devices: Devices that are not found automatically, such as ``["zmq:tcp://mac.local:5555"]``.
+        devices: Devices that are not found automatically, such as ``["zmq:tcp://mac.local:5555"]``,
+            or a LiteRT delegate's library with its options: ``["delegate:LIBRARY?KEY=VALUE"]``.
         decode: ``"auto"`` decodes video in hardware where that works. Default: ``"software"``.
         state: Folder for outboxes, the crash ledger and other state. Default:
             ``$XDG_STATE_HOME/edgesdk``.

@@ -15,6 +15,7 @@ from edgesdk.config.schema import (
 )
 from edgesdk.config.time_zones import TIME_ZONE_FORM, offset_warning, rule_of
 from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.delegate_address import DELEGATE, parse_delegate
 from edgesdk.support.durations import (
     SIZE_FORM,
     SPACE_FORM,
@@ -140,6 +141,13 @@ def check_config(config: Config, errors: ErrorList) -> None:
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
             errors.add_value(("node", "backends", index), backend, "each backend once")
+    for index, device in enumerate(config.node.devices):
+        backend, _, address = device.partition(":")
+        if backend == DELEGATE:
+            try:
+                parse_delegate(address)
+            except ValueError as error:
+                errors.add_value(("node", "devices", index), device, str(error))
 
 
 def _check_cluster(cluster: ClusterConfig, errors: ErrorList) -> None:

@@ -15,8 +15,9 @@ from typing import NamedTuple
 from edgesdk.errors import EdgeError
 from edgesdk.inference import nvidia
 from edgesdk.inference.backend import device_errors
-from edgesdk.inference.discovery import discover
+from edgesdk.inference.discovery import declared_devices, discover
 from edgesdk.inference.selftest import run_self_test
+from edgesdk.support.delegate_address import DELEGATE
 
 _USB = "sys/bus/usb/devices"
 _PCI = "sys/bus/pci/devices"
@@ -114,7 +115,8 @@ _ROCKCHIP = _Kind(
     "Rockchip NPU",
     (),
     f"rknpu {_RENDER}",
-    "use Rockchip's kernel, which has the rknpu driver; in a container: --device /dev/dri",
+    "use Rockchip's kernel, which has the rknpu driver; in a container: --device /dev/dri; on "
+    "a mainline kernel, name Mesa's delegate under devices",
     "rknn",
     "npu",
     "report this",
@@ -251,7 +253,8 @@ def _find_accelerators(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
     if "rockchip,rk35" in _read_attribute(root / "proc/device-tree/compatible"):
         nodes = _nodes(_ROCKCHIP, root)  # the display has a render node too
         npu_nodes = [node for node in nodes if _is_driven_by("rknpu", node, "drm", root)]
-        yield _ROCKCHIP, "on this board", npu_nodes
+        if npu_nodes or not declared_devices(DELEGATE):  # Mesa's delegate needs no rknpu
+            yield _ROCKCHIP, "on this board", npu_nodes
 
 
 def _nodes(kind: _Kind, root: Path) -> list[Path]:

@@ -6,7 +6,9 @@ import hashlib
 import os
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from importlib.metadata import Distribution, EntryPoint, entry_points
@@ -63,6 +65,7 @@ class BackendEntry:
 
 _registered: dict[str, Backend] = {}
 _declared: tuple[str, ...] = ()
+_assumed: ContextVar[tuple[str, ...]] = ContextVar("assumed_devices")
 
 
 def declare_devices(devices: Sequence[str]) -> None:
@@ -74,9 +77,19 @@ def declare_devices(devices: Sequence[str]) -> None:
     _declared = tuple(devices)
 
 
+@contextmanager
+def assume_devices(devices: Sequence[str]) -> Iterator[None]:
+    """Replaces the declared devices for this thread, so that a check affects no running node."""
+    token = _assumed.set(tuple(devices))
+    try:
+        yield
+    finally:
+        _assumed.reset(token)
+
+
 def all_declared_devices() -> list[str]:
     """Returns the declared devices of all backends, as ``BACKEND:ADDRESS``."""
-    declared = (*_declared, *os.environ.get(DEVICES, "").split(","))
+    declared = (*_assumed.get(_declared), *os.environ.get(DEVICES, "").split(","))
     return [device.strip() for device in declared if device.strip()]
 
 

@@ -12,6 +12,7 @@ from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard, size_of
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.labels import similar_class
+from edgesdk.support.delegate_address import DELEGATE
 from edgesdk.support.model_references import MODEL_LIST_HINT, states_requirements
 from edgesdk.support.model_references import TASKS as TASKS
 
@@ -115,7 +116,8 @@ def rank_models(
     accurate one, in steps of 0.02; then the faster one, unless it is packaged; then one that the
     user added. The default detector is pulled in preference to a packaged model or a larger
     download. Above all that, a model with a variant for one of the *accelerated* backends comes
-    first, and the Coral's detector comes last without a Coral.
+    first, and the Coral's detector comes last unless it is accelerated. LiteRT's 8-bit variants
+    count as a delegate's.
 
     *speeds* holds nanoseconds per inference, by a file's SHA-256. With *earlier*, the ranking is
     that of release 0.2, which had only the packaged models and no figures for them.
@@ -133,7 +135,10 @@ def rank_models(
             quality, text = _guessed_quality(card)
         text += f", {min(times_ns) / 1e6:.1f} ms" if times_ns else ""
         text += "" if present else ", not downloaded"
-        is_accelerated = has_variant_for(card, accelerated)
+        is_accelerated = has_variant_for(card, accelerated) or (
+            DELEGATE in accelerated
+            and any(v.precision == "int8" and "litert" in v.backends for v in card.variants)
+        )
         text += ", for this machine's accelerator" if is_accelerated else ""
         lacks_coral = card.name == CORAL_DETECTOR and card in catalogue and not is_accelerated
 

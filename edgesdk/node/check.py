@@ -18,6 +18,7 @@ from edgesdk.graph import compile_applications
 from edgesdk.graph.model_lists import check_substitute, without_unfit_default
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.attached import attached_accelerators
+from edgesdk.inference.discovery import assume_devices
 from edgesdk.integrations.notifications.coverage import rule_warnings
 from edgesdk.integrations.notifications.rules import Rules
 from edgesdk.models import ModelCard, ModelRegistry
@@ -38,6 +39,7 @@ from edgesdk.runtime.node_spec import (
     state_directory,
 )
 from edgesdk.runtime.pipeline.feed.camera_detections import check_detecting_sources
+from edgesdk.support.delegate_address import DELEGATE
 from edgesdk.support.model_references import is_address
 
 
@@ -69,13 +71,19 @@ class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
 def check_node(config: str | Path | Config) -> ConfigReport:
     """Validates a configuration: its keys, local sources, applications, models, bundle and folders.
 
-    It imports the applications, but opens no camera or port, loads no model and writes no state.
+    It imports the applications and tries the LiteRT delegates, but opens no camera or port, loads
+    no model and writes no state.
     Raises ConfigError with every error found, one per line.
 
     Examples:
         >>> report = edge.check_node("node.toml")
     """
     config = config if isinstance(config, Config) else load_config(config)
+    with assume_devices(config.node.devices):
+        return _check_node(config)
+
+
+def _check_node(config: Config) -> ConfigReport:
     own_rules = config.notifications
     own_zone = config.node.time_zone
     if (entries := entry_store_of(config)) is not None:
@@ -84,6 +92,10 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     errors = _Errors()
     backends = config.node.backends
     registry = ModelRegistry(cache_directory(config.node), announces=False, backends=backends)
+    accelerators = attached_accelerators(backends, retests=True)
+    for accelerator in accelerators:
+        if accelerator.backend == DELEGATE and accelerator.problem:
+            errors.lines.append(f"node.devices: {accelerator.problem}")
     _check_cameras(config, errors)
     applications = _check_applications(config, registry, errors)
     cards = {card.name: card for app in applications.values() for card in app.cards}
@@ -116,7 +128,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         from edgesdk.site.places.check import local_warnings
 
         warnings += local_warnings(config, _plans(applications))
-    warnings += accelerator_warnings(attached_accelerators(backends), cards.values(), registry)
+    warnings += accelerator_warnings(accelerators, cards.values(), registry)
     for name, app in applications.items():
         for model in app.unknown_models:
             warnings.append(

@@ -26,6 +26,7 @@ from edgesdk.config import Config
 from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+from edgesdk.inference.attached import require_delegate_libraries
 from edgesdk.inference.host import cores
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
@@ -151,6 +152,7 @@ class Node:
         weakref.finalize(self, self.owner.call_if_current, self._workers.close)
         try:
             self.spec = self._resolve(config or Config(), {})
+            require_delegate_libraries(self.spec.config.node.devices)
         except BaseException:
             self._workers.close()
             raise

@@ -14,10 +14,20 @@ from edgesdk.testing.models import TfliteWriter
 
 def build(folder: Path, *, mismatched: bool = False) -> None:
     """Writes libedgetpu.so.1 into *folder*. A *mismatched* one is built for TensorFlow 2.5."""
+    _compile(folder / "libedgetpu.so.1", *["-DMISMATCHED"] * mismatched)
+
+
+def build_other_npu(folder: Path, *flags: str) -> Path:
+    """Writes the mock of another vendor's delegate into *folder*, and returns its path."""
+    library = folder / "libnpu-stand-in.so"
+    _compile(library, "-DOTHER_NPU", *flags)
+    return library
+
+
+def _compile(library: Path, *flags: str) -> None:
     source = Path(__file__).with_name("edgetpu_stand_in.c")
     command = ["cc", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-O1"]
-    command += ["-DMISMATCHED"] * mismatched
-    subprocess.run([*command, str(source), "-o", str(folder / "libedgetpu.so.1")], check=True)
+    subprocess.run([*command, *flags, str(source), "-o", str(library)], check=True)
 
 
 def inverting(operator: str = "edgetpu-custom-op") -> bytes:

@@ -12,6 +12,9 @@
  * The faults slow, crash and blind are as in stand_ins/device_faults.py.
  * EDGETPU_PATH is the first stick's path in sysfs.
  *
+ * With -DOTHER_NPU, it is a mock of another vendor's delegate. It claims the builtin operator SUB
+ * instead, and rejects every option but `core`. The fault unbuildable makes its claim fail.
+ *
  * The structs mirror tensorflow/lite/core/c/common.h as far as they are used. */
 #include <signal.h>
 #include <stdbool.h>
@@ -149,19 +152,27 @@ static int invoke(context *c, node *n)
     return 0;
 }
 
+static bool is_supported(const registration *r)
+{
+#ifdef OTHER_NPU
+    return r->builtin_code == 41; /* kTfLiteBuiltinSub */
+#else
+    return r->custom_name && !strcmp(r->custom_name, "edgetpu-custom-op");
+#endif
+}
+
 static int claim(context *c, delegate *d)
 {
     ints *plan;
     c->set_external(c, EDGETPU_CONTEXT, &tpu);
-    if (c->plan(c, &plan))
+    if (fault("unbuildable") || c->plan(c, &plan))
         return 1;
     ints *mine = malloc(sizeof(ints) + (size_t)plan->size * sizeof(int));
     mine->size = 0;
     for (int i = 0; i < plan->size; i++) {
         node *n;
         registration *r;
-        if (!c->get_node(c, plan->data[i], &n, &r) && r->custom_name &&
-            !strcmp(r->custom_name, "edgetpu-custom-op"))
+        if (!c->get_node(c, plan->data[i], &n, &r) && is_supported(r))
             mine->data[mine->size++] = plan->data[i];
     }
     registration kernel = {.init = init,
@@ -184,6 +195,14 @@ delegate *tflite_plugin_create_delegate(char **keys, char **values, size_t n,
                                         void (*report)(const char *))
 {
     (void)report; /* as libedgetpu: never called */
+#ifdef OTHER_NPU
+    for (size_t i = 0; i < n; i++) {
+        if (strcmp(keys[i], "core")) {
+            report("unknown option");
+            return NULL;
+        }
+    }
+#endif
     const char *path = getenv("EDGETPU_LOG");
     FILE *log = path ? fopen(path, "a") : NULL;
     for (size_t i = 0; log && i < n; i++)
@@ -208,6 +227,10 @@ delegate *tflite_plugin_create_delegate(char **keys, char **values, size_t n,
 
 void tflite_plugin_destroy_delegate(delegate *d)
 {
+#ifdef OTHER_NPU
+    if (!d) /* LiteRT passes the result of a failed creation, which a library may not expect */
+        abort();
+#endif
     free(d);
 }
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from edgesdk.backends import coral, hailo, onnxruntime, openvino, rknn, tensorrt
+from edgesdk.backends import coral, delegate, hailo, onnxruntime, openvino, rknn, tensorrt
 
 from edgesdk.errors import BackendError, Cancelled, OutOfMemory
 from edgesdk.inference import LoadOptions, discovery, nvidia, open_session, selftest
@@ -34,6 +34,7 @@ MODULES = {
     "openvino": openvino,
     "onnxruntime": onnxruntime,
     "coral": coral,
+    "delegate": delegate,
     "hailo": hailo,
     "rknn": rknn,
 }
@@ -59,7 +60,8 @@ class Board:
         patch.setenv("PYTHONPATH", str(folder))
         chips.use(patch, CHIP_FAULT=str(self.fault_file), EDGETPU_FAULT=str(self.fault_file))
 
-        install = self._install_npu if name in ("coral", "hailo", "rknn") else self._install_gpu
+        is_npu = name in ("coral", "delegate", "hailo", "rknn")
+        install = self._install_npu if is_npu else self._install_gpu
         (folder / "probe.toml").write_text(install(name, patch))
         card = load_card(folder / "probe.toml")
         backend = type(MODULES[name].backend())()
@@ -83,6 +85,8 @@ class Board:
 
     def _install_npu(self, name: str, patch: pytest.MonkeyPatch) -> str:
         edgetpu.build(self.folder)
+        if name == "delegate":
+            patch.setenv("EDGESDK_DEVICES", f"delegate:{edgetpu.build_other_npu(self.folder)}")
         chips.use(patch, LD_LIBRARY_PATH=str(self.folder), HAILO_CHIPS="HAILO8L")
         (self.folder / "compatible").write_text("rockchip,rk3588\0")
         patch.setattr(rknn, "COMPATIBLE", self.folder / "compatible")
@@ -94,6 +98,7 @@ class Board:
         model = writer.finish([image], [scores])
         file, content = {
             "coral": ("npu.tflite", edgetpu.inverting()),
+            "delegate": ("npu.tflite", model),
             "hailo": ("npu.hef", chips.hef(model, 3)),
             "rknn": ("npu.rknn", chips.rknn(model, "rk3588")),
         }[name]

@@ -85,6 +85,7 @@ class ModelChooser:
         speeds = _measured_speeds(self._registry.cache / "speeds.json")
         accelerators = [] if earlier or for_cpu else attached_accelerators(self._backends)
         accelerated = {backend for accelerator in accelerators for backend in accelerator.runs}
+        accelerated.discard("litert")  # a delegate accelerates only some of those variants
         ranked = rank_models(
             requirements, added, catalogue, speeds, earlier=earlier, accelerated=accelerated
         )

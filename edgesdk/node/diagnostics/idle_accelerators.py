@@ -105,14 +105,19 @@ class IdleAccelerators(NodeService):
         if not self._attached or manager.builds.in_progress():
             return []
         cards = [model.card for model in manager.remote.values()]
-        used_backends = set()
+        in_use = set()  # backends and physical devices
         for model in manager.models.values():
             cards.append(model.card)
             for instance in model.instances:
                 is_gpu = instance.runs_on.startswith(("GPU", "onnxruntime:"))
-                used_backends.add("tensorrt" if is_gpu else instance.runs_on.partition(":")[0])
+                in_use.add("tensorrt" if is_gpu else instance.runs_on.partition(":")[0])
+                in_use.add(instance.runs_on)
 
-        idle = [device for device in self._attached if device.backend not in used_backends]
+        idle = []
+        for accelerator in self._attached:
+            if (accelerator.device or accelerator.backend) not in in_use:
+                failure = "; ".join(manager.failures_on(accelerator.device)[-1:])
+                idle.append(accelerator._replace(problem=accelerator.problem or failure))
         state = idle, [card.name for card in cards]
         with self._lock:
             if state != self._checked:

@@ -27,7 +27,15 @@ if TYPE_CHECKING:
 
 __all__ = ["REMOVE_SERVICE", "check_installable", "install_service", "removal", "service_unit"]
 
-_DEVICES = (*ACCELERATOR_FILES, "mpp_service", "video*", "media*", "dma_heap/*")
+_DEVICES = (
+    *ACCELERATOR_FILES,
+    "galcore",
+    "ethosu*",
+    "mpp_service",
+    "video*",
+    "media*",
+    "dma_heap/*",
+)
 _SYSTEM_MOUNTS = ("/", "/home", "/tmp", "/var/lib", *SYSTEM_FOLDERS)  # noqa: S108
 _CREATION_TIMEOUT_S = 10
 

@@ -558,6 +558,12 @@ class ModelManager:
         failures = {} if self._device else self._sessions.failures
         return self._sessions.devices.status(self.models.values(), failures)
 
+    def failures_on(self, device: str) -> list[str]:
+        """Returns why models did not load on the physical *device*."""
+        return [
+            reasons[device] for reasons in self._sessions.failures.values() if device in reasons
+        ]
+
     def loading(self) -> list[str]:
         return self._loads.names()
 
