@@ -31,6 +31,9 @@ from edgesdk.inference.worker import Worker, WorkerBackend, WorkerSession, evide
 from edgesdk.support.delegate_address import DELEGATE, parse_delegate
 
 _ENTRY_POINTS = ("tflite_plugin_create_delegate", "tflite_plugin_destroy_delegate")
+# A delegate depends on the layout of the interpreter's structs, so it gets this package if it is
+# installed: NXP's images have the one that their delegates were built with.
+_VENDORS_RUNTIME = "tflite-runtime"
 _INFER_S = 10.0  # the operators that a delegate leaves run on one core
 
 
@@ -73,7 +76,7 @@ class Delegates(WorkerBackend):
 
     def driver_version(self, device: str) -> str:
         """Returns a text that changes with the options, the library and those that it links to."""
-        parts = [self.address(device)]
+        parts = [self.address(device), litert.version_of(_VENDORS_RUNTIME)]
         with suppress(EdgeError):  # loading a model reports it
             parts += map(fingerprint, self.check_library(device))
         return " ".join(parts)
@@ -151,7 +154,7 @@ def _open(address: str) -> object:
     library, options = parse_delegate(address)
     try:
         library_files(library)
-        return litert.runtime().module.load_delegate(library, options)
+        return litert.runtime(_VENDORS_RUNTIME).module.load_delegate(library, options)
     except ConfigError as error:
         raise DeviceUnavailable(str(error), backend=DELEGATE) from None
     except ValueError as error:

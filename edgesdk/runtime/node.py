@@ -151,8 +151,9 @@ class Node:
         # For a node that is never started.
         weakref.finalize(self, self.owner.call_if_current, self._workers.close)
         try:
-            self.spec = self._resolve(config or Config(), {})
-            require_delegate_libraries(self.spec.config.node.devices)
+            config = config or Config()
+            require_delegate_libraries(config.node.devices)
+            self.spec = self._resolve(config, {})
         except BaseException:
             self._workers.close()
             raise

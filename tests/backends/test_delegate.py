@@ -15,6 +15,7 @@ from edgesdk.backends import delegate
 
 from edgesdk.config import Config, NodeConfig, load_config, parse_config
 from edgesdk.config.watch_settings import WatchSave
+from edgesdk.deployment.records import DeploymentRecord
 from edgesdk.errors import (
     ConfigError,
     EdgeError,
@@ -52,8 +53,9 @@ decode = {{ kind = "embed" }}
 """
 APPLICATION = """
 import edgesdk as edge
-app = edge.Application("probe")
-app.camera().embed("probe.toml").emit("vectors")
+@edge.app(deadline="60s")
+def app(camera):
+    return {"vector": camera.embed("./probe.toml")}
 """
 
 
@@ -284,6 +286,13 @@ def test_an_assignment_a_peers_camera_and_a_web_edit_cannot_name_a_device(npu: N
     entry = decode_entry({"digest": blob}, "digest")
     assert isinstance(entry, CameraEntry)
     assert NAME not in repr(entry)
+
+
+def test_a_deployment_cannot_name_a_device(npu: Npu) -> None:
+    table = {"node": {"devices": [npu.device]}, "devices": [npu.device]}
+    release = {"version": "0" * 64, "size": 0, "address": "edgesdk.programs:watch", **table}
+    document = {"cluster": "x", "name": "probe", "current": release, **table}
+    assert NAME not in repr(msgspec.convert(document, DeploymentRecord))
 
 
 def test_a_portal_job_cannot_name_a_device(npu: Npu) -> None:
