@@ -18,11 +18,13 @@ from edgesdk.backends import litert
 from edgesdk.errors import (
     BackendError,
     ConfigError,
+    DeviceLost,
     DeviceUnavailable,
     EdgeError,
     ModelInvalid,
     ModelUnsupported,
     PrepareFailed,
+    WorkerCrashed,
 )
 from edgesdk.inference import Artifact, Caps, Device, LoadOptions, Probe, Session
 from edgesdk.inference.discovery import declared_devices
@@ -63,7 +65,7 @@ class Delegates(WorkerBackend):
     def probe(self) -> Probe:
         if not declared_devices(self.name):
             step = 'for an NPU that has one: devices = ["delegate:LIBRARY"] under [node]'
-            return Probe(True, detail="no LiteRT delegate is configured", next_step=step)
+            return Probe(False, "", "package", "no LiteRT delegate is configured", step)
         probe: Probe = litert.backend().probe()
         return probe
 
@@ -91,7 +93,11 @@ class Delegates(WorkerBackend):
 
     def check_runtime(self, device: str) -> None:
         """Raises an EdgeError unless the delegate of *device* opens. Needs no model."""
-        self.ask("open_once", self.address(device))
+        address = self.address(device)
+        try:
+            self.ask("open_once", address)
+        except (WorkerCrashed, DeviceLost) as error:
+            raise _does_not_open(address, str(error)) from None
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
@@ -100,6 +106,14 @@ class Delegates(WorkerBackend):
         return WorkerSession(
             worker, load, artifact, device, LoadOptions(), seconds=_INFER_S, compiles=True
         )
+
+
+def _does_not_open(address: str, reason: str) -> DeviceUnavailable:
+    return DeviceUnavailable(
+        f"the delegate {address} does not open ({reason}); check its options, that the NPU's "
+        "driver is loaded, and that this user may open the NPU's file in /dev",
+        backend=DELEGATE,
+    )
 
 
 def _addresses() -> dict[str, str]:
@@ -160,11 +174,7 @@ def _open(address: str) -> object:
     except ValueError as error:
         _refusals.append(error)
         reason = " ".join(str(error).splitlines()[1:]) or "it gives no reason"
-        raise DeviceUnavailable(
-            f"the delegate {address} does not open ({reason}); check its options, that the NPU's "
-            "driver is loaded, and that this user may open the NPU's file in /dev",
-            backend=DELEGATE,
-        ) from None
+        raise _does_not_open(address, reason) from None
 
 
 def open_once(address: str) -> None:

@@ -231,7 +231,7 @@ def test_the_check_opens_the_delegate_each_time(npu: Npu) -> None:
     config = Config(node=npu.node(npu.device))
     assert not check_node(config).warnings
     npu.fault.write_text("crash")
-    with pytest.raises(ConfigError, match="SIGSEGV"):
+    with pytest.raises(ConfigError, match=f"{NAME} does not open .*SIGSEGV.*driver"):
         check_node(config)
 
 
