@@ -18,7 +18,7 @@ ROW_BYTES = _ROW.size
 _MAX_LABEL_BYTES = 31
 
 
-class CameraList(NamedTuple):
+class CheckedDetections(NamedTuple):
     """Holds the valid *detections* of a frame, and the *fault* of a row that was left out."""
 
     detections: Detections
@@ -52,7 +52,7 @@ def _label_bytes(label: str) -> bytes:
     return label.encode()[:_MAX_LABEL_BYTES].decode(errors="ignore").encode()
 
 
-def unpack_rows(rows: bytes, width: float, height: float) -> CameraList:
+def unpack_rows(rows: bytes, width: float, height: float) -> CheckedDetections:
     """Returns the valid ones of any *rows*, with their boxes clipped to a frame of that size."""
     boxes = []
     scores = []
@@ -84,4 +84,4 @@ def unpack_rows(rows: bytes, width: float, height: float) -> CameraList:
         np.array(label_ids, np.int32),
         tuple(labels),
     )
-    return CameraList(detections, fault)
+    return CheckedDetections(detections, fault)

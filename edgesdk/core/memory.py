@@ -1,8 +1,10 @@
-"""Passes NumPy's memory to the kernels, which allocate none of their own."""
+"""Passes NumPy's memory to the kernels, which allocate none of their own, and reuses arrays."""
 
 from __future__ import annotations
 
+import sys
 import threading
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -38,3 +40,19 @@ def check_sizes(code: int, subject: str) -> int:
     if code < 0:
         raise ValueError(f"cannot process {subject}: a size is zero, too large or out of bounds")
     return code
+
+
+def _references(pool: Sequence[object], index: int) -> int:
+    return sys.getrefcount(pool[index])
+
+
+# Measured, because it depends on the Python version which temporary references are counted.
+_ONLY_IN_POOL = _references([object()], 0)
+
+
+def unused_array(pool: Sequence[NDArray[Any]], shape: tuple[int, ...]) -> NDArray[Any] | None:
+    """Returns an array of *shape* to which only *pool* refers. The caller holds the pool's lock."""
+    for index in range(len(pool)):
+        if pool[index].shape == shape and _references(pool, index) == _ONLY_IN_POOL:
+            return pool[index]
+    return None

@@ -20,9 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.boxes import FrameMapping
-from edgesdk.core.buffer_reuse import unused_array
 from edgesdk.core.frames import ColourRange
 from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, tensor_to_pixels, to_jfif
+from edgesdk.core.memory import unused_array
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import InputMismatch
 from edgesdk.models.card import layout_of, size_of

@@ -33,12 +33,12 @@ from edgesdk.runtime.models.model_lists import local_card
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import (
     cache_directory,
+    check_detecting_sources,
     node_name,
     refused_rotations,
     resolve,
     state_directory,
 )
-from edgesdk.runtime.pipeline.feed.camera_detections import check_detecting_sources
 from edgesdk.support.delegate_address import DELEGATE
 from edgesdk.support.model_references import is_address
 

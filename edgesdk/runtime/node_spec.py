@@ -24,6 +24,8 @@ from edgesdk.config.changes import restart_needed, settings_changed
 from edgesdk.config.reload_effects import OnReload, changed_keys
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications
+from edgesdk.graph.node import CAMERA_DETECTIONS
+from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan
 from edgesdk.models import default_cache
 from edgesdk.runtime.isolation.applications import (
@@ -31,7 +33,6 @@ from edgesdk.runtime.isolation.applications import (
     IsolatedApplication,
 )
 from edgesdk.runtime.loader import load_application, load_entry
-from edgesdk.runtime.pipeline.feed.camera_detections import check_detecting_sources
 
 log = logging.getLogger(__name__)
 
@@ -270,6 +271,20 @@ class NodeSpec:
         # Two ways to write one URI give the same source.
         effects = changed_keys(msgspec.structs.replace(old, uri=new.uri), new).values()
         return OnReload.REOPENS in effects or before.sources[camera] != self.sources[camera]
+
+
+def check_detecting_sources(plan: ExecutionPlan, sources: Mapping[str, Source]) -> None:
+    """Raises GraphError if *plan* uses the detections of a source that cannot carry any."""
+    for planned in plan.operators:
+        source = sources.get(planned.camera)
+        if planned.kind != CAMERA_DETECTIONS or source is None:
+            continue
+        if source.kind not in (Kind.RING, Kind.CLIENT, Kind.RECORDING):
+            text = (
+                f'model "camera" needs firmware that sends its detections, through a ring: or '
+                f"client: source, but camera {planned.camera} is {source.redacted}; name a model"
+            )
+            raise graph_error("detect", text, planned.places[0])
 
 
 def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:

@@ -10,7 +10,7 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.config import CameraConfig, Config
-from edgesdk.core.detection_rows import CameraList
+from edgesdk.core.detection_rows import CheckedDetections
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
@@ -89,12 +89,12 @@ def test_the_node_says_what_the_lists_lack():
         lists.receive(received, graph, at_s * SECOND)
         return " ".join(lists.advice)
 
-    cars = CameraList(detections(([0, 0, 9, 9], 0.9, "car"), ([0, 0, 9, 9], 0.9, "human")))
+    cars = CheckedDetections(detections(([0, 0, 9, 9], 0.9, "car"), ([0, 0, 9, 9], 0.9, "human")))
     assert not advice(None, 1)
     assert "no detections" in advice(None, 12)
     assert not advice(cars, 13)
     assert "class person; their labels were car, human" in advice(cars, 24)
-    assert advice(CameraList(detections(GOOD), "a bad score"), 25).endswith("a bad score")
+    assert advice(CheckedDetections(detections(GOOD), "a bad score"), 25).endswith("a bad score")
     assert not advice(cars, 99)
     assert len(set(lists.receive(cars, graph, 100 * SECOND).label_ids)) == 2
 

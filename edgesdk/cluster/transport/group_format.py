@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.balance.quality import FULL_QUALITY
-from edgesdk.core.buffer_reuse import unused_array
+from edgesdk.core.memory import unused_array
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import WireError
 from edgesdk.inference.host import cores

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
 
-from edgesdk.capture import Kind, Source
-from edgesdk.core.detection_rows import CameraList
-from edgesdk.graph.node import CAMERA_DETECTIONS
-from edgesdk.graph.place import graph_error
-from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.core.detection_rows import CheckedDetections
 from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
@@ -28,20 +23,6 @@ _NO_LISTS = (
     'its frames have no detections, so nothing is analysed with model = "camera"; attach a list to '
     "each frame that the camera has analysed, also an empty one, or name a model"
 )
-
-
-def check_detecting_sources(plan: ExecutionPlan, sources: Mapping[str, Source]) -> None:
-    """Raises GraphError if *plan* uses the detections of a source that cannot carry any."""
-    for planned in plan.operators:
-        source = sources.get(planned.camera)
-        if planned.kind != CAMERA_DETECTIONS or source is None:
-            continue
-        if source.kind not in (Kind.RING, Kind.CLIENT, Kind.RECORDING):
-            text = (
-                f'model "camera" needs firmware that sends its detections, through a ring: or '
-                f"client: source, but camera {planned.camera} is {source.redacted}; name a model"
-            )
-            raise graph_error("detect", text, planned.places[0])
 
 
 class CameraDetections:
@@ -63,7 +44,7 @@ class CameraDetections:
         self._checked: tuple[object, int] | None = None  # the graph, and the number of labels
 
     def receive(
-        self, received: CameraList | None, graph: StageGraph, now_ns: int
+        self, received: CheckedDetections | None, graph: StageGraph, now_ns: int
     ) -> Detections | None:
         """Takes a frame's list, or None if it has none. Returns the detections for *graph*."""
         detections = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from edgesdk.capture import CameraStatus
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.policies.capture_times import CaptureTimes
-from edgesdk.core.detection_rows import CameraList, unpack_rows
+from edgesdk.core.detection_rows import CheckedDetections, unpack_rows
 from edgesdk.core.ring import Frame, RingReader
 from edgesdk.graph.frames import FrameInfo
 
@@ -67,7 +67,7 @@ class FrameProducer:
     ) -> None:
         """Handles what *frame* carries besides its pixels, just before the pipeline gets it."""
 
-    def detections_of(self, frame: Frame, size: tuple[int, int]) -> CameraList | None:
+    def detections_of(self, frame: Frame, size: tuple[int, int]) -> CheckedDetections | None:
         """Returns the camera's own detections in *frame*, which has that width and height; None if
         the camera has not analysed it."""
         return None if frame.detection_rows is None else unpack_rows(frame.detection_rows, *size)
