@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
-from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, i420_bytes
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, i420_bytes, write_nothing
 from edgesdk.capture.policies.repetition import RepetitionDetector, VideoDoubt
 from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -275,7 +275,7 @@ class Publisher:
             if is_needed and not self._commit(decoded, properties, tag):
                 self._control.update_status(dropped_full=self._control.status.dropped_full + 1)
                 return
-            if is_public:
+            if is_public and decoded.write is not write_nothing:
                 self._commit_public(decoded, decoded.properties(capture_ns, fps, planar=False))
             self._index(decoded, self._sequence_of(tag), properties)
 

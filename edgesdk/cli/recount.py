@@ -46,7 +46,7 @@ from edgesdk.history.replay.recount import (
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.store.spans import Span
-from edgesdk.history.store.values import STORED_WITHIN_NS
+from edgesdk.history.store.values import STORED_WITHIN_NS, VALUES_FILE
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.recount.estimate import RecountEstimate
 from edgesdk.node.recount.peer_recordings import own_names, recorded_elsewhere
@@ -412,10 +412,10 @@ class _Recounter:
 
     def _hours(self, folder: str, spans: Sequence[TimeSpan]) -> list[TimeSpan]:
         """Returns the hours of *spans* that may have frames. Video files can outlast their hour,
-        and small frames can precede it."""
+        small frames can precede it, and a client's lists need no video."""
         indexed = set()
         for hour in self._archive.hours(folder):
-            if (hour.folder / FRAMES_FILE).exists():
+            if any((hour.folder / name).exists() for name in (FRAMES_FILE, VALUES_FILE)):
                 indexed |= {hour.begins_ns // HOUR + step for step in (-1, 0, 1)}
         return [span for span in hours_in(spans) if span[0] * MICROSECOND // HOUR in indexed]
 

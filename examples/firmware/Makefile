@@ -10,10 +10,10 @@ compile = $(CC) -std=c11 -D_GNU_SOURCE $(CFLAGS) $(linkage) -o $@ $(filter %.c,$
 flags = $(shell pkg-config $(if $(STATIC),--static) --cflags --libs $(1)) $(LDFLAGS)
 
 ifdef CLIENT
-camera: camera.c capture.c capture.h offload.c offload.h
+camera: camera.c capture.c capture.h mock_detector.h offload.c offload.h
 	$(compile) -DWITH_CLIENT $(call flags,edgesdk-client edgesdk-tracker)
 else
-camera: camera.c capture.c capture.h offload.h
+camera: camera.c capture.c capture.h mock_detector.h offload.h
 	$(compile) $(call flags,edgesdk)
 endif
 

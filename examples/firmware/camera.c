@@ -1,7 +1,8 @@
 /* A camera's firmware app: publishes NV12 frames and H.264 video, and reads the agent's results.
  *
  *   camera NAME [-d /dev/video0 | -f FRAMES.nv12] [-e VIDEO.h264] [-s 640x480] [-r FPS] [-n FRAMES]
- *   camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d ...]
+ *               [-k]
+ *   camera -b BUNDLE [-m MODEL [-t] | -c | -k [-i SECONDS]] [-a HOST:PORT] [-d ...]
  *
  * Without a device or file it draws a bright square moving over grey. A frame is copied only if a
  * reader wants it, and then once, into the slot of ring NAME. Results come back in the same loop,
@@ -13,8 +14,13 @@
  *
  * With -b, the camera runs no agent: offload.c sends the frames to a cluster and counts people.
  * With -c, the cluster's applications count, and the camera prints their measurements.
+ *
+ * With -k, the camera detects by itself, for model = "camera": a mock detector boxes whatever is
+ * bright. The boxes go beside each frame of the ring. With -b too, they go to the cluster, which
+ * counts as with -c, and gets an image only every -i seconds (10 by default; 0 means never).
  */
 #include "capture.h"
+#include "mock_detector.h"
 #include "offload.h"
 
 #include <edgesdk/packets.h>
@@ -82,6 +88,7 @@ struct outputs {
     edge_ring_writer *ring;
     edge_packets_writer *video; /* NULL without an encoder */
     bool has_asked_for_keyframe;
+    bool detects;
 };
 
 static uint64_t frame_bytes(const struct capture *capture)
@@ -115,9 +122,10 @@ static int open_outputs(struct outputs *outputs, const char *name, const struct 
 }
 
 /* Copies the frame to the ring if it is wanted, and releases it. Returns 0 or an error. */
-static int publish_frame(edge_ring_writer *ring, struct capture *capture,
+static int publish_frame(const struct outputs *outputs, struct capture *capture,
                          const struct planes *planes, uint64_t captured_ns, unsigned rate)
 {
+    edge_ring_writer *ring = outputs->ring;
     if (edge_ring_wanted(ring, captured_ns) == 0) {
         capture_skip(capture);
         return 0;
@@ -130,6 +138,10 @@ static int publish_frame(edge_ring_writer *ring, struct capture *capture,
         return error == -EAGAIN ? 0 : error; /* readers momentarily hold every free slot */
     }
     capture_copy(capture, planes, frame.data);
+    if (outputs->detects) { /* an empty list too: a frame without one is not analysed */
+        edge_detection found;
+        edge_ring_set_detections(ring, &frame, &found, mock_detect(capture, planes, &found));
+    }
     capture_release(capture);
 
     frame.capture_mono_ns = captured_ns;
@@ -166,9 +178,9 @@ static void publish_video(struct outputs *outputs, struct mock_encoder *encoder,
 
 /* Returns the exit code. `encoder` may be NULL. */
 static int publish(const char *name, struct capture *capture, struct mock_encoder *encoder,
-                   unsigned rate, uint64_t frames)
+                   bool detects, unsigned rate, uint64_t frames)
 {
-    struct outputs outputs = {0};
+    struct outputs outputs = {.detects = detects};
     if (open_outputs(&outputs, name, capture, encoder != NULL) != 0)
         return 1;
 
@@ -183,7 +195,7 @@ static int publish(const char *name, struct capture *capture, struct mock_encode
         if (capture_error == 0) {
             /* One time for both outputs aligns the results with the video. */
             uint64_t captured_ns = now_ns(CLOCK_MONOTONIC);
-            error = publish_frame(outputs.ring, capture, &planes, captured_ns, rate);
+            error = publish_frame(&outputs, capture, &planes, captured_ns, rate);
             if (encoder)
                 publish_video(&outputs, encoder, captured_ns);
             frames--;
@@ -215,7 +227,7 @@ static int run(const char *name, const struct offload *offload, struct capture *
 #endif
 #ifndef EDGE_WITHOUT_RING
     if (name)
-        return publish(name, capture, encoder, rate, frames);
+        return publish(name, capture, encoder, offload->detects, rate, frames);
 #endif
     (void)offload, (void)capture, (void)encoder, (void)rate, (void)frames;
     fprintf(stderr, name ? "camera: this system cannot have a frame ring: use -b BUNDLE\n"
@@ -228,9 +240,10 @@ int main(int argc, char **argv)
     const char *device = NULL, *file = NULL, *video = NULL;
     unsigned width = 640, height = 480, rate = 25;
     uint64_t frames = UINT64_MAX;
-    struct offload offload = {.model = "detect, has class person", .stopped = &stopped};
+    struct offload offload = {
+        .model = "detect, has class person", .image_every = 10, .stopped = &stopped};
     int option;
-    while ((option = getopt(argc, argv, "d:f:e:s:r:n:b:m:tca:")) != -1) {
+    while ((option = getopt(argc, argv, "d:f:e:s:r:n:b:m:tcki:a:")) != -1) {
         if (option == 'd')
             device = optarg;
         else if (option == 'f')
@@ -251,19 +264,25 @@ int main(int argc, char **argv)
             offload.tiles = true;
         else if (option == 'c')
             offload.model = NULL;
+        else if (option == 'k')
+            offload.detects = true;
+        else if (option == 'i')
+            offload.image_every = (unsigned)strtoul(optarg, NULL, 10);
         else if (option == 'a')
             offload.seed = optarg;
         else
             break;
     }
+    if (offload.detects)
+        offload.model = NULL;
     if (option != -1 || optind + !offload.bundle != argc || rate == 0 || width % 2 || height % 2 ||
         width < 64 || height < 64 || width > 16384 || height > 16384 || (device && file) ||
         (video && offload.bundle)) {
-        fprintf(
-            stderr,
-            "usage: camera NAME [-d DEVICE | -f FILE] [-e H264_FILE] [-s WxH, even] [-r FPS]"
-            " [-n FRAMES]\n"
-            "       camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d, -f, -s, -r, -n]\n");
+        fprintf(stderr,
+                "usage: camera NAME [-d DEVICE | -f FILE] [-e H264_FILE] [-s WxH, even] [-r FPS]"
+                " [-n FRAMES] [-k]\n"
+                "       camera -b BUNDLE [-m MODEL [-t] | -c | -k [-i SECONDS]] [-a HOST:PORT]"
+                " [-d, -f, -s, -r, -n]\n");
         return 2;
     }
     struct sigaction action = {.sa_handler = stop};

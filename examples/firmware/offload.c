@@ -1,5 +1,7 @@
 #include "offload.h"
 
+#include "mock_detector.h"
+
 #include <edgesdk/client.h>
 #include <edgesdk/tracker.h>
 
@@ -123,7 +125,7 @@ static void collect(edge_client *client, const struct offload *offload)
 }
 
 static int submit(edge_client *client, const struct offload *offload, const struct capture *capture,
-                  const struct planes *planes, uint64_t number)
+                  const struct planes *planes, uint64_t number, unsigned rate)
 {
     struct frame *frame = &window[submitted % WINDOW];
     *frame = (struct frame){.number = number, .captured = now_ns()};
@@ -142,7 +144,20 @@ static int submit(edge_client *client, const struct offload *offload, const stru
                                     .chroma = planes->chroma,
                                     .chroma_stride = planes->chroma_stride,
                                     .tiles = offload->tiles};
-    int error = edge_client_submit_with(client, &request, &options);
+    int error;
+    if (offload->detects) {
+        edge_detection found;
+        edge_detection_list list = {.items = &found,
+                                    .count = mock_detect(capture, planes, &found),
+                                    .width = capture->width,
+                                    .height = capture->height};
+        uint64_t frames_per_image = (uint64_t)offload->image_every * rate;
+        if (frames_per_image == 0 || (number - 1) % frames_per_image != 0)
+            request.nv12 = NULL;
+        error = edge_client_submit_detections(client, &request, &options, &list);
+    } else {
+        error = edge_client_submit_with(client, &request, &options);
+    }
     submitted += error == 0;
     return error;
 }
@@ -174,7 +189,7 @@ int offload_run(const struct offload *offload, struct capture *capture, unsigned
         if (capture_error == 0) {
             number++;
             if (submitted - reported < WINDOW) /* otherwise the cluster is behind: skip a frame */
-                error = submit(client, offload, capture, &planes, number);
+                error = submit(client, offload, capture, &planes, number, rate);
             capture_release(capture);
         }
         due += SECOND / rate;

@@ -12,7 +12,9 @@ struct offload {
     const char *bundle;
     const char *model; /* or NULL: the frames are only for the cluster's camera */
     bool tiles;
-    const char *seed; /* or NULL */
+    bool detects;         /* the mock detector's boxes are sent instead of most images */
+    unsigned image_every; /* with `detects`, in seconds; 0 for no images */
+    const char *seed;     /* or NULL */
     volatile sig_atomic_t *stopped;
 };
 

@@ -3,11 +3,11 @@
 
 #include <stdlib.h>
 
-static void check_measurements(struct reader *from)
+static void check_measurements(struct reader *from, bool is_validated)
 {
     static edge_measurements record;
     edge_wire_measurements(from, &record);
-    if (from->failed || record.items_count > EDGE_MEASUREMENT_ITEMS ||
+    if ((is_validated && from->failed) || record.items_count > EDGE_MEASUREMENT_ITEMS ||
         strlen(record.application) >= EDGE_RESULT_TEXT) {
         abort();
     }
@@ -20,6 +20,8 @@ static void check_measurements(struct reader *from)
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
+    static struct wire_record last;
+    last.size = 0;
     struct wire_message message;
     for (int used; (used = edge_wire_parse(data, size, &message)) > 0; size -= (size_t)used) {
         if ((size_t)used > size || message.answer.count > EDGE_CLIENT_ITEMS_MAX ||
@@ -34,8 +36,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
                 abort();
             }
         }
-        if (message.kind == WIRE_MEASUREMENTS) {
-            check_measurements(&message.rest);
+        if (message.kind == WIRE_MEASUREMENTS || message.kind == WIRE_CHANGES) {
+            struct reader fields = edge_wire_record(&last, &message);
+            check_measurements(&fields, message.kind == WIRE_MEASUREMENTS);
         }
         data += used;
     }

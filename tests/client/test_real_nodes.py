@@ -48,6 +48,13 @@ app = "edgesdk.programs:watch"
 cameras = ["lobby"]
 deadline = "60s"
 params = {{ model = "{card}", zones = {{ everywhere = [[0, 0], [1, 0], [1, 1], [0, 1]] }} }}
+[cameras.porch]
+uri = "client:porch"
+[apps.porch]
+app = "edgesdk.programs:watch"
+cameras = ["porch"]
+deadline = "60s"
+params = {{ model = "camera", zones = {{ everywhere = [[0, 0], [1, 0], [1, 1], [0, 1]] }} }}
 """
 
 
@@ -58,6 +65,7 @@ class Camera:
         self.cluster, self.lan, self.folder = cluster, lan, cluster.folder
         self.bundle = cluster.authority.add("door", role="client").bundle
         self.lobby = cluster.authority.add("lobby", role="client").bundle
+        self.porch = cluster.authority.add("porch", role="client").bundle
         for column in range(4):
             (self.folder / f"{column}.jpg").write_bytes(jpeg_of(one_bright_cell(1, column)))
         (self.folder / "frame.nv12").write_bytes(nv12_of(one_bright_cell(1, 2)))
@@ -159,6 +167,13 @@ def test_a_camera_build_counts_people_with_the_application_of_a_node(camera, bui
         process.kill()
 
 
+@pytest.mark.parametrize("build", ["openssl", *CAMERA_BUILDS])
+def test_a_camera_build_sends_its_own_boxes_and_gets_counts(camera, build):
+    with camera.start(build, "edge_camera", "-b", camera.porch, "-k", "-i", 0, "-r", 5) as process:
+        wait_for(lambda: "everywhere.now=1" in process.stdout.readline(), every=0)
+        process.kill()
+
+
 @pytest.mark.parametrize("regions", ["tiles", "1500,700,300,300"])
 def test_regions_find_a_small_object(camera, regions):
     image = np.zeros((2160, 3840, 3), np.uint8)
@@ -222,7 +237,7 @@ def test_the_example_of_the_manual_detects(camera):
 
 def test_the_example_for_a_client_camera_compiles():
     page = (ROOT / "docs/applications/client-cameras.md").read_text()
-    [snippet] = re.findall(r"^```c\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    snippet = "".join(re.findall(r"^```c\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
     command = ["cc", "-Wall", "-Werror", "-fsyntax-only", "-xc", "-"]
     command += [f"-I{ROOT}/native/include", f"-I{ROOT}/native/client/include"]
     assert subprocess.run(command, input=snippet, text=True, check=False).returncode == 0

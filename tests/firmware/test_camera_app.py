@@ -17,8 +17,8 @@ import numpy as np
 import pytest
 
 from edgesdk.core.packets import EncodedFrame, PacketReader
-from edgesdk.core.ring import RingReader
-from tests.waiting import PATIENCE
+from edgesdk.core.ring import RingMissing, RingReader
+from tests.waiting import PATIENCE, wait_for
 
 from . import square
 
@@ -124,6 +124,13 @@ def agent(tmp_path: Path, ring: str) -> Iterator[Callable[[], subprocess.Popen[s
         process.communicate()
 
 
+def opened(ring: str) -> RingReader | None:
+    try:
+        return RingReader(ring)
+    except RingMissing:
+        return None
+
+
 def square_at(frame: int) -> tuple[int, int]:
     """Where capture.c draws the square in the frame with that sequence number."""
 
@@ -142,6 +149,19 @@ def assert_sees_the_square(result: re.Match[str], first: int = 1) -> None:
     # The model sees a quarter of the resolution.
     wanted = (x, y, x + SIDE, y + SIDE)
     assert all(abs(a - b) <= 6 for a, b in zip(box, wanted, strict=True)), (box, wanted)
+
+
+def test_the_app_attaches_the_boxes_of_its_mock_detector(camera_app: Path, ring: str) -> None:
+    app = App([str(camera_app), ring, "-k"])
+    try:
+        with wait_for(lambda: opened(ring)) as reader:
+            [frame] = wait_for(lambda: reader.take(1))
+            x, y = square_at(frame.sequence)
+            assert frame.detections is not None
+            assert frame.detections.boxes.tolist() == [[x, y, x + SIDE, y + SIDE]]
+            assert frame.detections.labels == ("person",)
+    finally:
+        app.end()
 
 
 def test_the_app_receives_the_agents_results_for_its_frames(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from edgesdk.capture.client.lists import ClientList
 from edgesdk.capture.frames import DecodedFrame, write_nothing
 from edgesdk.capture.readers.images import ImageDecoder
 from edgesdk.capture.recording.recorder import Recorder
@@ -35,7 +36,8 @@ class ClientReader:
 
     While it waits, it calls ``sleep(0)`` regularly, which shows that the worker is not hung. JPEGs
     are decoded only by their ``load``. With a *recorder*, NV12 is compressed to JPEG first, so that
-    a replay sees the same pixels.
+    a replay sees the same pixels. A frame that has only detections yields a tiny one with undefined
+    pixels, whose place the node's feed fills with the last image.
 
     Raises:
         CaptureError: the source has no inlet, because no node runs it.
@@ -57,6 +59,8 @@ class ClientReader:
         self._ring = RingReader(source.inlet)
         self._images = ImageDecoder(source)
         self._encoder: VideoCodecContext | None = None
+        self._size = 0, 0  # of the last frame
+        self._last_image_s = 0.0
 
     def __iter__(self) -> Iterator[DecodedFrame]:
         last_sequence = self._source.inlet_sequence
@@ -71,6 +75,7 @@ class ClientReader:
 
             frame = self._frame_of(properties, data)
             if frame is not None:
+                self._size = frame.size
                 yield frame
 
     def close(self) -> None:
@@ -93,7 +98,7 @@ class ClientReader:
     def _skipped_frames(self, count: int, before_ns: int) -> Iterator[DecodedFrame]:
         """Yields a frame without pixels for each of *count* frames that were overwritten in the
         inlet, with distinct capture times just before *before_ns*."""
-        size = self._images.size
+        size = self._size
         if size != (0, 0):
             for taken_ns in range(before_ns - count, before_ns):
                 yield DecodedFrame(*size, write_nothing, taken_ns=taken_ns, is_skipped=True)
@@ -101,8 +106,14 @@ class ClientReader:
     def _frame_of(self, properties: FrameProperties, data: bytes) -> DecodedFrame | None:
         """Returns the frame of a client's image, or None if that is damaged."""
         received_ns = time.monotonic_ns()
-        self.codec = "mjpeg" if properties.format is PixelFormat.JPEG else "nv12"
-        if properties.format is PixelFormat.JPEG:
+        if properties.format is not PixelFormat.GRAY:
+            self.codec = "mjpeg" if properties.format is PixelFormat.JPEG else "nv12"
+            self._last_image_s = time.monotonic()
+
+        frame: DecodedFrame | None
+        if properties.format is PixelFormat.GRAY:
+            frame = self._without_image(properties)
+        elif properties.format is PixelFormat.JPEG:
             frame = self._from_jpeg(data, properties)
         elif not self._is_valid_nv12(properties, data):
             self.damaged += 1
@@ -117,6 +128,12 @@ class ClientReader:
             # The upload must not use up the applications' deadlines.
             frame.delay_ns = max(0, received_ns - properties.capture_mono_ns)
         return frame
+
+    def _without_image(self, properties: FrameProperties) -> DecodedFrame:
+        if self._recorder is not None and time.monotonic() - self._last_image_s > _WAIT_S:
+            self._recorder.pause()  # or the last image would stay unwritten until the next one
+        size = ClientList(properties.width, properties.height).displayed_size(self._source.geometry)
+        return DecodedFrame(*size, write_nothing, reduced=DecodedFrame(2, 2, write_nothing))
 
     def _is_valid_nv12(self, properties: FrameProperties, data: bytes) -> bool:
         pixels = properties.width * properties.height

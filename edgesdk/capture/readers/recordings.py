@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.recording.files import FRAME_ROW, unpadded_size, video_name
+from edgesdk.capture.recording.files import FRAME_ROW, HOUR_MS, unpadded_size, video_name
 from edgesdk.capture.recording.lead_in import has_intra_refresh
 from edgesdk.capture.source import Kind, Source
 from edgesdk.core.sampling import KeyframeClock
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from edgesdk.capture.frames import DecodedFrame
 
 __all__ = [
+    "NEEDS_NO_VIDEO_KEY",
+    "NO_FILE_MS",
     "SELECTED_ROW",
     "SMALL_FRAME_SUFFIX",
     "VIDEO_FOLDER",
@@ -43,6 +45,12 @@ SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
 SMALL_FRAME_SUFFIX = b"s"
 """Follows the hour of a small frame that was analysed beside the video. Its pixels are those of the
 video, scaled to the row's size."""
+
+NEEDS_NO_VIDEO_KEY = "needs no video"
+"""Marks, like a gate's decision, a small frame that is complete with its camera's detections."""
+
+NO_FILE_MS = HOUR_MS
+"""The ``file_ms`` of such a frame if no image is near it. It is played as a black frame."""
 
 VIDEO_FOLDER = "video"
 """The name, beside a selection's file, of the camera's folder or of a link to it."""
@@ -128,7 +136,9 @@ class RecordingReader:
         parts = itertools.groupby(self._rows, key=itemgetter("hour", "file_ms", "incarnation"))
         for _, group in parts:
             rows = list(group)
-            if any(row["decode"] for row in rows):
+            if rows[0]["file_ms"] == NO_FILE_MS:
+                yield from map(_black_frame, rows)
+            elif any(row["decode"] for row in rows):
                 yield from self._decode_frames(file_of(self._folder, rows[0]), rows)
             else:
                 yield from map(_blank_frame, rows)
@@ -213,6 +223,13 @@ def _without_padding(frame: DecodedFrame, row: np.void) -> DecodedFrame:
         rows[:, : 3 * width] = padded_rows[:, : 3 * width]
 
     return replace(frame, width=width, height=height, write=write, write_i420=None)
+
+
+def _black_frame(row: np.void) -> DecodedFrame:
+    frame = _blank_frame(row)
+    if not row["decode"]:
+        return frame
+    return replace(frame, write=lambda slot, stride: slot.fill(0), write_i420=None)
 
 
 def _blank_frame(row: np.void) -> DecodedFrame:

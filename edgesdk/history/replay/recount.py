@@ -56,9 +56,14 @@ def hours_in(spans: Iterable[TimeSpan]) -> Iterator[TimeSpan]:
 
 
 def recorded_in(archive: Archive, folder: str, hour: TimeSpan) -> list[TimeSpan]:
-    """Returns the parts of an *hour* of which a camera's *folder* has video."""
-    periods = archive.recorded(folder, hour[0] * MICROSECOND, hour[1] * MICROSECOND)
-    return [(first_ns // MICROSECOND, last_ns // MICROSECOND) for first_ns, last_ns in periods]
+    """Returns the parts of an *hour* of which a camera's *folder* has video or lists."""
+    period_ns = hour[0] * MICROSECOND, hour[1] * MICROSECOND
+    periods = archive.recorded(folder, *period_ns)
+    spans = [(first_ns // MICROSECOND, last_ns // MICROSECOND) for first_ns, last_ns in periods]
+    listed_us = archive.listed_rows(folder, *period_ns)["utc_ns"] // MICROSECOND
+    if not len(listed_us):
+        return spans
+    return united_spans([*spans, *spans_of(listed_us, _MAX_FRAME_INTERVAL_US)])
 
 
 def warm_up_start(archive: Archive, folder: str, start_us: int) -> int:

@@ -26,7 +26,7 @@ from edgesdk.history.store.hour_folders import (
     results_of,
 )
 from edgesdk.history.store.marks import MARK_FILE
-from edgesdk.history.store.small_frames import REACH_NS, joined_with_video
+from edgesdk.history.store.small_frames import REACH_NS, joined_with_images, joined_with_video
 from edgesdk.history.store.values import (
     VALUES_FILE,
     last_incarnation,
@@ -195,7 +195,8 @@ class Archive:
         hour_starts = [
             hour.begins_ns
             for hour in self.hours(camera)
-            if (hour.folder / FRAMES_FILE).exists() and len(_stored_rows(hour, start_ns, end_ns))
+            if ((hour.folder / FRAMES_FILE).exists() and len(_stored_rows(hour, start_ns, end_ns)))
+            or len(_small_rows([hour], start_ns, end_ns, needs_video=False))
         ]
         if not hour_starts:
             has_small_frames = len(self.frame_rows(camera, start_ns, end_ns)) > 0
@@ -210,17 +211,23 @@ class Archive:
         Where the period was analysed from small frames beside the video, these replace the video's
         own, because stored values and results refer to them.
         """
-        parts = [
-            small_frames(hour.folder / VALUES_FILE, max(start_ns, 0), min(end_ns, _FOREVER_NS))
-            for hour in self._hours_of(camera, start_ns, end_ns)
-            if start_ns < hour.begins_ns + HOUR
-        ]
-        if not any(map(len, parts)):
+        small = _small_rows(self._hours_of(camera, start_ns, end_ns), start_ns, end_ns)
+        listed = self.listed_rows(camera, start_ns, end_ns)
+        if not len(small) and not len(listed):
             return self.video_rows(camera, start_ns, end_ns)
 
-        video = self.video_rows(camera, start_ns - REACH_NS, end_ns + REACH_NS)
-        rows = joined_with_video(np.concatenate(parts), video)
+        rows = self.video_rows(camera, start_ns - REACH_NS, end_ns + REACH_NS)
+        if len(small):
+            rows = joined_with_video(small, rows)
+        if len(listed):
+            rows = joined_with_images(listed, rows)
         return _by_number(rows[(rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns)])
+
+    def listed_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
+        """Returns the frames that a client has sent as lists of detections, in time order and
+        without a place in the video."""
+        hours = self._hours_of(camera, start_ns, end_ns)
+        return _small_rows(hours, start_ns, end_ns, needs_video=False)
 
     def video_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
         """Returns the video's own frames, as :meth:`frame_rows` does."""
@@ -252,6 +259,18 @@ class Archive:
         since_ns = start_ns - HOUR - _OVERLAP_NS
         hours = sorted(entry for entry in self.hour_paths(camera) if since_ns < entry[0] < end_ns)
         return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in hours]
+
+
+def _small_rows(
+    hours: Iterable[Hour], start_ns: int, end_ns: int, *, needs_video: bool = True
+) -> NDArray[np.void]:
+    period = max(start_ns, 0), min(end_ns, _FOREVER_NS)
+    parts = [
+        small_frames(hour.folder / VALUES_FILE, *period, needs_video=needs_video)
+        for hour in hours
+        if start_ns < hour.begins_ns + HOUR and hour.begins_ns < end_ns
+    ]
+    return np.concatenate([np.zeros(0, SELECTED_ROW), *parts])
 
 
 def _by_number(rows: NDArray[np.void]) -> NDArray[np.void]:

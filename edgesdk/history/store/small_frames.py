@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.readers.recordings import SMALL_FRAME_SUFFIX
+from edgesdk.capture.readers.recordings import NO_FILE_MS, SMALL_FRAME_SUFFIX
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 REACH_NS = 60 * SECOND
@@ -31,8 +31,7 @@ def joined_with_video(small: NDArray[np.void], video: NDArray[np.void]) -> NDArr
 
     following = np.searchsorted(video_ns, small_ns)
     before = np.maximum(following - 1, 0)
-    after = np.minimum(following, len(video) - 1)
-    nearest = np.where(small_ns - video_ns[before] <= video_ns[after] - small_ns, before, after)
+    nearest = _nearest(video_ns, small_ns)
 
     interval_ns = np.median(np.diff(video_ns)) if len(video) > 1 else 0
     distance_ns = abs(video_ns[nearest] - small_ns)
@@ -49,3 +48,33 @@ def joined_with_video(small: NDArray[np.void], video: NDArray[np.void]) -> NDArr
     is_kept = has_frame | (distance_ns <= REACH_NS)
     is_analysed = np.isin(video["incarnation"], video["incarnation"][nearest[has_frame]])
     return np.concatenate([rows[is_kept], video[~is_analysed]])
+
+
+def joined_with_images(listed: NDArray[np.void], images: NDArray[np.void]) -> NDArray[np.void]:
+    """Returns all frames that a client has *listed* detections for, and its other *images*. All are
+    rows of SELECTED_ROW.
+
+    Each of the former has the place of the nearest image within :data:`REACH_NS`, or else none.
+    """
+    rows = listed.copy()
+    rows["hour"] = SMALL_FRAME_SUFFIX
+    rows["file_ms"] = NO_FILE_MS
+    rows["key"] = True
+    if not len(images):
+        return rows
+
+    images = images[images["utc_ns"].argsort(kind="stable")]
+    nearest = images[_nearest(images["utc_ns"], rows["utc_ns"])]
+    is_near = abs(nearest["utc_ns"] - rows["utc_ns"]) <= REACH_NS
+    nearest["hour"] = np.char.add(nearest["hour"].astype("S13"), SMALL_FRAME_SUFFIX)
+    for name in ("hour", "file_ms", "file_us"):
+        rows[name][is_near] = nearest[name][is_near]
+    return np.concatenate([rows, images[~np.isin(images["mono_ns"], rows["mono_ns"])]])
+
+
+def _nearest(sorted_ns: NDArray[np.int64], times_ns: NDArray[np.int64]) -> NDArray[np.intp]:
+    """Returns the position in *sorted_ns* that is nearest to each of *times_ns*."""
+    following = np.searchsorted(sorted_ns, times_ns)
+    before = np.maximum(following - 1, 0)
+    after = np.minimum(following, len(sorted_ns) - 1)
+    return np.where(times_ns - sorted_ns[before] <= sorted_ns[after] - times_ns, before, after)

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.readers.recordings import SELECTED_ROW
+from edgesdk.capture.readers.recordings import NEEDS_NO_VIDEO_KEY, SELECTED_ROW
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, WireError
 from edgesdk.graph.frames import FrameInfo
@@ -444,16 +444,27 @@ def last_incarnation(file: Path) -> int:
         return 0
 
 
-def small_frames(file: Path, start_ns: int, end_ns: int) -> NDArray[np.void]:
+def small_frames(
+    file: Path, start_ns: int, end_ns: int, *, needs_video: bool = True
+) -> NDArray[np.void]:
     """Returns the small frames of a period in a file of values, in time order, as rows of
-    SELECTED_ROW without a place in the video. Empty if it has none, or cannot be read."""
-    sql = "SELECT * FROM small_frames WHERE utc_ns >= ? AND utc_ns < ? ORDER BY utc_ns"
+    SELECTED_ROW without a place in the video. Empty if it has none, or cannot be read.
+
+    Without *needs_video*, returns those of a client that has sent its detections instead.
+    """
+    sql = (
+        "SELECT * FROM small_frames AS f WHERE utc_ns >= ? AND utc_ns < ? AND ? != EXISTS("
+        "SELECT 1 FROM gates WHERE operator=? AND incarnation=f.incarnation AND sequence=f.sequence"
+        ") ORDER BY utc_ns"
+    )
     frames = []
     with (
         contextlib.suppress(sqlite3.Error, HistoryError),
         contextlib.closing(_open_to_read(file)) as database,
     ):
-        frames = database.execute(sql, (start_ns, end_ns)).fetchall()
+        frames = database.execute(
+            sql, (start_ns, end_ns, needs_video, NEEDS_NO_VIDEO_KEY)
+        ).fetchall()
 
     rows = np.zeros(len(frames), SELECTED_ROW)
     rows[list(_SMALL_FRAME_COLUMNS)] = frames

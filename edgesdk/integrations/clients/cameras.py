@@ -74,9 +74,9 @@ class ClientCameras:
         self._subscriptions.forget(peer.node_id)
         self._loop.wake()
 
-    def has_camera(self, client: str) -> bool:
-        """Returns whether any node runs a camera of *client*."""
-        return bool(self._inlets_of(client)) or self._subscriptions.includes(client)
+    def has_camera(self, client: str, *, for_lists: bool = False) -> bool:
+        """Returns whether any node runs a camera of *client*; *for_lists*, one that knows lists."""
+        return bool(self._inlets_of(client)) or self._subscriptions.includes(client, for_lists)
 
     def feed(self, frame: ClientFrame) -> bool:
         """Returns whether a camera has taken *frame*, or a peer will get it."""

@@ -6,6 +6,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.capture.client.lists import ClientList
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.core.ring import PixelFormat
 from edgesdk.core.yuv import YuvImage
@@ -39,6 +40,17 @@ def stated_size(request: RequestFields, data: bytes) -> tuple[int, int]:
             "and height, and 1.5 bytes per pixel",
         )
     return width, height
+
+
+def sized_list(detections: ClientList, image_size: tuple[int, int]) -> ClientList:
+    """Returns *detections* with their frame's size, by default *image_size*. Raises Refusal."""
+    width, height = detections.size if any(detections.size) else image_size
+    if not 0 < width * height <= _MAX_PIXELS:
+        raise Refusal(
+            Status.INVALID,
+            f"the frame of the detections has {width}x{height} pixels; expected 1 to {_MAX_PIXELS}",
+        )
+    return ClientList(width, height, detections.rows)
 
 
 def check_whole(request: RequestFields, data: bytes, jpegs: JpegCheck) -> None:

@@ -9,6 +9,10 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
+from edgesdk.capture.client.lists import ClientList
+from edgesdk.core.detection_rows import MAX_ROWS
 from edgesdk.core.results import STATE_NUMBERS, measurement_items
 from edgesdk.errors import MalformedMessage
 
@@ -26,6 +30,8 @@ MAX_RECTANGLES = 64
 MAX_NODES = 32
 MAX_REVOCATIONS_BYTES = 48 << 10
 MAX_BUDGET_US = 60_000_000
+NO_IMAGE = 0
+"""The format of a request that has only detections."""
 
 PREFIX = struct.Struct("!IB")
 """A message's length, which includes its kind, and the kind."""
@@ -34,7 +40,10 @@ REQUEST = struct.Struct("!QIBBBHHHfB")
 OPTIONS_LENGTH = struct.Struct("!H")
 _OPTIONS = struct.Struct("!QI?B")
 _RECTANGLE = struct.Struct("!4H")
-_TAKES_OPTIONS = b"\x01"
+_LIST = struct.Struct("!HHH")
+_LISTED = struct.Struct("!5fHB")
+_DETECTION = struct.Struct("=5fi8x31sx")  # an edge_detection
+_TAKES_OPTIONS_AND_LISTS = b"\x03"
 _WELCOME = struct.Struct("!HHI")
 _ADDRESS = struct.Struct("!4sH")
 _ANSWER = struct.Struct("!QBI")
@@ -44,6 +53,8 @@ _SIZE = struct.Struct("!HH")
 _FRAME = struct.Struct("!QQIB")
 _VALUE_COUNTS = struct.Struct("!IB")
 _VALUE = struct.Struct("!B?qd")
+_CHANGE = struct.Struct("!HB")
+_MAX_CHANGED_BYTES = 8192
 _LABEL_BYTES = 63
 _NAME_BYTES = 31
 _U16 = 0xFFFF
@@ -61,6 +72,7 @@ class MessageKind(IntEnum):
     REQUEST_WITH_OPTIONS = 8
     MEASUREMENTS = 9
     FEATURES = 10
+    CHANGES = 11
 
 
 class Status(IntEnum):
@@ -115,6 +127,7 @@ class RequestOptions:
     age_us: int = 0
     has_tiles: bool = False
     rectangles: Sequence[tuple[int, int, int, int]] = ()
+    detections: ClientList | None = None
 
     @property
     def has_regions(self) -> bool:
@@ -130,7 +143,24 @@ class RequestOptions:
         if count > MAX_RECTANGLES or end > len(data):
             raise MalformedMessage(f"options of {len(data)} bytes announce {count} rectangles")
         rectangles = list(_RECTANGLE.iter_unpack(data[_OPTIONS.size : end]))
-        return cls(capture_ns, age_us, has_tiles, rectangles)
+        detections = _unpack_list(data[end:]) if end < len(data) else None
+        return cls(capture_ns, age_us, has_tiles, rectangles, detections)
+
+
+def _unpack_list(data: bytes) -> ClientList:
+    """Reads the first MAX_ROWS detections, whatever their values. Raises MalformedMessage."""
+    rows = []
+    try:
+        width, height, count = _LIST.unpack_from(data)
+        offset = _LIST.size
+        for _ in range(min(count, MAX_ROWS)):
+            score, *box, label_id, label_bytes = _LISTED.unpack_from(data, offset)
+            [label] = struct.unpack_from(f"{label_bytes}s", data, offset + _LISTED.size)
+            offset += _LISTED.size + label_bytes
+            rows.append(_DETECTION.pack(*box, score, label_id, label))
+    except struct.error:
+        raise MalformedMessage(f"a list of {len(data)} bytes is shorter than its rows") from None
+    return ClientList(width, height, b"".join(rows))
 
 
 class AnswerItem(NamedTuple):
@@ -152,7 +182,7 @@ def pack_welcome(node_id: str) -> bytes:
 
 
 def pack_features() -> bytes:
-    return pack_message(MessageKind.FEATURES, _TAKES_OPTIONS)
+    return pack_message(MessageKind.FEATURES, _TAKES_OPTIONS_AND_LISTS)
 
 
 def pack_nodes(addresses: Sequence[tuple[ipaddress.IPv4Address, int]]) -> bytes:
@@ -201,6 +231,19 @@ def pack_measurements(
         parts.append(_VALUE.pack(item["type"], item.get("truncated", False), *numbers))
         parts.append(_text(item.get("text", b"").decode()))
     return b"".join(parts)
+
+
+def pack_record(fields: bytes, previous: bytes) -> bytes:
+    """Returns the message with the *fields* of measurements, or if that is shorter, the one with
+    their changes since the *previous* fields."""
+    if len(fields) == len(previous) <= _MAX_CHANGED_BYTES:
+        changed = np.flatnonzero(
+            np.frombuffer(fields, np.uint8) != np.frombuffer(previous, np.uint8)
+        )
+        if len(changed) * _CHANGE.size < len(fields):
+            changes = (_CHANGE.pack(offset, fields[offset]) for offset in changed.tolist())
+            return pack_message(MessageKind.CHANGES, b"".join(changes))
+    return pack_message(MessageKind.MEASUREMENTS, fields)
 
 
 def _text(text: str, limit: int = 255) -> bytes:

@@ -48,11 +48,13 @@ class FramePoll(msgspec.Struct, frozen=True):
     """Asks for the frames of *clients*.
 
     *connected* are those that the last reply has listed. *measurements* are to be passed on.
+    *takes_lists* is false from release 0.10, which needs an image in each frame.
     """
 
     clients: _Names
     connected: _Names = frozenset()
     measurements: Annotated[list[tuple[_Name, _Record]], Meta(max_length=_MAX_RECORDS)] = []
+    takes_lists: bool = False
 
 
 class RelayedFrames(msgspec.Struct, frozen=True):
@@ -74,6 +76,7 @@ FRAMES = NodeRequest[FramePoll, RelayedFrames](
 @dataclass(slots=True)
 class _Subscription:
     clients: frozenset[str] = frozenset()
+    takes_lists: bool = False
     expires_s: float = 0.0
     frames: deque[ClientFrame] = field(default_factory=deque)
 
@@ -89,20 +92,20 @@ class Subscriptions:
         self._changed = threading.Condition()
         self._by_node: dict[str, _Subscription] = {}
 
-    def includes(self, client: str) -> bool:
+    def includes(self, client: str, for_lists: bool) -> bool:
         with self._changed:
-            return bool(self._of_client(client))
+            return bool(self._of_client(client, for_lists))
 
     def put(self, frame: ClientFrame) -> bool:
         """Returns whether any peer will get *frame*. One that is behind loses its oldest."""
         with self._changed:
             is_kept = False
-            for subscription in self._of_client(frame.client):
+            for subscription in self._of_client(frame.client, for_lists=not frame.data):
                 frames = subscription.frames
                 frames.append(frame)
                 while (
                     len(frames) > _MAX_FRAMES
-                    or sum(len(waiting.data) for waiting in frames) > _MAX_FRAME_BYTES
+                    or sum(waiting.size_bytes for waiting in frames) > _MAX_FRAME_BYTES
                 ):
                     frames.popleft()
                 is_kept |= bool(frames)
@@ -128,6 +131,7 @@ class Subscriptions:
             if time.monotonic() > subscription.expires_s:
                 subscription.frames.clear()
             subscription.clients = poll.clients
+            subscription.takes_lists = poll.takes_lists
             subscription.expires_s = time.monotonic() + _EXPIRY_S
             self._changed.wait_for(
                 lambda: subscription.frames or connected() != poll.connected, _WAIT_S
@@ -138,12 +142,14 @@ class Subscriptions:
             subscription.frames.clear()
             return RelayedFrames(connected(), frames)
 
-    def _of_client(self, client: str) -> list[_Subscription]:
+    def _of_client(self, client: str, for_lists: bool) -> list[_Subscription]:
         now_s = time.monotonic()
         return [
             subscription
             for subscription in self._by_node.values()
-            if client in subscription.clients and now_s < subscription.expires_s
+            if client in subscription.clients
+            and now_s < subscription.expires_s
+            and (subscription.takes_lists or not for_lists)
         ]
 
 
@@ -201,7 +207,7 @@ class PeerPoller:
                 expected=self.peer.node_id,
             )
         records = [self._records.popleft() for _ in range(len(self._records))]
-        poll = FramePoll(self._clients(), self.connected, records)
+        poll = FramePoll(self._clients(), self.connected, records, takes_lists=True)
         reply = FRAMES.read_reply(self._connection.request(FRAMES.verb, poll))
 
         now_ns = time.monotonic_ns()

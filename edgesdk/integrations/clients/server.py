@@ -25,7 +25,7 @@ from edgesdk.integrations.clients import images
 from edgesdk.integrations.clients.cameras import ClientCameras
 from edgesdk.integrations.clients.client_queue import ClientQueue
 from edgesdk.integrations.clients.models import ClientModels
-from edgesdk.integrations.clients.protocol import AnswerItem, Refusal, Status
+from edgesdk.integrations.clients.protocol import NO_IMAGE, AnswerItem, Refusal, Status
 from edgesdk.integrations.clients.quota import ClientQuota, connection_to_evict
 from edgesdk.integrations.clients.session import ClientRequest, ClientSession
 from edgesdk.integrations.detection import Answer, DetectionService
@@ -194,10 +194,14 @@ class ClientServer(NodeService):
                 f'no node runs a camera with uri = "client:{client}"; add one, or name a model'
             )
             raise Refusal(Status.NO_CAMERA, message)
-        with self._decoding:
-            images.check_whole(request.header, image, self._jpeg_checks[client])
-
         frame = _frame_of(request, image)
+        if image:
+            with self._decoding:
+                images.check_whole(request.header, image, self._jpeg_checks[client])
+        elif not self._cameras.has_camera(client, for_lists=True):
+            message = "the camera's node runs release 0.10, which takes no detections; upgrade it"
+            raise Refusal(Status.NO_CAMERA, message)
+
         if not self._cameras.feed(frame):
             raise Refusal(Status.LATE, "the camera has a newer frame already, or no room for this")
         self._detection.count_answer(_PREFIX + client)
@@ -273,12 +277,17 @@ class ClientServer(NodeService):
 
 
 def _frame_of(request: ClientRequest, image: bytes) -> ClientFrame:
-    """Raises Refusal if the image's header or size is invalid."""
-    width, height = images.stated_size(request.header, image)
+    """Raises Refusal if the image's header or a size is invalid."""
+    detections = request.options.detections
+    has_only_list = request.header.format == NO_IMAGE and not image and not request.model
+    if detections is not None and has_only_list:
+        width, height = detections.size
+    else:
+        width, height = images.stated_size(request.header, image)
     return ClientFrame(
         client=request.client,
         request_id=request.header.id,
-        format=PixelFormat(request.header.format),
+        format=PixelFormat(request.header.format) if image else PixelFormat.GRAY,
         data=image,
         capture_ns=request.capture_ns,
         deadline_ns=request.deadline_ns,
@@ -287,6 +296,7 @@ def _frame_of(request: ClientRequest, image: bytes) -> ClientFrame:
         height=height,
         colour_space=request.header.colour_space,
         colour_range=request.header.colour_range,
+        detections=None if detections is None else images.sized_list(detections, (width, height)),
     )
 
 

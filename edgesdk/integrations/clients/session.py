@@ -87,6 +87,9 @@ class ClientSession:
         self._lock = threading.Lock()
         self._admitted: set[ClientRequest] = set()
         self._is_welcomed = False
+        self._record_lock = threading.Lock()
+        self._last_record = b""
+        self._takes_changes = False  # true of any client that sends detections
         self._announced_nodes = b""
         self._next_upkeep_s = 0.0
         self._heard_s = time.monotonic()
@@ -131,7 +134,10 @@ class ClientSession:
     def send_measurements(self, fields: bytes) -> None:
         """Never blocks."""
         if self._is_welcomed:
-            self._send(protocol.pack_message(MessageKind.MEASUREMENTS, fields))
+            with self._record_lock:
+                previous = self._last_record if self._takes_changes else b""
+                self._send(protocol.pack_record(fields, previous))
+                self._last_record = fields
 
     def answer(
         self,
@@ -219,6 +225,7 @@ class ClientSession:
         now_ns = time.monotonic_ns()
         has_options = options is not None
         options = options or RequestOptions()
+        self._takes_changes |= options.detections is not None
         request = ClientRequest(
             self,
             self.client,

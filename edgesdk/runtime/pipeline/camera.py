@@ -39,6 +39,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
 from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
 from edgesdk.runtime.pipeline.feed.camera_detections import CameraDetections
+from edgesdk.runtime.pipeline.feed.client import ClientProducer
 from edgesdk.runtime.pipeline.feed.firmware import FirmwareProducer
 from edgesdk.runtime.pipeline.feed.incarnations import IncarnationNumbers
 from edgesdk.runtime.pipeline.feed.producer import FrameProducer
@@ -180,13 +181,15 @@ class CameraFeed:
 
         self._source = source
         self._supervisor = supervisor
-        is_firmware = source.kind is Kind.RING
-        self._producer = (
-            FirmwareProducer(name, source, supervisor) if is_firmware else FrameProducer()
-        )
+        self._producer = FrameProducer()
+        if source.kind is Kind.RING:
+            self._producer = FirmwareProducer(name, source, supervisor)
+        elif source.kind is Kind.CLIENT:
+            self._producer = ClientProducer(name, source, supervisor)
         self._camera_detections = CameraDetections(name)
         self._recording: FeedRecording | None = None
-        if history is not None and (source.is_raw() or source.main_stream):
+        is_client = source.kind is Kind.CLIENT
+        if history is not None and (source.is_raw() or source.main_stream or is_client):
             self._recording = FeedRecording(name, source, supervisor, history)
         self._incarnation_numbers = IncarnationNumbers(incarnations_before)
         self._frame_limit = frames
@@ -219,6 +222,7 @@ class CameraFeed:
         self._decode_limit: DecodeLimit | None = None
         self._demand_lock = threading.Lock()
         self._demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
+        self._producer.follow(self._demand)
 
         # Polling.
         self._is_tagged = False
@@ -437,6 +441,7 @@ class CameraFeed:
                 self._source, graph, watched=self._is_watched, full_frames=self._needs_full_frames
             )
             self._demand = demand
+            self._producer.follow(demand)
             may_idle = self._is_idle and not self._is_watched
             self._supervisor.request(
                 self.name,
@@ -660,6 +665,7 @@ class CameraFeed:
             view = view_of(frame, self._source.max_pixels)
             if is_from_substream:
                 view = self._reduced_view(view, tag)
+            info, view = self._producer.presented(frame, info, view)
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:

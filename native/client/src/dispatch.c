@@ -49,14 +49,26 @@ static void expire(edge_client *client, struct slot *slot, edge_ns now)
     edge_slot_end(client, slot, now);
 }
 
+/* An image goes without its list only if no connected node takes lists. */
+static bool needs_lists(const edge_client *client, const struct wire_request *request)
+{
+    bool is_taken = false;
+    for (int i = 0; i < ROUTE_NODES; i++) {
+        is_taken |= client->links[i].takes_lists;
+    }
+    return request->list.items && (is_taken || request->image_bytes == 0);
+}
+
 /* Returns the nodes whose greeting shows that they cannot serve the request. */
 static uint32_t unsuitable_nodes(const edge_client *client, const struct wire_request *request)
 {
     uint32_t nodes = 0;
+    bool has_needed_list = needs_lists(client, request);
     for (int i = 0; i < ROUTE_NODES; i++) {
         const struct link *link = &client->links[i];
         bool is_too_large = request->image_bytes > link->image_bytes_max;
-        bool is_too_new = !link->takes_options && edge_wire_needs_options(request);
+        bool is_too_new = (!link->takes_options && edge_wire_needs_options(request)) ||
+                          (!link->takes_lists && has_needed_list);
         nodes |= (uint32_t)(link->state == LINK_READY && (is_too_large || is_too_new)) << i;
     }
     return nodes;
@@ -70,6 +82,10 @@ static void explain_unsuitable(const struct link *link, struct slot *slot)
         snprintf(answer->message, sizeof answer->message,
                  "the image has %u bytes, but %s accepts at most %u", slot->request.image_bytes,
                  link->address->node, link->image_bytes_max);
+    } else if (slot->request.list.items) {
+        snprintf(answer->message, sizeof answer->message,
+                 "%s runs release 0.10 or earlier, which takes no detections: upgrade it",
+                 link->address->node);
     } else {
         snprintf(answer->message, sizeof answer->message,
                  "%s runs release 0.4, which needs a model and has no regions: upgrade it",

@@ -115,6 +115,7 @@ static void on_welcome(edge_client *client, struct link *link, const struct wire
         }
     }
     link->state = LINK_READY;
+    link->record.size = 0;
     link->image_bytes_max = message->welcome.image_bytes;
     node_of(client, link)->capacity = MIN(message->welcome.in_flight, ATTEMPTS_MAX);
     client->problem.rank = 0;
@@ -159,11 +160,15 @@ static void on_answer(edge_client *client, struct link *link, struct wire_messag
     }
 }
 
-static void on_measurements(edge_client *client, struct wire_message *message)
+static void on_measurements(edge_client *client, struct link *link, struct wire_message *message)
 {
+    struct reader fields = edge_wire_record(&link->record, message);
+    if (fields.failed) {
+        return;
+    }
     pthread_mutex_lock(&client->lock);
     uint64_t index = client->measurements_added++ % EDGE_CLIENT_MEASUREMENTS_MAX;
-    edge_wire_measurements(&message->rest, &client->measurements[index]);
+    edge_wire_measurements(&fields, &client->measurements[index]);
     if (client->measurements_added - client->measurements_taken > EDGE_CLIENT_MEASUREMENTS_MAX) {
         client->measurements_taken++;
     }
@@ -182,8 +187,9 @@ static void on_message(edge_client *client, struct link *link, struct wire_messa
         on_answer(client, link, message, now);
     } else if (message->kind == WIRE_FEATURES) {
         link->takes_options = message->takes_options;
-    } else if (message->kind == WIRE_MEASUREMENTS) {
-        on_measurements(client, message);
+        link->takes_lists = message->takes_lists;
+    } else if (message->kind == WIRE_MEASUREMENTS || message->kind == WIRE_CHANGES) {
+        on_measurements(client, link, message);
     } else if (message->kind == WIRE_PONG) {
         edge_route_pong(node_of(client, link), now);
     } else if (message->kind == WIRE_NODES) {

@@ -45,7 +45,7 @@ struct link {
     struct tls_stream stream;
     edge_ns opened_at;
     uint32_t image_bytes_max;
-    bool takes_options;
+    bool takes_options, takes_lists;
     uint64_t delivered;  /* bytes that the node's kernel has received */
     uint64_t backlog;    /* bytes of its attempts that it has not */
     bool has_more_input; /* possibly inside the TLS library, where poll() cannot see it */
@@ -60,7 +60,10 @@ struct link {
     struct attempt attempts[ATTEMPTS_MAX]; /* oldest first; the route_node has their number */
     uint8_t output[16 << 10];              /* one TLS record */
     uint8_t input[4 + WIRE_MESSAGE_MAX];
+    struct wire_record record;
 };
+
+_Static_assert(WIRE_HEADER_MAX <= sizeof((struct link *)0)->output, "a header fits one record");
 
 struct edge_client {
     /* Constant after open(). */

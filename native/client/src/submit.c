@@ -42,21 +42,43 @@ static bool nv12_is_valid(const edge_request *request, const edge_request_option
            request->colour_space <= EDGE_COLOUR_SRGB && request->colour_range <= EDGE_RANGE_FULL;
 }
 
-/* Returns the size of the image without padding, or 0 if a field is invalid. */
-static uint64_t checked_size(const edge_request *request, const edge_request_options *options)
+static bool list_is_valid(const edge_detection_list *list, bool has_image)
+{
+    static const uint32_t zeros[sizeof list->reserved / sizeof *list->reserved];
+    uint32_t sides = list->width | list->height;
+    bool has_valid_size = sides ? list->width && list->height && sides <= UINT16_MAX : has_image;
+    return has_valid_size && (list->items || list->count == 0) &&
+           memcmp(list->reserved, zeros, sizeof zeros) == 0;
+}
+
+static bool is_valid(const edge_request *request, const edge_request_options *options,
+                     const edge_detection_list *list)
 {
     const char *model = request->model;
     if (model && (!model[0] || strnlen(model, MODEL_BYTES_MAX + 1) > MODEL_BYTES_MAX)) {
-        return 0;
+        return false;
     }
     bool has_valid_threshold = request->threshold >= 0 && request->threshold <= 1;
-    if (!request->jpeg == !request->nv12 || !has_valid_threshold || !options_are_valid(options)) {
-        return 0;
+    if (!has_valid_threshold || !options_are_valid(options) ||
+        (list && !list_is_valid(list, request->jpeg || request->nv12))) {
+        return false;
     }
     if (request->jpeg) {
-        return request->size;
+        return !request->nv12 && request->size > 0;
     }
-    return nv12_is_valid(request, options) ? (uint64_t)request->width * request->height / 2 * 3 : 0;
+    if (request->nv12) {
+        return request->width && request->height && nv12_is_valid(request, options);
+    }
+    return list && !model;
+}
+
+/* Without padding; 0 for a request without an image. */
+static uint64_t image_size(const edge_request *request)
+{
+    if (request->nv12) {
+        return (uint64_t)request->width * request->height / 2 * 3;
+    }
+    return request->jpeg ? request->size : 0;
 }
 
 static uint16_t coordinate(uint64_t pixels)
@@ -71,8 +93,9 @@ static void describe(struct wire_request *wire, const edge_request *request,
     wire->threshold = request->threshold;
     wire->limit =
         (uint16_t)MIN(request->limit ? request->limit : UINT32_MAX, EDGE_CLIENT_ITEMS_MAX);
-    wire->format = request->jpeg ? EDGE_FORMAT_JPEG : EDGE_FORMAT_NV12;
+    wire->format = request->jpeg ? EDGE_FORMAT_JPEG : WIRE_NO_IMAGE;
     if (request->nv12) {
+        wire->format = EDGE_FORMAT_NV12;
         wire->width = (uint16_t)request->width;
         wire->height = (uint16_t)request->height;
         wire->colour_space = (uint8_t)request->colour_space;
@@ -86,6 +109,21 @@ static void describe(struct wire_request *wire, const edge_request *request,
         wire->rectangles[i] = (struct wire_rectangle){coordinate(box.x), coordinate(box.y),
                                                       coordinate((uint64_t)box.x + box.width),
                                                       coordinate((uint64_t)box.y + box.height)};
+    }
+}
+
+/* The slot's items are free for the list until the answer that ends the request. */
+static void copy_list(struct slot *slot, const edge_detection_list *list)
+{
+    uint16_t count = (uint16_t)MIN(list->count, EDGE_CLIENT_ITEMS_MAX);
+    slot->request.list =
+        (struct wire_list){slot->items, count, (uint16_t)list->width, (uint16_t)list->height};
+    for (uint32_t i = 0; i < count; i++) {
+        const edge_detection *from = &list->items[i];
+        uint32_t class_index = (uint32_t)MIN(MAX(from->label_id, 0), UINT16_MAX);
+        slot->items[i] =
+            (edge_item){from->score, from->x1, from->y1, from->x2, from->y2, class_index, ""};
+        memcpy(slot->items[i].label, from->label, WIRE_LABEL_MAX);
     }
 }
 
@@ -127,7 +165,7 @@ static struct slot *take_slot(edge_client *client, uint32_t image_bytes)
         client->buffer_holds[buffer] = 1;
         client->info.slots_used++;
         client->info.submitted++;
-        client->last_image_bytes = image_bytes;
+        client->last_image_bytes = image_bytes ? image_bytes : client->last_image_bytes;
         *slot = (struct slot){.request = {.id = ++client->last_id, .image_bytes = image_bytes},
                               .buffer = buffer,
                               .items = slot->items};
@@ -136,8 +174,8 @@ static struct slot *take_slot(edge_client *client, uint32_t image_bytes)
     return slot;
 }
 
-int edge_client_submit_with(edge_client *client, const edge_request *request,
-                            const edge_request_options *options)
+static int submit(edge_client *client, const edge_request *request,
+                  const edge_request_options *options, const edge_detection_list *list)
 {
     static const edge_request_options defaults;
     options = options ? options : &defaults;
@@ -145,9 +183,12 @@ int edge_client_submit_with(edge_client *client, const edge_request *request,
     if (error < 0) {
         return error;
     }
-    uint64_t size = request ? checked_size(request, options) : 0;
-    if (size == 0 || size > client->image_bytes) {
-        return size == 0 ? -EINVAL : -EMSGSIZE;
+    if (!request || !is_valid(request, options, list)) {
+        return -EINVAL;
+    }
+    uint64_t size = image_size(request);
+    if (size > client->image_bytes) {
+        return -EMSGSIZE;
     }
     struct slot *slot = take_slot(client, (uint32_t)size);
     if (!slot) {
@@ -161,13 +202,31 @@ int edge_client_submit_with(edge_client *client, const edge_request *request,
     slot->answer.tag = request->tag;
     slot->request.captured_at = options->capture_ns ? options->capture_ns : now;
     describe(&slot->request, request, options);
-    copy_image(client->buffers + slot->buffer * client->buffer_bytes, request, options);
+    if (size > 0) {
+        copy_image(client->buffers + slot->buffer * client->buffer_bytes, request, options);
+    }
+    if (list) {
+        copy_list(slot, list);
+    }
 
     pthread_mutex_lock(&client->lock);
     edge_queue_push(&client->submitted, slot);
     pthread_mutex_unlock(&client->lock);
     eventfd_write(client->wake_fd, 1);
     return 0;
+}
+
+int edge_client_submit_with(edge_client *client, const edge_request *request,
+                            const edge_request_options *options)
+{
+    return submit(client, request, options, NULL);
+}
+
+int edge_client_submit_detections(edge_client *client, const edge_request *request,
+                                  const edge_request_options *options,
+                                  const edge_detection_list *list)
+{
+    return list ? submit(client, request, options, list) : -EINVAL;
 }
 
 int edge_client_submit(edge_client *client, const edge_request *request)

@@ -3,7 +3,7 @@
 #include <errno.h>
 #include <math.h>
 
-enum { FEATURE_OPTIONS = 1, SIZE_BYTES = 4 };
+enum { FEATURE_OPTIONS = 1, FEATURE_LISTS = 2, SIZE_BYTES = 4 };
 
 /* Callers print these strings, so a node must not be able to inject lines or escape sequences. */
 static void read_text(struct reader *from, char *to, size_t capacity)
@@ -86,6 +86,27 @@ void edge_wire_measurements(struct reader *from, edge_measurements *record)
     }
 }
 
+struct reader edge_wire_record(struct wire_record *last, const struct wire_message *message)
+{
+    struct reader from = message->rest;
+    if (message->kind == WIRE_MEASUREMENTS) {
+        last->size = from.left <= WIRE_RECORD_MAX ? from.left : 0;
+        memcpy(last->fields, from.at, last->size);
+        return from;
+    }
+
+    while (from.left > 0) {
+        size_t offset = (size_t)read_number(&from, 2);
+        uint8_t byte = (uint8_t)read_number(&from, 1);
+        if (from.failed || offset >= last->size) {
+            last->size = 0;
+            break;
+        }
+        last->fields[offset] = byte;
+    }
+    return (struct reader){last->fields, last->size, last->size == 0};
+}
+
 int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *message)
 {
     struct reader stream = {data, size, false};
@@ -106,7 +127,9 @@ int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *messa
         read_text(&body, message->welcome.node, sizeof message->welcome.node);
         body.failed |= message->welcome.in_flight == 0 || message->welcome.node[0] == 0;
     } else if (message->kind == WIRE_FEATURES) {
-        message->takes_options = read_number(&body, 1) & FEATURE_OPTIONS;
+        uint64_t features = read_number(&body, 1);
+        message->takes_options = features & FEATURE_OPTIONS;
+        message->takes_lists = features & FEATURE_LISTS;
     } else if (message->kind == WIRE_NODES) {
         uint32_t count = (uint32_t)read_number(&body, 1);
         message->peers_count = MIN(count, WIRE_PEERS_MAX);
@@ -131,6 +154,37 @@ static uint8_t *put(uint8_t *to, uint64_t number, size_t size)
     return to + size;
 }
 
+static uint8_t *put_float(uint8_t *to, float value)
+{
+    uint32_t bits;
+    memcpy(&bits, &value, sizeof bits);
+    return put(to, bits, 4);
+}
+
+static uint8_t *put_text(uint8_t *to, const char *text)
+{
+    size_t size = strlen(text);
+    memcpy(put(to, size, 1), text, size);
+    return to + 1 + size;
+}
+
+static uint8_t *put_list(uint8_t *at, const struct wire_list *list)
+{
+    at = put(at, list->width, 2);
+    at = put(at, list->height, 2);
+    at = put(at, list->count, 2);
+    for (const edge_item *item = list->items; item < list->items + list->count; item++) {
+        at = put_float(at, item->score);
+        at = put_float(at, item->x1);
+        at = put_float(at, item->y1);
+        at = put_float(at, item->x2);
+        at = put_float(at, item->y2);
+        at = put(at, item->class_index, 2);
+        at = put_text(at, item->label);
+    }
+    return at;
+}
+
 size_t edge_wire_ping(uint8_t *to)
 {
     return (size_t)(put(put(to, 1, 4), WIRE_PING, 1) - to);
@@ -145,9 +199,6 @@ bool edge_wire_needs_options(const struct wire_request *request)
 static size_t finish_request(uint8_t *to, uint8_t *at, const struct wire_request *request,
                              edge_ns budget)
 {
-    uint32_t threshold;
-    memcpy(&threshold, &request->threshold, sizeof threshold);
-    size_t model_bytes = strlen(request->model);
     at = put(at, request->id, 8);
     at = put(at, MAX(budget / 1000, 1), 4);
     at = put(at, request->format, 1);
@@ -156,11 +207,10 @@ static size_t finish_request(uint8_t *to, uint8_t *at, const struct wire_request
     at = put(at, request->width, 2);
     at = put(at, request->height, 2);
     at = put(at, request->limit, 2);
-    at = put(at, threshold, 4);
-    at = put(at, model_bytes, 1);
-    memcpy(at, request->model, model_bytes);
+    at = put_float(at, request->threshold);
+    at = put_text(at, request->model);
 
-    size_t size = (size_t)(at - to) + model_bytes;
+    size_t size = (size_t)(at - to);
     put(to, size - 4 + request->image_bytes, 4);
     return size;
 }
@@ -185,6 +235,9 @@ size_t edge_wire_request_with_options(uint8_t *to, const struct wire_request *re
         at = put(at, request->rectangles[i].y1, 2);
         at = put(at, request->rectangles[i].x2, 2);
         at = put(at, request->rectangles[i].y2, 2);
+    }
+    if (request->list.items) { /* which a node of release 0.10 ignores */
+        at = put_list(at, &request->list);
     }
     put(length, (uint64_t)(at - options), 2);
     return finish_request(to, at, request, budget);

@@ -6,7 +6,10 @@
 
 #define WIRE_MESSAGE_MAX 65536
 #define WIRE_PEERS_MAX 32
-#define WIRE_HEADER_MAX 1024
+#define WIRE_RECORD_MAX 8192
+#define WIRE_LABEL_MAX 31
+#define WIRE_HEADER_MAX (1024 + EDGE_CLIENT_ITEMS_MAX * (23 + WIRE_LABEL_MAX))
+#define WIRE_NO_IMAGE 0 /* as a format */
 
 enum wire_kind {
     WIRE_WELCOME = 1,
@@ -18,11 +21,17 @@ enum wire_kind {
     WIRE_ANSWER,
     WIRE_REQUEST_WITH_OPTIONS,
     WIRE_MEASUREMENTS,
-    WIRE_FEATURES
+    WIRE_FEATURES,
+    WIRE_CHANGES
 };
 
 struct wire_rectangle {
     uint16_t x1, y1, x2, y2;
+};
+
+struct wire_list {
+    const edge_item *items; /* NULL if the request has no list */
+    uint16_t count, width, height;
 };
 
 struct wire_request {
@@ -36,6 +45,13 @@ struct wire_request {
     bool has_tiles;
     uint8_t rectangles_count;
     struct wire_rectangle rectangles[EDGE_CLIENT_RECTANGLES_MAX];
+    struct wire_list list;
+};
+
+/* The fields of a connection's last measurements, to which changes refer. */
+struct wire_record {
+    size_t size; /* 0 if there were none, or they were too long */
+    uint8_t fields[WIRE_RECORD_MAX];
 };
 
 struct wire_message {
@@ -45,7 +61,7 @@ struct wire_message {
         uint32_t in_flight, image_bytes;
         char node[64];
     } welcome;
-    bool takes_options;
+    bool takes_options, takes_lists;
     uint32_t peers_count;
     struct endpoint peers[WIRE_PEERS_MAX];
     uint64_t id;
@@ -61,6 +77,10 @@ void edge_wire_item(struct reader *from, edge_item *item);
 
 /* Decodes a record. Leaves the values beyond its items_count unchanged. */
 void edge_wire_measurements(struct reader *from, edge_measurements *record);
+
+/* Updates `last` with a message of measurements or of changes. Returns the fields of the record,
+ * which are `failed` if the changes do not fit. */
+struct reader edge_wire_record(struct wire_record *last, const struct wire_message *message);
 
 /* Returns whether only a node that takes options can serve the request. */
 bool edge_wire_needs_options(const struct wire_request *request);

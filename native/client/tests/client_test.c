@@ -178,6 +178,68 @@ static void test_the_newest_measurements_are_kept(void)
     CHECK_EQ(edge_client_take_measurements(client, records, SENT), 0);
 }
 
+/* Returns once the client has read all that the node has sent so far. */
+static void synchronise(void)
+{
+    CHECK_EQ(submit(9, "j", 1, LONG), 0);
+    serve(&a, EDGE_STATUS_OK);
+    expect(9, EDGE_STATUS_OK);
+}
+
+static void test_detections(void)
+{
+    connect_a(0);
+    mock_send(&a, WIRE_FEATURES, (uint8_t[]){1}, 1); /* as release 0.10 */
+    synchronise();
+    static edge_detection items[EDGE_CLIENT_ITEMS_MAX + 1];
+    memset(items, 'x', sizeof items); /* so no label is terminated */
+    edge_request bare = {.deadline_ns = UINT64_MAX};
+    const edge_detection_list invalid[] = {{.count = 0},
+                                           {.width = 1},
+                                           {.width = 65536, .height = 1},
+                                           {.count = 1, .width = 1, .height = 1},
+                                           {.width = 1, .height = 1, .reserved[4] = 1}};
+    for (size_t i = 0; i < sizeof invalid / sizeof *invalid; i++) {
+        CHECK_EQ(edge_client_submit_detections(client, &bare, NULL, &invalid[i]), -EINVAL);
+    }
+    edge_detection_list list = {.width = 640, .height = 360};
+    edge_request with_model = {.model = "m"};
+    CHECK_EQ(edge_client_submit_detections(client, &with_model, NULL, &list), -EINVAL);
+    CHECK_EQ(edge_client_submit_detections(client, &bare, NULL, NULL), -EINVAL);
+
+    CHECK_EQ(edge_client_submit_detections(client, &bare, NULL, &list), 0);
+    CHECK(strstr(expect(0, EDGE_STATUS_INVALID).message, "takes no detections"));
+    edge_request with_image = {.jpeg = "j", .size = 1, .deadline_ns = UINT64_MAX};
+    CHECK_EQ(edge_client_submit_detections(client, &with_image, NULL, &list), 0);
+    serve(&a, EDGE_STATUS_OK);
+    expect(0, EDGE_STATUS_OK);
+
+    mock_send(&a, WIRE_FEATURES, (uint8_t[]){3}, 1);
+    synchronise();
+    list.items = items;
+    list.count = EDGE_CLIENT_ITEMS_MAX + 1;
+    CHECK_EQ(edge_client_submit_detections(client, &bare, NULL, &list), 0);
+    serve(&a, EDGE_STATUS_OK);
+    expect(0, EDGE_STATUS_OK);
+    CHECK(a.image_bytes == 0 && a.options_bytes == 20 + 256 * (23 + WIRE_LABEL_MAX));
+    CHECK(memcmp(a.options + 14, (uint8_t[]){2, 128, 1, 104, 1, 0}, 6) == 0);
+}
+
+static void test_changes_refer_to_the_last_measurements(void)
+{
+    connect_a(0);
+    mock_send(&a, WIRE_CHANGES, (uint8_t[]){0, 7, 1}, 3); /* of nothing */
+    mock_measurements(&a, 2);
+    mock_send(&a, WIRE_CHANGES, (uint8_t[]){0, 6, 1}, 3);
+    mock_send(&a, WIRE_CHANGES, (uint8_t[]){0, 7, 3}, 3);
+    mock_send(&a, WIRE_CHANGES, (uint8_t[]){0, 28, 4}, 3); /* beyond their end */
+    synchronise();
+
+    static edge_measurements records[5];
+    CHECK_EQ(edge_client_take_measurements(client, records, 5), 3);
+    CHECK(records[1].frame_sequence == 0x102 && records[2].frame_sequence == 0x103);
+}
+
 static void test_reconnection(void)
 {
     char name[32];
@@ -334,6 +396,8 @@ int main(void)
                              test_results_and_slots,
                              test_options,
                              test_the_newest_measurements_are_kept,
+                             test_detections,
+                             test_changes_refer_to_the_last_measurements,
                              test_reconnection,
                              test_a_busy_node,
                              test_a_frozen_node,

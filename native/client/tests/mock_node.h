@@ -64,8 +64,8 @@ struct mock {
     uint16_t port; /* in network byte order */
     char seed[32];
     uint8_t id[8]; /* of the last request */
-    const uint8_t *image;
-    size_t image_bytes;
+    const uint8_t *image, *options;
+    size_t image_bytes, options_bytes;
 };
 
 static struct mock mock_listen(void)
@@ -102,7 +102,7 @@ static bool mock_await_request(struct mock *mock)
 {
     uint8_t header[5];
     while (recv(mock->fd, header, sizeof header, MSG_PEEK | MSG_WAITALL) == sizeof header) {
-        if (header[4] == WIRE_REQUEST) {
+        if (header[4] == WIRE_REQUEST || header[4] == WIRE_REQUEST_WITH_OPTIONS) {
             return true;
         }
         CHECK(memcmp(header, (uint8_t[]){0, 0, 0, 1, WIRE_PING}, sizeof header) == 0);
@@ -122,9 +122,15 @@ static bool mock_read(struct mock *mock)
     }
     size = ntohl(size);
     CHECK(size <= sizeof body && recv(mock->fd, body, size, MSG_WAITALL) == (ssize_t)size);
-    memcpy(mock->id, body + 1, 8);
-    mock->image = body + 27 + body[26];
-    mock->image_bytes = size - 27 - body[26];
+    const uint8_t *fields = body + 1;
+    if (body[0] == WIRE_REQUEST_WITH_OPTIONS) {
+        mock->options = body + 3;
+        mock->options_bytes = (size_t)(body[1] << 8 | body[2]);
+        fields = mock->options + mock->options_bytes;
+    }
+    memcpy(mock->id, fields, 8);
+    mock->image = fields + 26 + fields[25];
+    mock->image_bytes = (size_t)(body + size - mock->image);
     return true;
 }
 

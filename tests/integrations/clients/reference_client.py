@@ -12,8 +12,8 @@ import numpy as np
 from tests.waiting import PATIENCE
 
 WELCOME, REVOCATIONS, NODES, PING, PONG, REQUEST, ANSWER = range(1, 8)
-REQUEST_WITH_OPTIONS, MEASUREMENTS, FEATURES = 8, 9, 10
-NV12, JPEG = 4, 6
+REQUEST_WITH_OPTIONS, MEASUREMENTS, FEATURES, CHANGES = 8, 9, 10, 11
+NO_IMAGE, NV12, JPEG = 0, 4, 6
 STATUSES = (
     "ok",
     "busy",
@@ -81,9 +81,13 @@ def nv12_of(image):
     return luma.tobytes() + chroma.reshape(2, -1).T.tobytes()
 
 
-def pack_options(capture_ns=1, tiles=False, rectangles=()):
+def pack_options(capture_ns=1, tiles=False, rectangles=(), detections=None, frame=(0, 0)):
     fields = struct.pack("!QIBB", capture_ns, 0, tiles, len(rectangles))
     fields += b"".join(struct.pack("!4H", *box) for box in rectangles)
+    if detections is not None:
+        fields += struct.pack("!3H", *frame, len(detections))
+        for label, score, box in detections:
+            fields += struct.pack("!5fHB", score, *box, 0, len(label.encode())) + label.encode()
     return struct.pack("!H", len(fields)) + fields
 
 
@@ -96,6 +100,7 @@ class ReferenceClient:
         self.socket = context.wrap_socket(socket.create_connection(address, PATIENCE))
         self._reader = self.socket.makefile("rb")
         self._next_id = 1
+        self._record = bytearray()
         self.measurements = []
 
     def __enter__(self):
@@ -116,7 +121,12 @@ class ReferenceClient:
             if received_kind == kind:
                 return fields
             if received_kind == MEASUREMENTS:
-                self.measurements.append(read_measurements(Fields(fields)))
+                self._record = bytearray(fields)
+            if received_kind == CHANGES:
+                for offset, byte in struct.iter_unpack("!HB", fields):
+                    self._record[offset] = byte
+            if received_kind in (MEASUREMENTS, CHANGES):
+                self.measurements.append(read_measurements(Fields(self._record)))
         raise ConnectionResetError("the node closed the connection")
 
     def submit(

@@ -7,7 +7,7 @@ from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.policies.capture_times import CaptureTimes
 from edgesdk.core.detection_rows import CameraList, unpack_rows
 from edgesdk.core.ring import Frame, RingReader
-from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.frames import FrameInfo, FrameView
 
 
 class FrameProducer:
@@ -66,6 +66,15 @@ class FrameProducer:
         self, reader: RingReader, frame: Frame, info: FrameInfo, demand: FrameDemand, now_ns: int
     ) -> None:
         """Handles what *frame* carries besides its pixels, just before the pipeline gets it."""
+
+    def follow(self, demand: FrameDemand) -> None:
+        """Learns what the feed needs from now on. Any thread."""
+
+    def presented(
+        self, frame: Frame, info: FrameInfo, view: FrameView
+    ) -> tuple[FrameInfo, FrameView]:
+        """Returns the *info* and *view* of *frame* for the pipeline. Raises CaptureError."""
+        return info, view
 
     def detections_of(self, frame: Frame, size: tuple[int, int]) -> CameraList | None:
         """Returns the camera's own detections in *frame*, which has that width and height; None if

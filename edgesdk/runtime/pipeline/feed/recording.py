@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from edgesdk.capture import CaptureSupervisor, Source
+from edgesdk.capture import CaptureSupervisor, Kind, Source
+from edgesdk.capture.readers.recordings import NEEDS_NO_VIDEO_KEY
 from edgesdk.core.ring import FrameProperties
 from edgesdk.graph.frames import FrameInfo, FrameView
 
@@ -30,14 +31,15 @@ class VerdictCounts(NamedTuple):
 
 
 class FeedRecording:
-    """Records a raw camera's frames. Of a frame beside encoded video, it stores only the identity.
-    Owned by the dispatcher."""
+    """Records a raw camera's frames. Of a frame beside encoded video, it stores only the identity,
+    and likewise for a client whose detections are used. Owned by the dispatcher."""
 
     def __init__(
         self, camera: str, source: Source, supervisor: CaptureSupervisor, history: FrameHistory
     ) -> None:
         self._camera = camera
         self._has_main_stream = source.main_stream is not None
+        self._is_client = source.kind is Kind.CLIENT
         self._supervisor = supervisor
         self._history = history
 
@@ -52,6 +54,11 @@ class FeedRecording:
         """Records a frame, if *pipeline* has passed or held it since it had the counts *before*."""
         verdicts = VerdictCounts.of(pipeline)
         if verdicts == before:
+            return
+        if self._is_client:  # its worker records the images
+            if pipeline.graph.camera_detector is not None:
+                self._history.keep_frame(self._camera, info)
+                self._history.keep_gate(self._camera, NEEDS_NO_VIDEO_KEY, info, True)
             return
         if self._has_main_stream:
             self._history.keep_frame(self._camera, info)

@@ -9,7 +9,8 @@
  * still arrive is sent next, and those that cannot end unsent, with EDGE_STATUS_LATE.
  *
  * If a node has a camera with the URI "client:NAME", every image of the client NAME is also a frame
- * of that camera, and take_measurements() returns what its applications measure.
+ * of that camera, and take_measurements() returns what its applications measure. A camera that
+ * detects by itself calls submit_detections(), and needs to send no images.
  *
  * Memory: open() reserves (slots + nodes + 2) x image_bytes of address space for images. A page
  * becomes resident when it is first used, and the same buffers are reused whenever possible. After
@@ -93,6 +94,14 @@ typedef struct edge_request_options {
     uint32_t reserved[9];      /* must be 0 */
 } edge_request_options;
 
+/* What the camera itself has detected in one frame. */
+typedef struct edge_detection_list {
+    const edge_detection *items; /* boxes in pixels of that frame; `track_id` is ignored */
+    uint32_t count;              /* 0: the frame has no objects, and `items` may be NULL */
+    uint32_t width, height; /* of that frame, up to 65535; with an image, two zeros mean its size */
+    uint32_t reserved[5];   /* must be 0 */
+} edge_detection_list;
+
 enum edge_status {
     EDGE_STATUS_OK = 0,        /* the model ran; it may have detected nothing */
     EDGE_STATUS_BUSY = 1,      /* no node had time before the deadline */
@@ -161,6 +170,16 @@ EDGE_API int edge_client_submit(edge_client *client, const edge_request *request
  * its answer has no items: EDGE_STATUS_OK says that the camera has received it. */
 EDGE_API int edge_client_submit_with(edge_client *client, const edge_request *request,
                                      const edge_request_options *options);
+
+/* Like submit_with(), for a frame that the camera has analysed itself: applications with
+ * model = "camera" use `list`. Copies its first EDGE_CLIENT_ITEMS_MAX items, so put the best first.
+ *
+ * The image is optional unless the request has a model. It shows the same view as the list's frame,
+ * at any size. If all connected nodes run release 0.10, they get only the image, and a request
+ * without one ends with EDGE_STATUS_INVALID. */
+EDGE_API int edge_client_submit_detections(edge_client *client, const edge_request *request,
+                                           const edge_request_options *options,
+                                           const edge_detection_list *list);
 
 /* Takes up to `n` answers, in the order in which their requests ended, and frees their slots. Does
  * not block. Returns the number of answers, or 0 if there are none yet. */
