@@ -69,11 +69,12 @@ class MockCamera:
     def __init__(self, build: Path, bundle: Path, port: int) -> None:
         self._ffi = ffi = cffi.FFI()
         ffi.cdef(DECLARATIONS)
-        self._library: Any = ffi.dlopen(str(build.absolute() / "client/libedgesdk_client.so"))
+        library: Any = ffi.dlopen(str(build.absolute() / "client/libedgesdk_client.so"))
+        self._library = library
         self._number = 0
         path, seed = ffi.new("char[]", bytes(bundle)), ffi.new("char[]", b"127.0.0.1:%d" % port)
         seeds, handle = ffi.new("char *[]", [seed]), ffi.new("void **")
-        if self._library.edge_client_open(handle, ffi.new("config *", [path, seeds, 1, 1])) < 0:
+        if library.edge_client_open(handle, ffi.new("config *", [path, seeds, 1, 1])) < 0:
             sys.exit(f"the client cannot open {bundle}")
         self._client = handle[0]
 

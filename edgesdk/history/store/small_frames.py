@@ -56,7 +56,7 @@ def joined_with_images(listed: NDArray[np.void], images: NDArray[np.void]) -> ND
 
     Each of the former has the place of the nearest image within :data:`REACH_NS`, or else none.
     """
-    rows = listed.copy()
+    rows: NDArray[np.void] = listed.copy()
     rows["hour"] = SMALL_FRAME_SUFFIX
     rows["file_ms"] = NO_FILE_MS
     rows["key"] = True
@@ -69,7 +69,8 @@ def joined_with_images(listed: NDArray[np.void], images: NDArray[np.void]) -> ND
     nearest["hour"] = np.char.add(nearest["hour"].astype("S13"), SMALL_FRAME_SUFFIX)
     for name in ("hour", "file_ms", "file_us"):
         rows[name][is_near] = nearest[name][is_near]
-    return np.concatenate([rows, images[~np.isin(images["mono_ns"], rows["mono_ns"])]])
+    unlisted = images[~np.isin(images["mono_ns"], rows["mono_ns"])]
+    return np.concatenate([rows, unlisted])
 
 
 def _nearest(sorted_ns: NDArray[np.int64], times_ns: NDArray[np.int64]) -> NDArray[np.intp]:

@@ -237,7 +237,7 @@ def test_the_rate_limit_covers_all_connections_of_one_client_only(site):
 
 def test_a_node_introduces_itself_and_its_peers(site, client):
     assert client.receive(WELCOME).endswith(b"\x04hall")
-    assert client.receive(FEATURES) == b"\x01"
+    assert client.receive(FEATURES) == b"\x03"
     attic = b"\x01" + socket.inet_aton("127.0.0.1") + struct.pack("!H", site.addresses["attic"][1])
     assert client.receive(NODES) == attic
     client.send(200, b"of a later version")
