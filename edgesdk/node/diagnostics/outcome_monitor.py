@@ -168,8 +168,8 @@ class OutcomeMonitor(NodeService):
             # Of a raw camera, only the frames that an application has taken are recorded.
             is_selective = feed is not None and source.is_raw(status.codec)
             due = analysed if is_selective else status.frames
-            if inlet := self._node.supervisor.inlets.get(camera):  # some frames have only boxes
-                due = inlet.images
+            if source.kind is Kind.CLIENT and (inlet := self._node.supervisor.inlets.get(camera)):
+                due = inlet.images  # its other frames have only boxes
             is_failing = bool(status.disk_error) or not history.has_room
             problem = _unrecorded(camera, "video", remedy)
             yield "video", Work(problem, due, status.recorded, is_failing=is_failing)
