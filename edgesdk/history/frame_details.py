@@ -19,7 +19,6 @@ from edgesdk.history.replay.diagnosis import Finding, explain
 from edgesdk.history.replay.evaluation import EvaluatedFrame, evaluate, evaluate_all
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, read_verdicts
-from edgesdk.history.store.small_frames import REACH_NS
 from edgesdk.history.video.frames import jpeg_of, pixels_of, written_frame_ns
 from edgesdk.history.video.overlay import (
     Overlay,
@@ -68,10 +67,9 @@ class FrameDetails:
     def thumbnail(self, camera: str, utc_ns: int, box: Box | None) -> bytes | None:
         """Returns a small JPEG of *box* and its surroundings; None if that time is not recorded.
         Beside a client's lists, the nearest image within a minute serves. Raises CaptureError."""
-        moment = utc_ns - SECOND, utc_ns + SECOND
-        rows = self._archive.video_rows(camera, *moment)
-        if not len(rows) and len(self._archive.listed_rows(camera, *moment)):
-            rows = self._archive.video_rows(camera, utc_ns - REACH_NS, utc_ns + REACH_NS)
+        rows = self._archive.video_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
+        if not len(rows):
+            rows = self._archive.images_for_lists(camera, utc_ns)
         if not len(rows):
             return None
         with self._decoders:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -164,16 +164,23 @@ class HistoryOperations:
         )
 
     def _mark_recorded(self, camera: str, events: list[EventRow], caller: str | None) -> None:
-        """Sets ``video`` of those *events* that have a recorded frame within a second."""
+        """Sets ``video`` of those *events* that have a recorded frame within a second, or an image
+        that stands for their client's lists."""
         times_ns = np.array([event.best_us * MICROSECOND for event in events])
         span = int(times_ns.min()) - SECOND, int(times_ns.max()) + SECOND
-        is_private = bool(self._access.refusal(camera, caller))
+        video: Literal["private", "recorded"] = (
+            "private" if self._access.refusal(camera, caller) else "recorded"
+        )
 
         for _, rows in self._archive.indexes(camera, *span):
             frame_times_ns = np.sort(rows["utc_ns"])
             first, end = np.searchsorted(frame_times_ns, [times_ns - SECOND, times_ns + SECOND])
             for index in np.flatnonzero(first < end):
-                events[index].video = "private" if is_private else "recorded"
+                events[index].video = video
+
+        for event, time_ns in zip(events, times_ns.tolist(), strict=True):
+            if event.video == "none" and len(self._archive.images_for_lists(camera, time_ns)):
+                event.video = video
 
     def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> NodeTimeline:
         """Returns each camera's recorded periods, and its object counts per time step."""

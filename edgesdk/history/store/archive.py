@@ -229,6 +229,13 @@ class Archive:
         hours = self._hours_of(camera, start_ns, end_ns)
         return _small_rows(hours, start_ns, end_ns, needs_video=False)
 
+    def images_for_lists(self, camera: str, utc_ns: int) -> NDArray[np.void]:
+        """Returns the images within a minute, if a client has sent lists around *utc_ns*."""
+        listed = self.listed_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
+        if not len(listed):
+            return listed
+        return self.video_rows(camera, utc_ns - REACH_NS, utc_ns + REACH_NS)
+
     def video_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
         """Returns the video's own frames, as :meth:`frame_rows` does."""
         # Whole hours, because frames outside the period may have the same ids.

@@ -145,6 +145,8 @@ def test_one_image_of_another_size_serves_live_and_thumbnails(site, in_process):
         late_ns = client.measurements[-1].capture_ns + time.time_ns() - time.monotonic_ns()
         thumbnail = f"/past/entrance/thumbnails/{late_ns // 1_000_000}.jpg"
         wait_for(lambda: shows_the_image(thumbnail), "a thumbnail", every=0.1)
+        events = wait_for(lambda: get(node, "/past/events").json()["events"], every=0.1)
+        assert {event["video"] for event in events} == {"recorded"}
     node.close()
 
     assert len(Archive(site.folder / "hall/history").video_rows("entrance", 0, 1 << 62)) == 1
