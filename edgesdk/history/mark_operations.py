@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import UsageError
+from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.history.corrections.marks import box_id, group_id, mark_id, revoked_marks, unmark
 from edgesdk.history.corrections.report import CameraLearning, read_report
 from edgesdk.history.corrections.updates import confirm_update, undo_update, withdraw_marks
@@ -92,6 +93,14 @@ class MarkOperations:
                 status.updates.append(f"{model.name}+{model.head.digest}")
         return status
 
+    def _has_camera_detections(self, camera: str, app: str) -> bool:
+        plan = self._plan()
+        return plan is not None and any(
+            (planned.camera, planned.kind) == (camera, CAMERA_DETECTIONS)
+            and app in planned.applications
+            for planned in plan.operators
+        )
+
     def _detector_by_class(self, camera: str) -> dict[str, str]:
         plan = self._plan()
         detectors: dict[str, str] = {}
@@ -102,6 +111,8 @@ class MarkOperations:
 
     def mark(self, mark: EventMark) -> MarkedTrack:
         detectors = self._detector_by_class(mark.camera)
+        if self._has_camera_detections(mark.camera, mark.app):  # which may have any class
+            detectors = dict.fromkeys([mark.label, mark.correct_label], CAMERA_DETECTIONS)
         if mark.correct_label and detectors and mark.correct_label not in detectors:
             raise UsageError(
                 f"the detector of {mark.camera} has no class {mark.correct_label!r}; choose one of "

@@ -5,6 +5,7 @@ import os
 import time
 from datetime import datetime
 
+import cv2
 import numpy as np
 import pytest
 
@@ -14,6 +15,7 @@ from edgesdk.core.detection_rows import CheckedDetections
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
+from edgesdk.history.store.archive import Archive
 from edgesdk.programs import watch
 from edgesdk.runtime.node_spec import resolve
 from edgesdk.runtime.pipeline.feed.camera_detections import CameraDetections
@@ -99,8 +101,8 @@ def test_the_node_says_what_the_lists_lack():
     assert len(set(lists.receive(cars, graph, 100 * SECOND).label_ids)) == 2
 
 
-@pytest.mark.slow
-def test_counts_a_recount_and_why_need_no_model(tmp_path, in_process):
+@pytest.fixture
+def config(tmp_path):
     (tmp_path / "node.toml").write_text(
         f"""[node]
 state = "state"
@@ -115,9 +117,16 @@ path = "history"
 free = "0%"
 """
     )
+    return tmp_path / "node.toml"
+
+
+def film(config, has_list, *, as_jpeg=False):
+    """Lets a walker cross in 24 frames. Returns the stopped node, and the first UTC time."""
+    data = cv2.imencode(".jpg", PIXELS)[1].ravel() if as_jpeg else PIXELS
+    layout = (0, 0, PixelFormat.JPEG, 0) if as_jpeg else (320, 180, PixelFormat.GRAY, 320)
     with (
         RingWriter(NAME, slot_bytes=PIXELS.size, slots=8) as ring,
-        edge.start_node(tmp_path / "node.toml") as running,
+        edge.start_node(config) as running,
     ):
         feed = running.node.feeds["door"]
         wait_for(lambda: feed.reader)
@@ -128,9 +137,22 @@ free = "0%"
             times = first_ns + offset_ns, first_utc_ns + offset_ns
             left = 60 + 8 * number
             walker = detections(([left, 40, left + 40, 150], 0.9, "person"))
-            properties = FrameProperties(320, 180, PixelFormat.GRAY, 320, *times)
-            ring.publish(PIXELS, properties, detections=walker if number % 2 else None)
+            properties = FrameProperties(*layout, *times)
+            ring.publish(data, properties, detections=walker if has_list(number) else None)
             wait_for_analysis(running.node, feed, number + 1)
+    return running, first_utc_ns
+
+
+@pytest.mark.slow
+def test_video_is_recorded_while_the_lists_are_missing(config):
+    film(config, lambda number: False)
+    assert len(Archive(config.parent / "history").video_rows("door", 0, 1 << 62)) >= 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("as_jpeg", [False, True])
+def test_counts_a_recount_and_why_need_no_model(config, in_process, as_jpeg):
+    running, first_utc_ns = film(config, lambda number: number % 2, as_jpeg=as_jpeg)
     assert {record["provenance"][0]["backend"] for record in running.results()} == {"camera"}
 
     for options in (), ("--recompute",):

@@ -124,7 +124,7 @@ class MockNode:
         self.values = ValueWriter(lambda camera: folder, live=False)
 
         stream = SimpleNamespace(channel=SimpleNamespace(counts=self.counts))
-        graph = SimpleNamespace(sampled_fps={"watch": 5.0})
+        graph = SimpleNamespace(sampled_fps={"watch": 5.0}, camera_detector=None)
         pipeline = SimpleNamespace(lossless=False, result_streams={"watch": stream}, graph=graph)
         feed = SimpleNamespace(name="door", done=False, is_idle=False, pipeline=pipeline)
         sink = SimpleNamespace(stats=lambda: SimpleNamespace(delivered=self.counts.ok))

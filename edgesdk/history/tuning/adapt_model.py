@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from edgesdk.config import Config
 from edgesdk.errors import CaptureError, UsageError
+from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.history.corrections.learning import CameraDetector, detectors_on, learn_from_marks
 from edgesdk.history.corrections.marks import marks_of, unmark
 from edgesdk.history.corrections.report import (
@@ -113,6 +114,12 @@ def adapt_model(
         withdraw_marks(state, camera, unmarked)
 
     marks = marks_of(span.archive, camera, span.start_ns, span.end_ns, _learned_ids(state, camera))
+    if marks and all(mark.operator == CAMERA_DETECTIONS for mark in marks):
+        raise UsageError(
+            f"the marks of camera {camera!r} are on its own detections, which no update can "
+            "change; ignore that area in the editor, or raise score"
+        )
+    marks = [mark for mark in marks if mark.operator != CAMERA_DETECTIONS]
     uses_marks = teacher in (None, "none") and (
         card is None or _teach_more_than_scores(marks, card)
     )

@@ -136,6 +136,8 @@ class OutcomeMonitor(NodeService):
             last_resort = (
                 f"check that its timestamps are CLOCK_MONOTONIC in nanoseconds, or {last_resort}"
             )
+        if feed.pipeline.graph.camera_detector is not None:
+            last_resort = f"check that its firmware sends detections, or {last_resort}"
         remedy = f"see the log and the results for the reason, and otherwise {last_resort}"
 
         pipeline = feed.pipeline

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import replace
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Kind, Source
 from edgesdk.capture.demand import FrameDemand
@@ -11,7 +12,7 @@ from edgesdk.capture.firmware.writer_pause import WriterPause
 from edgesdk.capture.policies.capture_times import CaptureTimeEstimator, CaptureTimes
 from edgesdk.capture.readers.ring_images import padding_advice
 from edgesdk.core.ring import Frame, RingReader
-from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.runtime.pipeline.feed.producer import FrameProducer
 from edgesdk.support.time_units import SECOND
 
@@ -75,6 +76,13 @@ class FirmwareProducer(FrameProducer):
         else:
             self._pause.end(reader)
         self._note_advice(frame)
+
+    def presented(
+        self, frame: Frame, info: FrameInfo, view: FrameView
+    ) -> tuple[FrameInfo, FrameView]:
+        if not (info.width and info.height):  # a JPEG states its own size
+            info = replace(info, width=view.size[0], height=view.size[1])
+        return info, view
 
     def may_be_misdated(self, frame: Frame, times: CaptureTimes, now_ns: int) -> bool:
         # An old frame from before the start may be on another clock.

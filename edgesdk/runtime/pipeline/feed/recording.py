@@ -9,10 +9,15 @@ from edgesdk.capture import CaptureSupervisor, Kind, Source
 from edgesdk.capture.readers.recordings import NEEDS_NO_VIDEO_KEY
 from edgesdk.core.ring import FrameProperties
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
     from edgesdk.runtime.pipeline.services import FrameHistory
+
+_GAP_PERIODS = 1.25  # of the sampling; a list may come a little late
+_MAX_FILLING_FPS = 5.0
+_VERDICT_LIFE_NS = 2 * SECOND
 
 
 class VerdictCounts(NamedTuple):
@@ -42,6 +47,16 @@ class FeedRecording:
         self._is_client = source.kind is Kind.CLIENT
         self._supervisor = supervisor
         self._history = history
+        self._recorded_ns = 0
+        self._judged_ns = 0  # the capture time of the last frame that was passed or held
+        self._is_still = False  # whether that one was held
+
+    def _fills_gap(self, pipeline: CameraPipeline, info: FrameInfo) -> bool:
+        """Returns whether a raw camera's frame is recorded, although it was not analysed."""
+        if pipeline.graph.camera_detector is None or self._is_client or self._has_main_stream:
+            return False
+        fps = min(max(pipeline.graph.sampled_fps.values()), _MAX_FILLING_FPS)
+        return abs(info.capture_mono_ns - self._recorded_ns) > _GAP_PERIODS * SECOND / fps
 
     def record(
         self,
@@ -51,10 +66,16 @@ class FeedRecording:
         properties: FrameProperties,
         before: VerdictCounts,
     ) -> None:
-        """Records a frame, if *pipeline* has passed or held it since it had the counts *before*."""
+        """Records a frame, if *pipeline* has passed or held it since it had the counts *before*,
+        or if the video would otherwise pause because the camera sends too few lists."""
         verdicts = VerdictCounts.of(pipeline)
-        if verdicts == before:
+        if verdicts != before:
+            self._judged_ns = info.capture_mono_ns
+            self._is_still = verdicts.passed == before.passed
+        elif not self._fills_gap(pipeline, info):
             return
+        self._recorded_ns = info.capture_mono_ns
+
         if self._is_client:  # its worker records the images
             if pipeline.graph.camera_detector is not None:
                 self._history.keep_frame(self._camera, info)
@@ -67,7 +88,7 @@ class FeedRecording:
         if recorder is None:
             return
 
-        is_still = verdicts.passed == before.passed
+        is_still = self._is_still and info.capture_mono_ns - self._judged_ns < _VERDICT_LIFE_NS
         properties = replace(
             properties, capture_mono_ns=info.capture_mono_ns, capture_utc_ns=info.capture_utc_ns
         )
