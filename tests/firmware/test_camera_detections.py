@@ -4,17 +4,19 @@ import json
 import os
 import time
 from datetime import datetime
+from types import SimpleNamespace
 
 import cv2
 import numpy as np
 import pytest
 
 import edgesdk as edge
-from edgesdk.config import CameraConfig, Config
+from edgesdk.config import CameraConfig, Config, load_config
 from edgesdk.core.detection_rows import CheckedDetections
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
+from edgesdk.history.corrections.learning import marks_of_models
 from edgesdk.history.store.archive import Archive
 from edgesdk.programs import watch
 from edgesdk.runtime.node_spec import resolve
@@ -118,6 +120,16 @@ free = "0%"
 """
     )
     return tmp_path / "node.toml"
+
+
+def test_only_the_marks_of_a_model_are_learned(config):
+    def marks(*operators):
+        return [SimpleNamespace(operator=operator) for operator in operators]
+
+    settings = load_config(config)
+    assert marks_of_models(settings, "door", marks("track", "detect")) == marks("detect")
+    with pytest.raises(EdgeError, match="makes its own detections"):
+        marks_of_models(settings, "door", marks("track", "", "camera_detections"))
 
 
 def film(config, has_list, *, as_jpeg=False):

@@ -15,6 +15,7 @@ from edgesdk.config import Config, NodeConfig
 from edgesdk.core.limits import available_bytes
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph import Application
+from edgesdk.graph.node import CAMERA_DETECTIONS
 from edgesdk.history.corrections.changes import EventChanges
 from edgesdk.history.corrections.clips import held_out_frames
 from edgesdk.history.corrections.comparison import UpdateComparison
@@ -83,6 +84,25 @@ def detectors_on(settings: Config, archive: Archive, camera: str) -> list[Camera
             users = detectors.setdefault(card.digest, detector).apps
             users += [app for app in apps if app.name in planned.applications and app not in users]
     return list(detectors.values())
+
+
+def marks_of_models(settings: Config, camera: str, marks: Sequence[Verdict]) -> list[Verdict]:
+    """Returns those *marks* that cannot be on the camera's own detections.
+
+    Raises UsageError if none is left, or an application cannot be loaded.
+    """
+    graphs = (app.build(camera) for app in applications_on(settings, camera, camera))
+    if not any(node.kind == CAMERA_DETECTIONS for graph in graphs for node in graph.nodes()):
+        return list(marks)
+
+    # Later operators, such as track, have the same name after a model and after the camera.
+    model_marks = [mark for mark in marks if mark.operator == "detect"]
+    if not model_marks:
+        raise UsageError(
+            f"camera {camera!r} makes its own detections, which no update can change; ignore that "
+            "area in the editor, or raise score. For another application's model, mark its events"
+        )
+    return model_marks
 
 
 def learn_from_marks(

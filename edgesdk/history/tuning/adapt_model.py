@@ -12,8 +12,12 @@ from msgspec.structs import replace
 
 from edgesdk.config import Config
 from edgesdk.errors import CaptureError, UsageError
-from edgesdk.graph.node import CAMERA_DETECTIONS
-from edgesdk.history.corrections.learning import CameraDetector, detectors_on, learn_from_marks
+from edgesdk.history.corrections.learning import (
+    CameraDetector,
+    detectors_on,
+    learn_from_marks,
+    marks_of_models,
+)
 from edgesdk.history.corrections.marks import marks_of, unmark
 from edgesdk.history.corrections.report import (
     ChangedEvent,
@@ -114,12 +118,6 @@ def adapt_model(
         withdraw_marks(state, camera, unmarked)
 
     marks = marks_of(span.archive, camera, span.start_ns, span.end_ns, _learned_ids(state, camera))
-    if marks and all(mark.operator == CAMERA_DETECTIONS for mark in marks):
-        raise UsageError(
-            f"the marks of camera {camera!r} are on its own detections, which no update can "
-            "change; ignore that area in the editor, or raise score"
-        )
-    marks = [mark for mark in marks if mark.operator != CAMERA_DETECTIONS]
     uses_marks = teacher in (None, "none") and (
         card is None or _teach_more_than_scores(marks, card)
     )
@@ -129,6 +127,9 @@ def adapt_model(
             "false alarm as wrong, or a missed object as missing. To calibrate scores without "
             "marks, name a more accurate model with --teacher MODEL"
         )
+
+    if uses_marks:
+        marks = marks_of_models(settings, camera, marks)
 
     detector = None
     if uses_marks or card is None:
