@@ -300,7 +300,8 @@ def c_client() -> Facts:
     # As typedefs, the prototypes have a type without the library being built.
     declarations = re.sub(r"EDGE_API (.*?)(\w+)\(", r"typedef \1(*\2)(", declarations)
     ffi = cffi.FFI()
-    ffi.cdef(f"typedef uint64_t edge_ns;\n{declarations}")
+    ffi.cdef("typedef uint64_t edge_ns; typedef struct edge_detection edge_detection;")
+    ffi.cdef(declarations)
 
     constants = ffi.dlopen(None)
     facts: Facts = {name: getattr(constants, name) for name in dir(constants)}

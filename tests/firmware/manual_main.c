@@ -46,6 +46,20 @@ static int publish_outputs(void)
     return 1;
 }
 
+/* Leaves a ring with one frame that has a person. */
+static int publish_person(void)
+{
+    edge_ring_writer *ring;
+    edge_frame frame;
+    if (edge_ring_create(&ring, ring_name, &(edge_ring_config){.slot_bytes = 64}) != 0) {
+        return 1;
+    }
+    int error = edge_ring_begin(ring, 64, &frame);
+    error = error != 0 ? error : commit_with_person(ring, &frame);
+    edge_ring_writer_close(ring, 0);
+    return error != 0;
+}
+
 int main(int argc, char **argv)
 {
     if (argc != 3) {
@@ -58,6 +72,9 @@ int main(int argc, char **argv)
     }
     if (strcmp(argv[1], "outputs") == 0) {
         return publish_outputs();
+    }
+    if (strcmp(argv[1], "person") == 0) {
+        return publish_person();
     }
     return read_frames(ring_name, describe) != -EDGE_E_ENDED;
 }

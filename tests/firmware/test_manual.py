@@ -97,6 +97,17 @@ def test_both_outputs_reach_their_readers(program: Path) -> None:
         unlink(f"{ring}.packets")
 
 
+def test_a_detection_reaches_a_reader(program: Path) -> None:
+    ring = f"test.manual.{os.getpid()}"
+    subprocess.run([program, "person", ring], timeout=PATIENCE, check=True)
+    try:
+        with RingReader(ring) as frames:
+            found = frames.take()[0].detections
+    finally:
+        unlink(ring)
+    assert (found.labels, found.boxes.tolist()) == (("person",), [[80, 40, 130, 190]])
+
+
 def test_the_reader_receives_frames_until_the_stream_ends(program: Path) -> None:
     ring = f"test.manual.{os.getpid()}"
     with RingWriter(ring, slot_bytes=24) as writer:
