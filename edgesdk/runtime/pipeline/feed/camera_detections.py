@@ -14,7 +14,7 @@ from edgesdk.values import Detections
 
 log = logging.getLogger("edgesdk.runtime.pipeline.camera")  # with the feed's other messages
 
-_PATIENCE_NS = 10 * SECOND
+_ADVICE_DELAY_NS = 10 * SECOND
 _FAULT_MEMORY_NS = 60 * SECOND
 _MAX_LABELS = 1000
 _MAX_LISTED_LABELS = 20
@@ -65,13 +65,13 @@ class CameraDetections:
     def _with_distinct_ids(self, detections: Detections) -> Detections:
         """Gives each label an id of its own. Firmware may leave them 0, but trackers use them."""
         given_ids = detections.label_ids.tolist()
-        known = self._id_by_label
+        id_by_label = self._id_by_label
         for label, label_id in zip(detections.labels, given_ids, strict=True):
-            if label not in known and len(known) < _MAX_LABELS:
-                is_taken = label_id in known.values()
-                known[label] = _FIRST_SPARE_ID + len(known) if is_taken else label_id
+            if label not in id_by_label and len(id_by_label) < _MAX_LABELS:
+                is_taken = label_id in id_by_label.values()
+                id_by_label[label] = _FIRST_SPARE_ID + len(id_by_label) if is_taken else label_id
 
-        label_ids = list(map(known.get, detections.labels, given_ids))
+        label_ids = list(map(id_by_label.get, detections.labels, given_ids))
         if label_ids == given_ids:
             return detections
         return replace(detections, label_ids=np.array(label_ids, np.int32))
@@ -79,8 +79,8 @@ class CameraDetections:
     def _update_advice(self, graph: StageGraph, now_ns: int) -> None:
         if now_ns - self._fault_ns > _FAULT_MEMORY_NS:
             self._fault = ""
-        is_unlisted = now_ns - (self._unlisted_since_ns or now_ns) > _PATIENCE_NS
-        has_had_time = now_ns - (self._first_box_ns or now_ns) > _PATIENCE_NS
+        is_unlisted = now_ns - (self._unlisted_since_ns or now_ns) > _ADVICE_DELAY_NS
+        has_had_time = now_ns - (self._first_box_ns or now_ns) > _ADVICE_DELAY_NS
         state = id(graph), len(self._id_by_label)
         if has_had_time and state != self._checked:
             self._checked = state
