@@ -98,22 +98,29 @@ def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, 
     assert may_be_mount_point(before, now, [HOSTS_FILE, now], is_unused=is_unused) == is_unused
 
 
+PODMAN = MountedFolder("/etc/hosts", "/etc/hosts", "tmpfs", "tmpfs", "/containers/hosts")
+DOCKER_ON_DATA_DISK = MountedFolder("/etc/hosts", "/etc/hosts", "sdb1", "ext4", "/docker/hosts")
+
+
 @pytest.mark.parametrize(
-    ("hosts_system", "source", "file_system", "is_absent"),
+    ("hosts_file", "now", "is_absent"),
     [
-        ("ext4", "card", "ext4", True),
-        ("ext4", "sdb1", "ext4", False),
-        ("ext4", "tank/video", "zfs", False),
-        ("tmpfs", "sdb1", "ext4", True),
-        ("tmpfs", "//nas/video", "cifs", False),
-        ("tmpfs", "shfs", "fuse.shfs", False),
+        (HOSTS_FILE, mounted("card", "/cameras"), True),
+        (HOSTS_FILE, mounted("sdb1", "/cameras"), False),
+        (HOSTS_FILE, mounted("sdb1", "/srv/cameras"), False),
+        (HOSTS_FILE, mounted("sdb1", "/nvr/video"), False),
+        (HOSTS_FILE, mounted("tank/video", "/cameras", "zfs"), False),
+        (PODMAN, mounted("card", "/mnt/cameras"), True),
+        (PODMAN, mounted("card", "/root/srv/cameras", "btrfs"), True),
+        (PODMAN, mounted("sdb1", "/cameras"), False),
+        (PODMAN, mounted("//nas/video", "/srv/cameras", "cifs"), False),
+        (PODMAN, mounted("shfs", "/mnt/cameras", "fuse.shfs"), False),
+        (DOCKER_ON_DATA_DISK, mounted("card", "/mnt/cameras"), True),
+        (DOCKER_ON_DATA_DISK, mounted("sdb1", "/cameras"), False),
     ],
 )
-def test_an_old_empty_volume_is_a_choice_on_a_data_disk(
-    hosts_system, source, file_system, is_absent
-):
-    hosts_file = MountedFolder("/etc/hosts", "/etc/hosts", "card", hosts_system, "/docker/hosts")
-    before, now = mounted("sda1", "/video"), mounted(source, "/cameras", file_system)
+def test_an_old_empty_volume_is_a_choice_on_a_data_disk(hosts_file, now, is_absent):
+    before = mounted("sda1", "/@data/video")
     assert may_be_mount_point(before, now, [hosts_file, now], is_unused=True) == is_absent
 
 

@@ -28,6 +28,8 @@ _NOTE_VERSION = 1
 _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
 _SUBVOLUME = re.compile(r"^/@[^/]*")  # of btrfs, by convention
+# Hosts keep mount points and containers' files there; Fedora's system is in the subvolume "root".
+_SYSTEM_FOLDER = re.compile(r"(/@[^/]*|/root)?/(etc|mnt|opt|srv|usr|var)/")
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -84,8 +86,11 @@ def may_be_mount_point(
     if not path:
         return False  # a whole disk or subvolume
     # Docker creates a volume's missing folder, which is then new, but ends with its former path.
-    former_path = _SUBVOLUME.sub("", before.top) or before.top
-    if former_path and path != former_path and path.endswith(former_path):
+    former_path = _SUBVOLUME.sub("", before.top)
+    if path != former_path and before.top and path.endswith(before.top):
+        return True
+    is_on_system_disk = _is_on_system_disk(now, mounts)
+    if path != former_path and former_path and path.endswith(former_path) and is_on_system_disk:
         return True
 
     # On a host, the origin of a binding shows whether the owner has chosen it.
@@ -95,17 +100,20 @@ def may_be_mount_point(
         return not origins
     is_gone = all(mount.source != before.source for mount in mounts)
     is_chosen = bool(origins) and "/" not in origins
-    return is_unused and is_gone and not is_chosen and not _is_on_data_disk(now, mounts)
+    return is_unused and is_gone and not is_chosen and is_on_system_disk
 
 
-def _is_on_data_disk(folder: MountedFolder, mounts: Collection[MountedFolder]) -> bool:
-    """Returns whether a container's *mounts* show that *folder* is not on the host's system disk,
-    which has the mount points. Pure."""
+def _is_on_system_disk(folder: MountedFolder, mounts: Collection[MountedFolder]) -> bool:
+    """Returns whether *mounts* show that *folder* is on the host's system disk, which has the mount
+    points, or in its memory. Without such a sign it counts as a data disk. Pure."""
     if _NETWORK_SOURCE.fullmatch(folder.source) or folder.file_system.startswith("fuse"):
+        return False
+    if folder.file_system == "tmpfs":
         return True
-    # Docker and Kubernetes bind this file from the system's disk. Podman has it in memory.
-    hosts = next((mount for mount in mounts if mount.point == "/etc/hosts"), folder)
-    return hosts.source != folder.source and "tmpfs" not in (hosts.file_system, folder.file_system)
+    signs = [m for m in mounts if m.point == "/" or _SYSTEM_FOLDER.match(m.inside)]
+    # Docker and Kubernetes bind this file from /var, which is the surest sign.
+    surest = [mount for mount in signs if mount.point == "/etc/hosts"]
+    return any(mount.source == folder.source for mount in surest or signs)
 
 
 def _is_unused(folder: MountedFolder, since: float) -> bool:
