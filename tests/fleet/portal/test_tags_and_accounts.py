@@ -61,22 +61,34 @@ def test_a_tag_may_have_blanks(tmp_path):
             accounts.add("wrong", "viewer", tag=tag)
 
 
-def test_no_account_of_an_earlier_release_gains_a_camera(tmp_path):
-    tags = ["Acme", "Acme Rivals", "Acme_Rivals", "Rivals", "acme", "north, south", "north"]
+def migrated(tmp_path, camera_tags, account_tags):
+    """Returns a database that held these tags in version 6, split at blanks."""
     with closing(sqlite3.connect(tmp_path / "portal.sqlite")) as old, old:
         old.executescript(f"{''.join(_SCHEMA[:6])} PRAGMA user_version = 6;")
-        for row in ROWS:
+        for number, tags in enumerate(camera_tags, 1):
             old.execute(
                 "INSERT INTO camera (name, source, source_key, tags) VALUES ('', 'list', ?, ?)",
-                [row["id"], row["tags"].replace(";", " ")],
+                [number, tags.replace(";", " ")],
             )
-            old.execute("INSERT INTO address VALUES (:id, :url, '')", row)
-        for tag in tags:
+            url = f"http://camera.invalid/{number}.jpg"
+            old.execute("INSERT INTO address VALUES (?, ?, '')", [number, url])
+        for number, tag in enumerate(account_tags):
             query = "INSERT INTO user (name, role, tag) VALUES (?, 'viewer', ?)"
-            old.execute(query, [str(tags.index(tag)), tag])
+            old.execute(query, [str(number), tag])
         old.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         old.execute("INSERT INTO owner VALUES ('script', 'for admins', NULL)")
-    database = Database(tmp_path / "portal.sqlite")
+    return Database(tmp_path / "portal.sqlite")
+
+
+def test_the_migration_keeps_words_that_are_tags_by_themselves(tmp_path):
+    tags = ["north", "south", "north south"]
+    database = migrated(tmp_path, tags, [*tags, 'a "quoted" tag'])
+    assert list(seen_by_name(database).values()) == [[1, 3], [2, 3], [3], []]
+
+
+def test_no_account_of_an_earlier_release_gains_a_camera(tmp_path):
+    tags = ["Acme", "Acme Rivals", "Acme_Rivals", "Rivals", "acme", "north, south", "north"]
+    database = migrated(tmp_path, TAGS, tags)
     assert list(seen_by_name(database).values()) == [[1], [2], [], [], [], [], [3]]
     assert [one["id"] for one in Cameras(database).find({"q": "rivals"})] == [2]
     assert not database.read.execute("SELECT * FROM owner").fetchall()
