@@ -100,10 +100,11 @@ def test_an_unused_folder_is_a_mount_point_and_a_new_one_is_a_choice(situation, 
 
 PODMAN = MountedFolder("/etc/hosts", "/etc/hosts", "tmpfs", "tmpfs", "/containers/hosts")
 DOCKER_ON_DATA_DISK = MountedFolder("/etc/hosts", "/etc/hosts", "sdb1", "ext4", "/docker/hosts")
+BTRFS_ROOT = MountedFolder("/", "/", "sdb1", "btrfs", "/docker/btrfs/subvolumes/1f")
 
 
 @pytest.mark.parametrize(
-    ("hosts_file", "now", "is_absent"),
+    ("other_mount", "now", "is_absent"),
     [
         (HOSTS_FILE, mounted("card", "/cameras"), True),
         (HOSTS_FILE, mounted("sdb1", "/cameras"), False),
@@ -117,11 +118,12 @@ DOCKER_ON_DATA_DISK = MountedFolder("/etc/hosts", "/etc/hosts", "sdb1", "ext4", 
         (PODMAN, mounted("shfs", "/mnt/cameras", "fuse.shfs"), False),
         (DOCKER_ON_DATA_DISK, mounted("card", "/mnt/cameras"), True),
         (DOCKER_ON_DATA_DISK, mounted("sdb1", "/cameras"), False),
+        (BTRFS_ROOT, mounted("sdb1", "/cameras", "btrfs"), False),
     ],
 )
-def test_an_old_empty_volume_is_a_choice_on_a_data_disk(hosts_file, now, is_absent):
+def test_an_old_empty_volume_is_a_choice_on_a_data_disk(other_mount, now, is_absent):
     before = mounted("sda1", "/@data/video")
-    assert may_be_mount_point(before, now, [hosts_file, now], is_unused=True) == is_absent
+    assert may_be_mount_point(before, now, [other_mount, now], is_unused=True) == is_absent
 
 
 def test_a_second_volume_around_the_history_does_not_hide_an_absent_disk():

@@ -29,7 +29,7 @@ _NETWORK_SOURCE = re.compile(r"//.+|[^/]+:.*")  # SMB; NFS and sshfs
 _DAY_FOLDERS = "*/[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]"
 _SUBVOLUME = re.compile(r"^/@[^/]*")  # of btrfs, by convention
 # Hosts keep mount points and containers' files there; Fedora's system is in the subvolume "root".
-_SYSTEM_FOLDER = re.compile(r"(/@[^/]*|/root)?/(etc|mnt|opt|srv|usr|var)/")
+_SYSTEM_FOLDER = re.compile(r"(/@[^/]*|/root)?/(etc|mnt|opt|srv|usr|var)(/|$)")
 
 
 class MountedFolder(msgspec.Struct, frozen=True):
@@ -110,7 +110,9 @@ def _is_on_system_disk(folder: MountedFolder, mounts: Collection[MountedFolder])
         return False
     if folder.file_system == "tmpfs":
         return True
-    signs = [m for m in mounts if m.point == "/" or _SYSTEM_FOLDER.match(m.inside)]
+    signs = [mount for mount in mounts if _SYSTEM_FOLDER.match(mount.inside)]
+    # Docker's btrfs driver has a container's root beside its other data, on any disk.
+    signs += [m for m in mounts if m.point == "/" and "/btrfs/subvolumes/" not in m.inside]
     # Docker and Kubernetes bind this file from /var, which is the surest sign.
     surest = [mount for mount in signs if mount.point == "/etc/hosts"]
     return any(mount.source == folder.source for mount in surest or signs)

@@ -92,23 +92,25 @@ CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
     # The values of a program's parameters, as JSON.
     "ALTER TABLE job ADD COLUMN params TEXT NOT NULL DEFAULT '{}';",
     # Earlier versions split a camera's tags at blanks. An account's tag with blanks shows that its
-    # words are one tag, the longest first; see cameras/tags.py. If each word is also some camera's
-    # only tag, such as "north" and "south", the words stay beside the joined tag.
+    # words are one tag, the longest first; see cameras/tags.py. If cameras also have each word
+    # outside that phrase, such as "north" and "south", the words stay beside the joined tag.
     """
 CREATE TEMP TABLE joined_tags (stored TEXT PRIMARY KEY, tags TEXT NOT NULL);
 WITH RECURSIVE
-    phrase (step, tag, kept) AS (
-        SELECT row_number() OVER (ORDER BY length(tag) DESC), tag, CASE WHEN EXISTS (
+    phrase (step, tag, is_list) AS (
+        SELECT row_number() OVER (ORDER BY length(tag) DESC), tag, NOT EXISTS (
             SELECT 1 FROM json_each('[' || replace(json_quote(tag), ' ', '","') || ']')
-            WHERE value NOT IN (SELECT tags FROM camera)) THEN '' ELSE ' ' || tag END
+            WHERE NOT EXISTS (SELECT 1 FROM camera WHERE
+                instr(replace(' ' || tags || ' ', ' ' || tag || ' ', ' '), ' ' || value || ' ')))
         FROM (SELECT DISTINCT tag FROM user WHERE instr(tag, ' '))),
     joining (step, stored, tags) AS (
         SELECT 0, tags, ' ' || tags || ' '
         FROM (SELECT tags FROM camera UNION SELECT tags FROM deleted_camera)
         WHERE EXISTS (SELECT 1 FROM phrase WHERE instr(tags, tag))
         UNION ALL
-        SELECT phrase.step, stored,
-            replace(tags, ' ' || tag || ' ', kept || ' ' || replace(tag, ' ', char(31)) || ' ')
+        SELECT phrase.step, stored, CASE WHEN is_list AND instr(tags, ' ' || tag || ' ')
+            THEN tags || replace(tag, ' ', char(31)) || ' '
+            ELSE replace(tags, ' ' || tag || ' ', ' ' || replace(tag, ' ', char(31)) || ' ') END
         FROM joining JOIN phrase ON phrase.step = joining.step + 1)
 INSERT INTO joined_tags
 SELECT stored, trim(tags) FROM joining WHERE step = (SELECT count(*) FROM phrase);

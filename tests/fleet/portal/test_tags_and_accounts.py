@@ -81,9 +81,10 @@ def migrated(tmp_path, camera_tags, account_tags):
 
 
 def test_the_migration_keeps_words_that_are_tags_by_themselves(tmp_path):
-    tags = ["north", "south", "north south"]
-    database = migrated(tmp_path, tags, [*tags, 'a "quoted" tag'])
-    assert list(seen_by_name(database).values()) == [[1, 3], [2, 3], [3], []]
+    cameras = ["north;outdoor", "south;outdoor", "north;south;outdoor", "south;gate"]
+    accounts = ["north", "south", "north south", "south outdoor", 'a "quoted" tag']
+    database = migrated(tmp_path, cameras, accounts)
+    assert list(seen_by_name(database).values()) == [[1, 3], [2, 3, 4], [3], [2, 3], []]
 
 
 def test_no_account_of_an_earlier_release_gains_a_camera(tmp_path):
