@@ -496,6 +496,7 @@ class Node:
         self._stopping.set()
         self.model_lists.close()
         self._takeover.close()
+        self._plans.close()
         self.model_manager.interrupt()
         start_s = time.monotonic()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import threading
-import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
@@ -154,6 +153,7 @@ class PlanBuilder:
         self._standing = standing
         self._is_finite = is_finite
         self._retry: Future[None] | None = None
+        self._closed = threading.Event()
         self.idle_plan: ExecutionPlan | None = None
         self.may_start_unserved = False
 
@@ -176,11 +176,14 @@ class PlanBuilder:
         return self._model_lists.add_to(plan, spec, progress, cancel), warnings
 
     def _retry_downloads(self) -> None:
-        """Retries in the background for as long as the node exists, so that no start waits."""
+        """Retries in the background until :meth:`close`, so that no start waits."""
         if self._retry is None or self._retry.done():
-            stop = threading.Event()
-            weakref.finalize(self, stop.set)
-            self._retry = in_daemon_thread(partial(retry_downloads, self._registry, stop), "models")
+            retry = partial(retry_downloads, self._registry, self._closed)
+            self._retry = in_daemon_thread(retry, "models")
+
+    def close(self) -> None:
+        """Ends the retries of downloads. Does not wait."""
+        self._closed.set()
 
     def load_models(
         self,
