@@ -2,7 +2,8 @@
 
 Each class is instantiated once per stream with the operator's parameters. Its ``step`` takes the
 values of the operator's inputs in order, then the frame's FrameInfo, and for a counter or ``speed``
-a TrackContext. The output depends only on the arguments of this and earlier steps.
+a TrackContext. Counters may also share a Crowd, which only saves time. The output depends only
+on the arguments of this and earlier steps.
 
 To add an operator, write a class in this package, declare it in ``OPERATORS``, and add a stream
 method in :mod:`edgesdk.graph.streams`.

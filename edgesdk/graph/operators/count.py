@@ -10,23 +10,27 @@ No total grows while a camera pans, because objects then enter the view or a zon
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.geometry import (
+    BORDER_PIXELS,
     MAX_JITTER,
+    Outline,
     Points,
     anchor_of,
     displacement,
-    inside,
     within_frame,
 )
-from edgesdk.graph.operators.objects.passages import Passages
+from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
+from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -37,6 +41,7 @@ from edgesdk.graph.operators.state import (
     TrackId,
     TrackMemory,
     read_state,
+    track_ids,
 )
 from edgesdk.graph.operators.track_context import (
     NO_CONTEXT,
@@ -55,6 +60,7 @@ _LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it w
 _REAPPEARANCE_NS = 2 * SECOND
 _REAPPEARANCE_FRAMES = 4  # behind a gate, frames may be far apart
 _MIN_REAL_MOVE = 1.0  # in heights of a box; no jitter explains it
+_WHOLE_FRAME = (0, 0), (1, 1)
 
 
 class CountedBefore:
@@ -143,9 +149,14 @@ class TrackCount:
         self.counted_before.expect_none()
 
     def step(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+        self,
+        tracks: Detections,
+        info: FrameInfo,
+        context: TrackContext = NO_CONTEXT,
+        crowd: Crowd | None = None,
     ) -> Measurement:
-        objects = context.decided_objects(tracks, self._memory)
+        objects = context.estimates_of(tracks) if crowd is None else crowd.objects
+        objects = context.decided_objects(objects, self._memory)
         new_ids = self._new_objects(objects, info.capture_mono_ns)
         new_ids = self.counted_before.remove_from(new_ids, info, context)
         if context.is_pan or self._deferred:
@@ -206,11 +217,27 @@ class _Zone:
     """Locates tracks in a *polygon*, or in the whole frame for None, and notes its occupants."""
 
     def __init__(self, polygon: Points | None, anchor: str, confirm: int) -> None:
-        self._polygon = polygon
+        self._outline = None if polygon is None else Outline(polygon)
+        corners = np.array(_WHOLE_FRAME if polygon is None else polygon, np.float64)
+        self._bounds = np.concatenate([corners, -corners], axis=1).min(axis=0)  # as in Crowd.reach
         self._anchor = anchor
         self._confirm = confirm
         self._occupants: dict[int, _Occupant] = {}
         self._is_first_frame = True
+
+    def active_objects(
+        self,
+        bystanders: Bystanders[Any],
+        tracks: Detections,
+        context: TrackContext,
+        crowd: Crowd | None,
+    ) -> list[ObjectEstimate]:
+        """Returns the frame's objects, without the *bystanders* whose paths stay clear of it."""
+        if crowd is None:
+            return bystanders.all_objects(tracks, context)
+        margin = 2 * BORDER_PIXELS / max(min(crowd.info.width, crowd.info.height), 1)
+        is_beyond: NDArray[np.bool_] = crowd.reach(self._anchor) < (self._bounds - margin)[:, None]
+        return bystanders.active_objects(crowd, np.logical_or.reduce(is_beyond))
 
     def observations(
         self, objects: list[ObjectEstimate], info: FrameInfo, context: TrackContext
@@ -225,12 +252,15 @@ class _Zone:
         self._is_first_frame = False
         repeats = self._confirm if is_decisive else 1
         boxes = [estimate.box for estimate in objects]
-        observations = [[is_inside] * repeats for is_inside in self._contains(boxes, info)]
-
+        first_boxes = {}
         for row, estimate in enumerate(objects):
-            earlier_box = context.earlier_box(estimate)
-            if earlier_box is not None:
-                observations[row] = self._contains([earlier_box], info) + observations[row]
+            if (earlier_box := context.earlier_box(estimate)) is not None:
+                first_boxes[row] = earlier_box
+
+        flags = self._contains([*boxes, *first_boxes.values()], info)
+        observations = [[is_inside] * repeats for is_inside in flags[: len(boxes)]]
+        for row, was_inside in zip(first_boxes, flags[len(boxes) :], strict=True):
+            observations[row].insert(0, was_inside)
         return observations
 
     def update_occupants(
@@ -243,10 +273,9 @@ class _Zone:
         those that this frame's model cannot detect.
         """
         estimates = {estimate.track: estimate for estimate in objects}
-        detected_ids = estimates.keys() | context.filtered_out(estimates)
         occupants = {}
         for track, occupant in self._occupants.items():
-            if track in detected_ids:
+            if track in estimates or context.has_detected(track):
                 continue
             if track in context.unobserved_ids:
                 occupants[track] = occupant
@@ -267,10 +296,10 @@ class _Zone:
         return hidden_ids
 
     def _contains(self, boxes: list[Box], info: FrameInfo) -> list[bool]:
-        if self._polygon is None or not boxes:
+        if self._outline is None or not boxes:
             return [True] * len(boxes)
         points = np.array([anchor_of(box, self._anchor, info) for box in boxes])
-        flags: list[bool] = inside(within_frame(points, info), self._polygon).tolist()
+        flags: list[bool] = self._outline.contains(within_frame(points, info)).tolist()
         return flags
 
 
@@ -294,6 +323,14 @@ class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
             self.against = 0
 
 
+@dataclass(slots=True)
+class _Visitor:
+    """Holds a track's *visit*, which is exported, and its latest *path*, which is not."""
+
+    visit: _Visit = field(default_factory=_Visit)
+    path: deque[Waypoint] = field(default_factory=new_path)
+
+
 class _ZoneState(StateV2, frozen=True):
     total: NonNegative
     tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Visit]], _TrackListLimit]
@@ -312,42 +349,53 @@ class ZoneCount:
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._passages = Passages(polygon, anchor)
-        self._memory: TrackMemory[_Visit] = TrackMemory(_Visit)
+        self._memory: TrackMemory[_Visitor] = TrackMemory(_Visitor)
+        self._bystanders = Bystanders(self._memory, self._catch_up)
 
     def export_state(self) -> dict[str, Any]:
-        return {"v": 2, **self.totals, "tracks": self._memory.export()}
+        self._bystanders.release()
+        tracks = [[*sighting, visitor.visit] for *sighting, visitor in self._memory.latest()]
+        return {"v": 2, **self.totals, "tracks": msgspec.to_builtins(tracks)}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _ZoneState)
-        self._memory.restore(imported.tracks, ahead_ns)
+        self._bystanders.release()
+        self._memory.restore([(*row[:3], _Visitor(row[3])) for row in imported.tracks], ahead_ns)
         self.totals = {"total": imported.total}
         self.counted_before.expect_none()
 
     def step(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+        self,
+        tracks: Detections,
+        info: FrameInfo,
+        context: TrackContext = NO_CONTEXT,
+        crowd: Crowd | None = None,
     ) -> Measurement:
-        objects = context.decided_objects(tracks, self._memory)
+        objects = self._zone.active_objects(self._bystanders, tracks, context, crowd)
+        objects = context.decided_objects(objects, self._memory)
         ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
-        self._passages.follow(objects, info, context)
         self._share_entries(objects)
 
         inside_ids = []
         passed_ids = []
         entered_labels = {}
         for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
-            visit = sighting.entry
+            visit = sighting.entry.visit
+            self._passages.follow(sighting.entry.path, estimate, sighting.missed, info, context)
             if sighting.missed > self._confirm:
                 visit.against = 0
             for is_inside in inside_flags:
                 visit.observe(is_inside, self._confirm)
+            if not visit.inside and not visit.against:
+                self._bystanders.rest(estimate.track, 1)
             if estimate.rides:
                 continue
 
             if visit.inside:
                 inside_ids.append(estimate.track)
-            elif self._has_passed(visit, estimate, info):
+            elif self._has_passed(sighting.entry, estimate, info):
                 passed_ids.append(estimate.track)
             else:
                 continue
@@ -371,15 +419,20 @@ class ZoneCount:
         for estimate in objects:
             if not estimate.rides:
                 continue
-            rider = self._memory[estimate.track]
-            vehicle = self._memory[estimate.rides]
+            rider = self._memory[estimate.track].visit
+            vehicle = self._memory[estimate.rides].visit
             rider.counted |= vehicle.counted
             vehicle.counted |= rider.counted
 
-    def _has_passed(self, visit: _Visit, estimate: ObjectEstimate, info: FrameInfo) -> bool:
-        if visit.counted or self._confirm > USUAL_CONFIRM:  # which asks for a stay
+    def _has_passed(self, visitor: _Visitor, estimate: ObjectEstimate, info: FrameInfo) -> bool:
+        if visitor.visit.counted or self._confirm > USUAL_CONFIRM:  # which asks for a stay
             return False
-        return self._passages.has_passed(estimate, info, is_inside=visit.against > 0)
+        is_inside = visitor.visit.against > 0
+        return self._passages.has_passed(visitor.path, estimate, info, is_inside=is_inside)
+
+    def _catch_up(self, visitor: _Visitor, crowd: Crowd, row: int, glimpses: list[Glimpse]) -> None:
+        for glimpse in glimpses:
+            visitor.path.append(self._passages.waypoint(*glimpse, crowd.info))
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -436,20 +489,28 @@ class Dwell:
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._memory: TrackMemory[_Stay] = TrackMemory(lambda: _Stay(inside=polygon is None))
+        self._bystanders = Bystanders(self._memory, lambda *_: None)  # a stay has no positions
         # The tracks that a filter has removed since they were last seen. They were not hidden.
         self._filtered_out: set[int] = set()
 
     def export_state(self) -> dict[str, Any]:
+        self._bystanders.release()
         return {"v": 2, "tracks": self._memory.export()}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _DwellState)
+        self._bystanders.release()
         self._memory.restore(imported.tracks, ahead_ns)
 
     def step(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+        self,
+        tracks: Detections,
+        info: FrameInfo,
+        context: TrackContext = NO_CONTEXT,
+        crowd: Crowd | None = None,
     ) -> Measurement:
-        objects = context.objects_to_count(tracks, self._memory)
+        objects = self._zone.active_objects(self._bystanders, tracks, context, crowd)
+        objects = context.objects_to_count(objects, self._memory)
         ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
@@ -458,7 +519,10 @@ class Dwell:
             self._update_stay(sighting, inside_flags)
             if sighting.entry.inside and not estimate.rides:
                 inside_ids.append(sighting.track)
+            if not sighting.entry.inside and not sighting.entry.against:
+                self._bystanders.rest(estimate.track, 1)
 
+        ids += track_ids(tracks)
         filtered_out = self._filtered_out.difference(ids) | context.filtered_out(ids)
         self._filtered_out = {track for track in filtered_out if track in self._memory}
         inside_ids += self._zone.update_occupants(objects, inside_ids, context)

@@ -52,8 +52,8 @@ def within_frame(points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.flo
     A person close to the camera has a box that ends at or beyond the frame's border, and polygons
     are often drawn to the last pixel rather than to 1.0.
     """
-    border = BORDER_PIXELS / np.maximum([info.width, info.height], 2 * BORDER_PIXELS)
-    return np.asarray(np.clip(points, border, 1 - border))
+    border = [BORDER_PIXELS / max(side, 2 * BORDER_PIXELS) for side in (info.width, info.height)]
+    return np.minimum(np.maximum(points, border), [1 - border[0], 1 - border[1]])
 
 
 def centre_of(box: Sequence[float]) -> tuple[float, float]:
@@ -103,22 +103,31 @@ def ignored(
     return is_ignored
 
 
-def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
-    """Returns which *points*, float64 ``[n, 2]``, lie in *polygon*: bool ``[n]``, by the even-odd
-    rule. Of two polygons with a common edge, a point on it lies in one.
-    """
-    starts = np.asarray(polygon, np.float64)  # of the edges
-    ends = np.roll(starts, -1, axis=0)
-    rise = ends[:, 1] - starts[:, 1]
-    run = ends[:, 0] - starts[:, 0]
+class Outline:
+    """Tests points against a *polygon*, by the even-odd rule. Of two polygons with a common edge, a
+    point on it lies in one."""
 
-    # Count the edges that a ray from each point to the right crosses. Arrays are [points, edges].
-    x = points[:, 0, None]
-    y = points[:, 1, None]
-    spans_y = (starts[:, 1] > y) != (ends[:, 1] > y)
-    crossing_x = starts[:, 0] + (y - starts[:, 1]) * run / np.where(rise == 0, 1.0, rise)
-    crossings = np.count_nonzero(spans_y & (x < crossing_x), axis=1)
-    return np.asarray(crossings % 2 == 1, np.bool_)
+    def __init__(self, polygon: Points) -> None:
+        starts = np.asarray(polygon, np.float64)  # of the edges
+        ends = np.concatenate([starts[1:], starts[:1]])
+        self._start_x, self._start_y = starts.T
+        self._end_y = ends[:, 1]
+        self._run, rise = (ends - starts).T
+        self._rise = np.where(rise == 0, 1.0, rise)
+
+    def contains(self, points: NDArray[np.float64]) -> NDArray[np.bool_]:
+        """Returns which *points*, float64 ``[n, 2]``, lie in the polygon: bool ``[n]``."""
+        # Count the edges that a ray from each point to the right crosses: [points, edges].
+        x = points[:, :1]
+        y = points[:, 1:]
+        spans_y = (self._start_y > y) != (self._end_y > y)
+        crossing_x = self._start_x + (y - self._start_y) * self._run / self._rise
+        return np.asarray(np.logical_xor.reduce(spans_y & (x < crossing_x), axis=1))
+
+
+def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
+    """Returns :meth:`Outline.contains` for a *polygon* that is used once."""
+    return Outline(polygon).contains(points)
 
 
 def meets(segment: NDArray[np.float64], polygon: Points) -> bool:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
+import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators import USUAL_CONFIRM
 from edgesdk.graph.operators.geometry import Points, anchor_of, is_cut_off
+from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -33,6 +36,7 @@ from edgesdk.graph.operators.track_context import (
 from edgesdk.values import Detections, Measurement
 
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
+_Coordinate = TypeVar("_Coordinate", float, NDArray[np.float64])
 
 _BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
 # A line is extended by this fraction of its length: many end at the last pixel, not at the border.
@@ -97,8 +101,8 @@ class _Line(NamedTuple):
     along_x: float
     along_y: float
 
-    def distance(self, x: float, y: float) -> float:
-        """Returns the distance of a point, which is positive to the right of the line."""
+    def distance(self, x: _Coordinate, y: _Coordinate) -> _Coordinate:
+        """Returns the distance of points, which is positive to the right of the line."""
         length = math.hypot(self.along_x, self.along_y) or math.nan
         return (self.along_x * (y - self.y) - self.along_y * (x - self.x)) / length
 
@@ -152,8 +156,11 @@ class LineCount:
         self._anchor = anchor
         self._confirm = confirm
         self._memory: TrackMemory[_Path] = TrackMemory(_Path)
+        self._bystanders = Bystanders(self._memory, self._catch_up)
+        self._farthest = np.zeros(1)  # as in _Path, for the rows of the last crowd
 
     def export_state(self) -> dict[str, Any]:
+        self._bystanders.release()
         tracks = [
             [track, steps_ago, seen_ns, msgspec.to_builtins(path.sides)]
             for track, steps_ago, seen_ns, path in self._memory.latest()
@@ -171,13 +178,24 @@ class LineCount:
         for track, steps_ago, seen_ns, sides in imported.tracks:
             check_finite(sides.x, sides.y, sides.next_x, sides.next_y)
             paths.append((track, steps_ago, seen_ns, _Path(sides)))
+        self._bystanders.release()
         self._memory.restore(paths, ahead_ns)
         self.totals = {"in": imported.came_in, "out": imported.went_out}
 
     def step(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+        self,
+        tracks: Detections,
+        info: FrameInfo,
+        context: TrackContext = NO_CONTEXT,
+        crowd: Crowd | None = None,
     ) -> Measurement:
-        crossings = self._crossings(tracks, info, context)
+        line = self._line_in(info)
+        if crowd is None:
+            objects = self._bystanders.all_objects(tracks, context)
+        else:
+            objects = self._active_objects(crowd, line)
+        objects = context.objects_to_count(objects, self._memory)
+        crossings = self._crossings(objects, line, info, context)
         if context.view_moves or context.motions:  # the line has moved over what stands still
             self._memory.drop(lambda track: context.motion_of(track) is TrackMotion.CARRIED)
 
@@ -188,17 +206,36 @@ class LineCount:
             "line_count", {**self.totals, "crossed": crossed, "crossings": crossings}
         )
 
-    def _crossings(
-        self, tracks: Detections, info: FrameInfo, context: TrackContext
-    ) -> list[dict[str, Any]]:
+    def _line_in(self, info: FrameInfo) -> _Line:
         # The frame height is the unit on both axes, so that distances are isotropic.
-        # Plain floats are several times faster than arrays for the few tracks of a frame.
         aspect = info.width / max(info.height, 1)
         (start_x, start_y), (end_x, end_y) = self._ends
-        line = _Line(start_x * aspect, start_y, (end_x - start_x) * aspect, end_y - start_y)
+        return _Line(start_x * aspect, start_y, (end_x - start_x) * aspect, end_y - start_y)
 
+    def _active_objects(self, crowd: Crowd, line: _Line) -> list[ObjectEstimate]:
+        """Returns the objects that do not simply stay on their confirmed side."""
+        height = max(crowd.info.height, 1)
+        x, y = crowd.anchors(self._anchor)[:, 0]
+        distances = line.distance(x * crowd.info.width / height, y)
+        lengths = np.abs(distances)
+        margins = _BOX_MARGIN * (crowd.boxes[:, 3] - crowd.boxes[:, 1]) / height
+        is_clear = lengths > np.maximum(margins, self._margin)
+
+        objects = self._bystanders.active_objects(crowd, np.copysign(is_clear, distances))
+        self._farthest = np.fmax(self._farthest[self._bystanders.earlier_rows], lengths)
+        return objects
+
+    def _catch_up(self, path: _Path, crowd: Crowd, row: int, glimpses: list[Glimpse]) -> None:
+        line = self._line_in(crowd.info)
+        for glimpse in glimpses:
+            self._advance(path, glimpse.box, line, crowd.info)
+        path.farthest = max(path.farthest, float(self._farthest[row]))
+
+    def _crossings(
+        self, objects: list[ObjectEstimate], line: _Line, info: FrameInfo, context: TrackContext
+    ) -> list[dict[str, Any]]:
+        # Plain floats are several times faster than arrays for the few tracks near a line.
         crossers = []
-        objects = context.objects_to_count(tracks, self._memory)
         ids = [estimate.track for estimate in objects]
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         for sighting, estimate in zip(sightings, objects, strict=True):
@@ -217,6 +254,8 @@ class LineCount:
 
             if self._advance(path, estimate.box, line, info, may_cross=motion is TrackMotion.OWN):
                 crossers.append(estimate)
+            if not path.sides.next_side:
+                self._bystanders.rest(estimate.track, path.sides.side)
 
         crossings = []
         for crosser in crossers:

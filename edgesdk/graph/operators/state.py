@@ -21,7 +21,7 @@ MAX_TRACKS = 800
 """The number of most recently seen tracks that are exported, since they may reappear."""
 
 # More than the frames for which a tracker retains a hidden object, at 60 FPS.
-_RETENTION_STEPS = 2000
+RETENTION_STEPS = 2000
 _RETENTION_NS = 60 * SECOND
 _MAX_REMEMBERED = 100_000
 
@@ -65,7 +65,7 @@ def track_ids(tracks: Detections) -> list[int]:
     return [] if tracks.track_ids is None else tracks.track_ids.tolist()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Sighting(Generic[E]):
     """Describes a track in a frame.
 
@@ -122,13 +122,21 @@ class TrackMemory(Generic[E]):
                 entry, seen_step, seen_ns = previous
                 missed = max(0, self._steps - seen_step - 1)
                 elapsed_ns = max(0, now_ns - seen_ns)
-                sightings.append(
-                    Sighting(track, entry, is_new=False, missed=missed, elapsed_ns=elapsed_ns)
-                )
+                sightings.append(Sighting(track, entry, False, missed, elapsed_ns))
             self._entries[track] = (entry, self._steps, now_ns)
 
         self._forget(now_ns)
         return sightings
+
+    def steps_since(self, track: int) -> int:
+        """Returns the number of steps since *track* was last seen."""
+        _, seen_step, _ = self._entries[track]
+        return self._steps - seen_step
+
+    def backdate(self, track: int, steps_ago: int, seen_ns: int) -> None:
+        """Records a sighting of *track* that was left out of an earlier step."""
+        entry, _, _ = self._entries.pop(track)
+        self._entries[track] = (entry, self._steps - steps_ago, seen_ns)
 
     def drop(self, is_void: Callable[[int], bool]) -> None:
         """Forgets the tracks whose ids *is_void* accepts."""
@@ -161,7 +169,7 @@ class TrackMemory(Generic[E]):
         while self._entries:
             track, (_, seen_step, seen_ns) = next(iter(self._entries.items()))
             unseen_steps = self._steps - seen_step
-            has_expired = unseen_steps > _RETENTION_STEPS and now_ns - seen_ns > _RETENTION_NS
+            has_expired = unseen_steps > RETENTION_STEPS and now_ns - seen_ns > _RETENTION_NS
             if not has_expired and len(self._entries) <= _MAX_REMEMBERED:
                 return
             del self._entries[track]

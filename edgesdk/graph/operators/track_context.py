@@ -103,18 +103,20 @@ class TrackContext(NamedTuple):
             estimates.append(estimate)
         return estimates
 
-    def objects_to_count(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
-        """Returns :meth:`estimates_of`, for a counter that has seen the *known* tracks before.
+    def objects_to_count(
+        self, estimates: list[ObjectEstimate], known: Container[int]
+    ) -> list[ObjectEstimate]:
+        """Returns a frame's *estimates* for a counter that has seen the *known* tracks before.
 
         A rider is marked only if the vehicle reaches this counter too. A known vehicle that
         the detector has missed is added at the end.
         """
-        objects = self.estimates_of(tracks)
         if not self.vehicles:
-            return objects
+            return estimates
 
+        objects = estimates.copy()
         present_ids = {estimate.track for estimate in objects}
-        for row, rider in enumerate(objects.copy()):
+        for row, rider in enumerate(estimates):
             vehicle = self.vehicles.get(rider.track)
             if vehicle is None:
                 continue
@@ -126,11 +128,13 @@ class TrackContext(NamedTuple):
                 objects[row] = rider._replace(rides=vehicle.track)
         return objects
 
-    def decided_objects(self, tracks: Detections, known: Container[int]) -> list[ObjectEstimate]:
+    def decided_objects(
+        self, estimates: list[ObjectEstimate], known: Container[int]
+    ) -> list[ObjectEstimate]:
         """Returns :meth:`objects_to_count`, without the new ones of an undecided pair."""
-        objects = self.objects_to_count(tracks, known)
+        objects = self.objects_to_count(estimates, known)
         for pair in self.undecided:
-            if set(pair) <= set(track_ids(tracks)):
+            if set(pair) <= {each.track for each in estimates}:
                 waiting_ids = set(pair) - {each.rides for each in objects}
                 objects = [
                     each for each in objects if each.track in known or each.track not in waiting_ids
@@ -146,6 +150,10 @@ class TrackContext(NamedTuple):
         if arrival is None or arrival.box != estimate.row_box:
             return None
         return arrival.first_box
+
+    def has_detected(self, track: int) -> bool:
+        """Returns whether *track* is in the tracker's output."""
+        return self.detected_ids is not None and track in self.detected_ids
 
     def filtered_out(self, ids: Collection[int]) -> set[int]:
         """Returns the tracks that were detected, but are not among the *ids* that remain."""

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
+from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.replay.stored_camera import StoredCamera
@@ -132,6 +133,7 @@ class _Frame:
     regions: dict[int, Detections] = field(default_factory=dict)
     updates: dict[int, str] = field(default_factory=dict)
     contexts: dict[int, TrackContext] = field(default_factory=dict)
+    crowds: dict[int, Crowd | None] = field(default_factory=dict)
     has_tiles_left: bool = False  # that is stored
 
     def rung_at(self, index: int) -> None:

@@ -426,7 +426,7 @@ class CameraPipeline:
                 sequencer.withdraw(task.key)
             else:
                 sequencer.settle(task.key, inputs if missing is None else missing)
-            self._run_in_order(stage, self._clock())
+            self._run_in_order(stage, self._clock(), advancing=task)
         elif missing is not None:
             task.values[stage.index] = missing
         elif uses_executor:
@@ -525,8 +525,9 @@ class CameraPipeline:
         value = outcome.values[0] if outcome.values else self._failures.of_outcome(stage, outcome)
         self.settle(task, stage, value)
 
-    def _run_in_order(self, stage: Stage, now_ns: int) -> None:
-        """Runs the stateful *stage* on the frames whose turn has come, in capture order."""
+    def _run_in_order(self, stage: Stage, now_ns: int, advancing: FrameTask | None = None) -> None:
+        """Runs the stateful *stage* on the frames whose turn has come, in capture order. The caller
+        goes on with the later stages of the task that it is *advancing*."""
         for key, inputs in self._sequencers[stage.index].ready(now_ns):
             task = self._tasks.get(key)
             if task is None:
@@ -537,6 +538,8 @@ class CameraPipeline:
                 continue  # _start_stage has settled it
             elif stage.own:
                 self._call_custom(task, stage, inputs)
+            elif stage.is_counter and task is advancing:  # or each counter would revisit all stages
+                task.values[stage.index] = self._run_built_in(task, stage, inputs)
             else:
                 self.settle(task, stage, self._run_built_in(task, stage, inputs))
 

@@ -9,6 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import PlannedRung
 from edgesdk.runtime.accounting.ledger import End
@@ -68,6 +69,7 @@ class FrameTask:
         awaits_detail: Whether stages wait for the main stream's pixels, because *view* is from the
             camera's sub-stream.
         contexts: What each tracker passes on to its counters.
+        crowds: What the counters with one input share, by the first of them.
         output_totals: The value of an output whose totals differ from its counter's, by
             application, output name and stage index.
         dropped_by: The threads of custom operators that have dropped it for a newer frame.
@@ -89,6 +91,7 @@ class FrameTask:
     inferences: dict[int, Inference] = field(default_factory=dict)
     awaits_detail: bool = False
     contexts: dict[int, TrackContext] = field(default_factory=dict)
+    crowds: dict[int, Crowd | None] = field(default_factory=dict)
     output_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
     dropped_by: tuple[str, ...] = ()
 

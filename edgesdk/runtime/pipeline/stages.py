@@ -18,7 +18,6 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.node import ANALYSED_BY_CAMERA, CAMERA_DETECTIONS
 from edgesdk.graph.operators.gate import Gate
-from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, Step, Verdict
 from edgesdk.graph.regions import Layout
 from edgesdk.runtime.accounting.latency import LatencyHistogram
@@ -113,9 +112,9 @@ class Stage:
             self.step = self.planned.start()
         return self.step
 
-    def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext | int) -> Any:
-        """Calls the operator on one frame and returns its value. The *context* is its tracker's or,
-        for a tracker, the rank of the frame's model."""
+    def run(self, inputs: Sequence[Any], info: FrameInfo, *context: object) -> Any:
+        """Calls the operator on one frame and returns its value. The *context* is its tracker's,
+        for a counter with the crowd, or for a tracker the rank of the frame's model."""
         self.is_running = True
         try:
             return (self.step or self.start()).step(*inputs, info, *context)

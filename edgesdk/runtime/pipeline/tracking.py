@@ -17,6 +17,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
 from edgesdk.graph.operators.line_count import LineCount
+from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.objects.own_motion import SPEED_LEVELS, OwnMotion, speed_level
 from edgesdk.graph.operators.rotation import rotated_context, rotated_detections, rotated_frame
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
@@ -50,7 +51,8 @@ _FULL_TURN = 360
 
 
 class TrackedFrame(Protocol):
-    """Describes a frame. *regions* is by detector, and *contexts* is filled in by tracker."""
+    """Describes a frame. *regions* is by detector. *contexts* is filled in by tracker, and
+    *crowds* by the first counter of a group."""
 
     @property
     def info(self) -> FrameInfo: ...
@@ -58,6 +60,8 @@ class TrackedFrame(Protocol):
     def regions(self) -> Mapping[int, Detections]: ...
     @property
     def contexts(self) -> dict[int, TrackContext]: ...
+    @property
+    def crowds(self) -> dict[int, Crowd | None]: ...
     @property
     def has_tiles_left(self) -> bool: ...
     def rung_at(self, index: int) -> PlannedRung | None: ...
@@ -83,6 +87,9 @@ class Tracking:
         # By stage index, in a replay.
         self._last_frames: dict[int, FrameInfo] = {}
         self._occupants: dict[int, int] = {}
+
+        self._groups = _counter_groups(graph)
+        self._latest_crowds: dict[int, Crowd | None] = {}  # by the first counter of a group
 
         self._view_motions: dict[int, ViewMotion] = {}
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
@@ -170,9 +177,23 @@ class Tracking:
             context = rotated_context(context, info, degrees)
             info = rotated_frame(info, degrees)
 
-        measurement: Measurement = stage.run([tracks], info, context)
+        crowd = None if degrees else self._crowd(stage, tracks, context, frame)
+        measurement: Measurement = stage.run([tracks], info, context, crowd)
         self._occupants[stage.index] = measurement.fields.get("now", 0)
         return measurement
+
+    def _crowd(
+        self, counter: Stage, tracks: Detections, context: TrackContext, frame: TrackedFrame
+    ) -> Crowd | None:
+        """Returns the crowd that the group of *counter* shares in *frame*, if it needs one."""
+        group = self._groups[counter.index]
+        first = group[0].index
+        if first not in frame.crowds:
+            crowd = None
+            if Crowd.is_useful(tracks, context, len(group)):
+                crowd = Crowd(tracks, frame.info, context, self._latest_crowds.get(first))
+            frame.crowds[first] = self._latest_crowds[first] = crowd
+        return frame.crowds[first]
 
     def _rotation(self, info: FrameInfo) -> int:
         return 0 if self._replay is None else self._replay.rotation(self._graph.camera, info)
@@ -258,6 +279,17 @@ class Tracking:
 
     def _stored(self, key: str, info: FrameInfo) -> bool | None:
         return None if self._history is None else self._history.gate(self._graph.camera, key, info)
+
+
+def _counter_groups(graph: StageGraph) -> dict[int, list[Stage]]:
+    """Returns the counters that get the same tracks of the same frames, by each one's index."""
+    by_input: dict[object, list[Stage]] = {}
+    groups = {}
+    for stage in graph.stages.values():
+        if stage.is_counter:
+            groups[stage.index] = by_input.setdefault((stage.inputs, stage.planned.selectors), [])
+            groups[stage.index].append(stage)
+    return groups
 
 
 def _run_rotated(

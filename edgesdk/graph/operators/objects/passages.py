@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import BORDER_PIXELS, Points, anchor_of, meets, within_frame
-from edgesdk.graph.operators.state import TrackMemory
 from edgesdk.graph.operators.track_context import Box, ObjectEstimate, TrackContext, TrackMotion
 
 # Shares of the box's shorter side.
@@ -22,12 +20,16 @@ _FAST_STEP = 1.0
 _MIN_STRAIGHTNESS = 0.9  # the distance that two steps cover, over their length
 
 
-class _Waypoint(NamedTuple):
+class Waypoint(NamedTuple):
     """Holds an anchor in pixels, and the number of frames before it that *missed* the object."""
 
     x: float
     y: float
     missed: int
+
+
+def new_path() -> deque[Waypoint]:
+    return deque(maxlen=3)
 
 
 class Passages:
@@ -41,41 +43,43 @@ class Passages:
         self._polygon = polygon
         self._bounds = [*np.min(polygon, axis=0).tolist(), *np.max(polygon, axis=0).tolist()]
         self._anchor = anchor
-        self._memory: TrackMemory[deque[_Waypoint]] = TrackMemory(lambda: deque(maxlen=3))
 
     def follow(
-        self, objects: Sequence[ObjectEstimate], info: FrameInfo, context: TrackContext
+        self,
+        path: deque[Waypoint],
+        estimate: ObjectEstimate,
+        missed: int,
+        info: FrameInfo,
+        context: TrackContext,
     ) -> None:
-        """Adds the *objects* of the next frame."""
-        ids = [estimate.track for estimate in objects]
-        sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
-        for sighting, estimate in zip(sightings, objects, strict=True):
-            path = sighting.entry
-            if context.motion_of(estimate.track) is TrackMotion.CARRIED:
-                path.clear()
-            elif (first_box := context.earlier_box(estimate)) is not None:
-                path.append(self._waypoint(first_box, 0, info))
-            path.append(self._waypoint(estimate.box, sighting.missed, info))
+        """Extends the *path* of an object that has been *missed* in that many frames."""
+        if context.motion_of(estimate.track) is TrackMotion.CARRIED:
+            path.clear()
+        elif (first_box := context.earlier_box(estimate)) is not None:
+            path.append(self.waypoint(first_box, 0, info))
+        path.append(self.waypoint(estimate.box, missed, info))
 
-    def has_passed(self, estimate: ObjectEstimate, info: FrameInfo, *, is_inside: bool) -> bool:
+    def has_passed(
+        self, path: deque[Waypoint], estimate: ObjectEstimate, info: FrameInfo, *, is_inside: bool
+    ) -> bool:
         """Returns whether an object of the last frame has just been in the polygon.
 
         One that still *is_inside* waits for the next frame, unless it is so fast that it may be out
         of view by then.
         """
-        path = self._memory[estimate.track]
         if len(path) < 3 or not self._is_near(path[0], path[2], info):
             return False
 
-        first, middle, last = np.array(path)[:, :2]
+        start, stop, end = (waypoint[:2] for waypoint in path)
         x1, y1, x2, y2 = estimate.box
         side = max(min(x2 - x1, y2 - y1), 1)
-        steps = math.dist(first, middle), math.dist(middle, last)
-        length = math.dist(first, last)
+        steps = math.dist(start, stop), math.dist(stop, end)
+        length = math.dist(start, end)
         min_step = _FAST_STEP if is_inside else _MIN_STEP
         if not (min(steps) > min_step * side and length > _MIN_STRAIGHTNESS * sum(steps)):
             return False
 
+        first, middle, last = np.array([start, stop, end])
         # The durations of the two steps differ if the object was missed.
         ratio = (path[2].missed + 1) / (path[1].missed + 1)
         margin = (last - first)[::-1] * (1, -1) * _SIDE_MARGIN * side / length
@@ -88,11 +92,11 @@ class Passages:
         ends = within_frame(np.array(segments) / (info.width, info.height), info)
         return all(meets(segment, self._polygon) for segment in ends)
 
-    def _waypoint(self, box: Box, missed: int, info: FrameInfo) -> _Waypoint:
+    def waypoint(self, box: Box, missed: int, info: FrameInfo) -> Waypoint:
         x, y = anchor_of(box, self._anchor, info)
-        return _Waypoint(min(max(x, 0), 1) * info.width, min(max(y, 0), 1) * info.height, missed)
+        return Waypoint(min(max(x, 0), 1) * info.width, min(max(y, 0), 1) * info.height, missed)
 
-    def _is_near(self, start: _Waypoint, end: _Waypoint, info: FrameInfo) -> bool:
+    def _is_near(self, start: Waypoint, end: Waypoint, info: FrameInfo) -> bool:
         """Compares bounding boxes, which rules out most paths cheaply."""
         for axis, frame_side in enumerate((info.width, info.height)):
             lowest = self._bounds[axis] * frame_side - BORDER_PIXELS
