@@ -33,7 +33,7 @@ _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
 _PACKETS_NAME = re.compile(r"[a-z0-9._-]{1,55}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
-_LOGIN = re.compile(r"([^/]*//)?[^/\s]+:[^@]*@[\w.-]")
+_LOGIN = re.compile(r"([^/]*//)?[^/\s][^/\s:]*:[^@]*@[\w.-]")
 _FILE_ENDING = re.compile(r"(\.(?!sdp|cgi)\w{2,5}|\.mpegts|\*[^/:]*)$")  # a suffix or a wildcard
 _OPTIONS = re.compile(r"(edge\.)?[a-z_]+=[^&]*(&(edge\.)?[a-z_]+=[^&]*)*")
 _PHOTO_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".tif", ".tiff", ".avif", ".heic")
@@ -513,7 +513,7 @@ def _number(low: int, high: int) -> _OptionParser:
 
 
 def _rate(text: str) -> float:
-    value = float(text) if re.fullmatch(r"\d*\.?\d+", text) else math.nan
+    value = float(text) if re.fullmatch(r"(?:\d*\.)?\d+", text) else math.nan
     if not 0.01 <= value <= 1000:
         raise ValueError("expected frames per second, from 0.01 to 1000")
     return value

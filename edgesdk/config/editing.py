@@ -18,6 +18,7 @@ from edgesdk.config.reading import load_config, parse_config
 from edgesdk.errors import ConfigError
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
+from edgesdk.support.toml.places import KeyPath, locate
 
 
 def check_editable(file: Path) -> None:
@@ -33,8 +34,10 @@ def edit_config(
     file: Path,
     change: Callable[[tomlkit.TOMLDocument], None],
     check: Callable[[str], None] = lambda text: None,
+    table: KeyPath = (),
 ) -> None:
-    """Applies *change* to the document in *file*, and replaces the file atomically.
+    """Applies *change* to the document in *file*, and replaces the file atomically. If it changes
+    only one *table*, the document may lack the others, which is much faster.
 
     *check* receives the new text first, and may raise. Raises ConfigError, also if the result would
     be invalid. The file is then unchanged. Concurrent edits are made one after the other.
@@ -43,17 +46,11 @@ def edit_config(
     with ExitStack() as lock:
         with suppress(OSError):  # a folder can be writable without being readable
             lock.enter_context(locked_folder(file.resolve().parent))
-        _edit_locked(file, change, check)
-
-
-def _edit_locked(
-    file: Path, change: Callable[[tomlkit.TOMLDocument], None], check: Callable[[str], None]
-) -> None:
-    try:
-        original = file.read_bytes()
-    except OSError as error:
-        raise ConfigError(f"{file} cannot be edited: {error}") from None
-    replace_config(file, edited_content(file, original, change, check))
+        try:
+            original = file.read_bytes()
+        except OSError as error:
+            raise ConfigError(f"{file} cannot be edited: {error}") from None
+        replace_config(file, edited_content(file, original, change, check, table))
 
 
 def edited_content(
@@ -61,14 +58,16 @@ def edited_content(
     original: bytes,
     change: Callable[[tomlkit.TOMLDocument], None],
     check: Callable[[str], None],
+    table: KeyPath = (),
 ) -> bytes:
     """Returns what :func:`edit_config` makes of *file* if that holds *original*."""
+    before, part, after = _split_around(table, original.decode("utf-8-sig").replace("\r\n", "\n"))
     try:
-        document = tomlkit.parse(original.decode("utf-8-sig").replace("\r\n", "\n"))
+        document = tomlkit.parse(part)
         change(document)
     except TOMLKitError as error:
         raise ConfigError(f"{file} cannot be edited: {error}") from None
-    text = tomlkit.dumps(document)
+    text = before + tomlkit.dumps(document) + after
     parse_config(text, file=str(file), warns=False)
     check(text)
 
@@ -76,6 +75,21 @@ def edited_content(
         text = text.replace("\n", "\r\n")
     prefix = codecs.BOM_UTF8 if original.startswith(codecs.BOM_UTF8) else b""
     return prefix + text.encode()
+
+
+def _split_around(table: KeyPath, text: str) -> tuple[str, str, str]:
+    """Returns the text before the first header of *table*, that up to its end, and the rest. The
+    middle is all of *text* unless *table* begins with a header."""
+    lines = text.split("\n")
+    places = locate(text) if table else {}
+    own = [line for key, line in places.items() if key[: len(table)] == table]
+    if not own or not lines[min(own) - 1].lstrip().startswith("["):
+        return "", text, ""
+
+    last_own = max(own)
+    next_line = min((line for line in places.values() if line > last_own), default=len(lines) + 1)
+    start, end = (sum(len(line) + 1 for line in lines[: n - 1]) for n in (min(own), next_line))
+    return text[:start], text[start:end], text[end:]
 
 
 def set_values(file: Path, values: Mapping[tuple[str, ...], Any]) -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from edgesdk.errors import HistoryError, UsageError, WireError
 from edgesdk.history.retention.deletion import Erasure, folders_of, forget_span, log_erasure
-from edgesdk.history.sql.query import ask
+from edgesdk.history.sql.query import ask_encoded
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.node_requests import OLD_TOOL
 from edgesdk.support.time_units import MICROSECOND
@@ -41,7 +41,7 @@ class ForgetRequest(msgspec.Struct, frozen=True):
 
 def answer_query(root: str | None, body: Any) -> Any:
     """Returns ``columns``, ``rows`` and ``warnings`` for a QueryRequest about the history in
-    *root*. Raises UsageError, also where nothing is stored, and WireError.
+    *root*. Each row is MessagePack. Raises UsageError, also where nothing is stored, and WireError.
     """
     request = read_body(body, QueryRequest, WireError, "malformed request")
     if root is None:
@@ -49,11 +49,13 @@ def answer_query(root: str | None, body: Any) -> Any:
 
     archive = Archive(Path(root))
     archive.check_version()
-    result = ask(archive.root, request.sql)
+    result = ask_encoded(archive.root, request.sql)
 
+    # Converted one by one, since all rows as objects would take many times the memory.
+    rows = [msgspec.msgpack.encode(_for_msgpack(row)) for row in result.decoded_rows()]
     return {
         "columns": result.columns,
-        "rows": _for_msgpack(result.rows),
+        "rows": list(map(msgspec.Raw, rows)),
         "warnings": result.warnings,
     }
 

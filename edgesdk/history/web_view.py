@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -213,22 +214,23 @@ class HistoryPage:
 
     def query(self, sql: str) -> Mapping[str, Any]:
         """Returns ``columns`` and ``rows`` of one SELECT, and whether further rows were
-        ``truncated``; ``warnings`` names damaged files. Raises UsageError."""
-        from edgesdk.history.sql.query import MAX_ROWS, ask
+        ``truncated``; ``warnings`` names damaged files. Each row is JSON. Raises UsageError."""
+        from edgesdk.history.sql.query import ask_encoded
 
-        result = ask(self._archive().root, sql)
-        return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MAX_ROWS}
+        return msgspec.structs.asdict(ask_encoded(self._archive().root, sql))
 
     def _csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
+        from edgesdk.history.sql.query import ask_encoded
         from edgesdk.history.sql.query_csv import table_csv
 
-        result = self.query(body["sql"])
-        rows = list(result["rows"])
-        reasons = list(result["warnings"])
-        if result["truncated"]:
-            reasons.insert(0, f"only {len(rows)} rows; use edgesdk query --csv for all of them")
-        rows += [[f"Incomplete: {reason}"] for reason in reasons]
-        return table_csv(result["columns"], rows)
+        result = ask_encoded(self._archive().root, body["sql"])
+        reasons = list(result.warnings)
+        if result.truncated:
+            reasons.insert(
+                0, f"only {len(result.rows)} rows; use edgesdk query --csv for all of them"
+            )
+        notes = ([f"Incomplete: {reason}"] for reason in reasons)
+        return table_csv(result.columns, chain(result.decoded_rows(), notes))
 
     def _archive(self) -> Archive:
         from edgesdk.history.store.archive import Archive

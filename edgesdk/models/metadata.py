@@ -246,7 +246,7 @@ def read_json(file: Path) -> dict[str, Any]:
 def _published_quality(description: str) -> float | None:
     """Returns the published mAP for a *description* such as ``Ultralytics YOLO11n model trained on
     .../coco.yaml``."""
-    match = re.search(r"YOLO\w*?(\d+)([ntsmlx])u? .*\bcoco\.yaml", description)
+    match = re.search(r"YOLO\w{0,20}?(\d{1,3})([ntsmlx])u? .{0,4096}\bcoco\.yaml", description)
     return _QUALITY[match[2]] if match else None
 
 

@@ -43,7 +43,7 @@ class ParamsEdit:
     def applied_to(self, inputs: Inputs) -> Inputs:
         """Returns *inputs* with the edit in their version of the file. Raises ConfigError."""
         file, original = _file_of(inputs.file)
-        content = edited_content(file, original, *self._steps(inputs.file))
+        content = edited_content(file, original, *self._steps(inputs.file), ("apps", self.app))
         text = content.decode("utf-8-sig")
         config = parse_config(text, file=str(file), directory=file.parent, warns=False)
         return replace(inputs, file=inputs.file._replace(config=config, content=content))
@@ -59,7 +59,7 @@ class ParamsEdit:
         if self._values_in(latest) != self._values_in(reconfigurer.applied.file):
             raise EdgeError(f"a change of {file} awaits an accelerator's build; save after that")
         try:
-            edit_config(file, *self._steps(latest))
+            edit_config(file, *self._steps(latest), ("apps", self.app))
         except ConfigError as error:
             raise EdgeError(str(error)) from None
 

@@ -21,10 +21,13 @@ HIDDEN = "***"
 # information then ends at the last `@` of the word. A colon, or an `@` (in a user name that is an
 # e-mail address), before the first slash indicates a possible password. Whatever follows it is
 # treated as one unless it is a port, even if it contains a space or a quotation mark.
+# The limits on lengths keep the time linear in that of the text.
+_REST_OF_WORD = r"[^\s\"'<>]{0,4096}@"
 _USER_INFO = re.compile(
-    r"(?P<scheme>\b[a-z][a-z0-9+.-]*(?:[:;]?//|:/))"
-    r"(?:[^\s/?#@]*[:@][^\s\"'<>]*@"
-    r"|[^\s/?#:]*:(?!\s|\d{1,5}(?:[/?#\"'<>,;.)]|\s(?!\S*@)|$))[^\n@]*@(?:[^\s\"'<>]*@)?"
+    r"(?P<scheme>(?<=[a-z0-9+.-])(?:[:;]?//|:/))"
+    rf"(?:[^\s/?#@]*(?:@|:(?![^\s/?#@:]*:)){_REST_OF_WORD}"
+    r"|[^\s/?#:]*:(?!\s|\d{1,5}(?:[/?#\"'<>,;.)]|\s(?!\S*@)|$))"
+    rf"[^\n@]{{0,4096}}@(?:{_REST_OF_WORD})?"
     r"|[^\s/?#]*@)"
     r"(?=[^\s@])",
     re.IGNORECASE,
@@ -39,16 +42,17 @@ _NO_CLEAR_END = (
 _SENSITIVE_KEY = (
     r"(?:pass|pwd|psw|passwd|secret|token|api[-_]?key|access[-_]?key|signature|credential)"
 )
+_LONGER_SENSITIVE_KEY = rf"{_SENSITIVE_KEY}[\w.-]{{0,64}}"
 _USER_KEY = r"(?:user(?:name|[-_]?id|[-_]?pw)?|usr|login(?:use|pas)?|auth(?:basic)?)"
 _SHORT_KEY = r"(?:key|sig|pw|sid|jwt|j?session(?:id)?|[up](?==[^&;#\s]{4}))"
 _QUOTED_OR_BARE = r"(?:\"[^\"]*\"|'[^']*'|[^\s&;,\"'<>]+(?<!:))"
 _ASSIGNMENT = re.compile(
-    rf"(?P<key>{_SENSITIVE_KEY}[\w.-]*=|(?:\b|(?<=_)){_USER_KEY}=|[?&]{_SHORT_KEY}=)"
+    rf"(?P<key>{_LONGER_SENSITIVE_KEY}=|(?:\b|(?<=_)){_USER_KEY}=|[?&]{_SHORT_KEY}=)"
     rf"{_QUOTED_OR_BARE}",
     re.IGNORECASE,
 )
 _QUOTED_FIELD = re.compile(
-    rf"(?P<key>{_SENSITIVE_KEY}[\w.-]*[\"']?\s*[:=]\s*)(?:\"[^\"]*\"|'[^']*')",
+    rf"(?P<key>{_LONGER_SENSITIVE_KEY}[\"']?\s*[:=]\s*)(?:\"[^\"]*\"|'[^']*')",
     re.IGNORECASE,
 )
 _HEADER = re.compile(
@@ -66,7 +70,7 @@ _PATH_TOKEN = re.compile(
 _PATH_LOGIN = re.compile(r"(?<=/)[^/:@]+:[^/@]+(?=/)")
 _STREAM_KEY = re.compile(r"(?<=/)(?=[^/]*[0-9])(?=[^/]*[a-z])(?=[^/]*[A-Z])[A-Za-z0-9]{16,}(?=/|$)")
 
-_KEY = rf"(?:[\w.-]*{_SENSITIVE_KEY}[\w.-]*|(?:\w+[-_.])?(?:{_USER_KEY}|{_SHORT_KEY})(?:[-_.]\w+)?)"
+_KEY = rf"(?:[\w.-]*{_LONGER_SENSITIVE_KEY}|(?:\w+[-_.])?(?:{_USER_KEY}|{_SHORT_KEY})(?:[-_.]\w+)?)"
 _QUERY_VALUE = re.compile(rf"(?<=[?&;]){_KEY}=(?P<value>[^&;#\s\"']+)", re.IGNORECASE)
 _PROPERTY_VALUE = re.compile(
     rf"(?<![\w.?&;-]){_KEY}\s*=\s*(?P<value>\"[^\"]*\"|'[^']*'|[^\s!\"']+)", re.IGNORECASE

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import av
+import msgspec
 import numpy as np
 import pytest
 
@@ -365,7 +366,8 @@ def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_p
         ]
         (hour / "light.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n")
         sql = "SELECT count(*) AS n, sum(output) AS light FROM light"
-        answers[node] = QueryResult(**answer_query(str(tmp_path / node), {"sql": sql}))
+        answer = msgspec.msgpack.encode(answer_query(str(tmp_path / node), {"sql": sql}))
+        answers[node] = msgspec.msgpack.decode(answer, type=QueryResult)
     assert combined(answers, "SELECT sum(n), sum(light) FROM rows").rows == [(3, 8.0)]
     with pytest.raises(UsageError):
         combined(answers, "SELECT * FROM read_text('/etc/passwd')")

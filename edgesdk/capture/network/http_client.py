@@ -260,6 +260,7 @@ class _LenientResponse(http.client.HTTPResponse):
         if not line:
             raise ConnectionResetError("the server ended the connection without a response")
 
+        line = re.sub(r"\s+", " ", line)  # a long run of blanks would take quadratic time below
         match = re.match(r"\s*(HTTP/1\.1)?(?:HTTP\S*|ICY)?\s+(\d{3})\s*(.*)", line, re.IGNORECASE)
         if match is None:
             raise http.client.BadStatusLine(line[:80])

@@ -23,7 +23,7 @@ from edgesdk.history.events.levels import joined_levels, zone_levels
 from edgesdk.history.events.result_columns import ask_reader, columns_of, decode_lines
 from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
-from edgesdk.history.store.hour_folders import results_of
+from edgesdk.history.store.hour_folders import results_of, until_changed
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 
@@ -88,10 +88,16 @@ _SUMMARY = msgspec.json.Decoder(EventSummary)
 _LOGS = msgspec.json.Decoder(dict[str, CounterLog])
 
 
-def result_files(folder: str) -> list[ResultFiles]:
-    """Returns the results in an hour's *folder*, by application; none if it has expired."""
+_remembered_results = until_changed(results_of)
+
+
+def result_files(folder: str, *, is_overview: bool = False) -> list[ResultFiles]:
+    """Returns the results in an hour's *folder*, by application; none if it has expired.
+
+    An overview trusts the folder's time of modification, which some file systems do not keep.
+    """
     by_app: dict[str, ResultFiles] = {}
-    for app, file in results_of(folder):
+    for app, file in (_remembered_results if is_overview else results_of)(folder):
         files = by_app.get(app) or ResultFiles(folder, app)
         with suppress(OSError):  # packed meanwhile
             status = os.stat(file)

@@ -255,7 +255,7 @@ class EventIndex:
         for hour_us, folders in hours.items():
             if time.monotonic() > deadline_s:
                 return peaks_by_camera, False
-            for files in _files_in(folders):
+            for files in _files_in(folders, is_overview=True):
                 summary = self.header(files, _folders_from(hours, hour_us, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached_events(files).summary
@@ -534,8 +534,8 @@ def _is_expensive(files: ResultFiles, cached: CachedEvents | None) -> bool:
     return files.lines - cached.header.read > _INLINE_BYTES
 
 
-def _files_in(folders: Iterable[str]) -> Iterator[ResultFiles]:
-    return (files for folder in folders for files in result_files(folder))
+def _files_in(folders: Iterable[str], *, is_overview: bool = False) -> Iterator[ResultFiles]:
+    return (files for folder in folders for files in result_files(folder, is_overview=is_overview))
 
 
 def _hour_name(hour_us: int) -> str:

@@ -10,8 +10,9 @@ from __future__ import annotations
 import re
 import signal
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,13 +30,16 @@ from edgesdk.history.sql.tables import (
 )
 from edgesdk.history.store.column_types import sql_text
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+from edgesdk.support.durations import format_size
 
 __all__ = [
     "MAX_ROWS",
     "CameraRow",
+    "EncodedResult",
     "QueryResult",
     "ResultTables",
     "ask",
+    "ask_encoded",
     "combined",
     "lacks_results",
     "pack_hour",
@@ -44,7 +48,21 @@ __all__ = [
 MAX_ROWS = 10_000
 """The maximum number of rows that :func:`ask` returns."""
 
+_MAX_ANSWER_BYTES = 32_000_000  # of JSON, which the node holds a few times over
 _TIMEOUT_S = 60.0
+
+
+class EncodedResult(msgspec.Struct, frozen=True):
+    """Holds a :class:`QueryResult` whose *rows* are still JSON arrays, which take a seventh of the
+    memory. *truncated* is whether the query has further rows."""
+
+    columns: list[str]
+    rows: list[msgspec.Raw]
+    warnings: list[str]
+    truncated: bool
+
+    def decoded_rows(self) -> Iterator[tuple[Any, ...]]:
+        return (tuple(msgspec.json.decode(row)) for row in self.rows)
 
 
 def pack_hour(folder: Path) -> int:
@@ -97,11 +115,19 @@ class _Question(msgspec.Struct):
 def ask(
     source: Path | Sequence[Path], sql: str, *, cameras: Sequence[tuple[Any, ...]] = ()
 ) -> QueryResult:
+    """Returns the result of :func:`ask_encoded` with JSON-compatible values."""
+    result = ask_encoded(source, sql, cameras=cameras)
+    return QueryResult(result.columns, list(result.decoded_rows()), result.warnings)
+
+
+def ask_encoded(
+    source: Path | Sequence[Path], sql: str, *, cameras: Sequence[tuple[Any, ...]] = ()
+) -> EncodedResult:
     """Runs *sql* as :class:`ResultTables` does, in a separate process to protect the node's memory
     and CPU time.
 
-    Values are JSON-compatible, with at most ten thousand rows. Raises UsageError,
-    also after a timeout of one minute.
+    The result has at most ten thousand rows and 32 MB; a warning names the second limit. Raises
+    UsageError, also after a timeout of one minute.
     """
     paths = str(source) if isinstance(source, Path) else [str(file) for file in source]
     question = _Question(paths, sql, [CameraRow(*camera) for camera in cameras])
@@ -115,7 +141,7 @@ def ask(
         was_killed = isinstance(error, ChildFailure) and error.exit_code == -signal.SIGKILL
         cause = ", probably for lack of memory; narrow the query" if was_killed else ""
         raise UsageError(f"the query was aborted: {error}{cause}") from None
-    answer: QueryResult | str = msgspec.json.decode(reply, type=QueryResult | str)
+    answer: EncodedResult | str = msgspec.json.decode(reply, type=EncodedResult | str)
     if isinstance(answer, str):
         raise UsageError(answer)
     return answer
@@ -125,9 +151,31 @@ def _answer(request: bytes) -> bytes:
     question = msgspec.json.decode(request, type=_Question)
     paths = question.source
     source = Path(paths) if isinstance(paths, str) else map(Path, paths)
-    answer: QueryResult | str
+    encoder = msgspec.json.Encoder(enc_hook=str, decimal_format="number")
+    size = 0
+
+    def encoded_rows(rows: Iterator[Any]) -> list[msgspec.Raw]:
+        nonlocal size
+        size = 0  # a query may run again
+        encoded = []
+        for row in islice(rows, MAX_ROWS):
+            data = encoder.encode(row)
+            size += len(data)
+            if size > _MAX_ANSWER_BYTES:
+                break
+            encoded.append(msgspec.Raw(data))
+        return encoded
+
     try:
-        answer = ResultTables(source, question.cameras).query(question.sql, MAX_ROWS)
+        result: Any = ResultTables(source, question.cameras).query(question.sql, encoded_rows)
     except UsageError as error:
-        answer = str(error)
-    return msgspec.json.Encoder(enc_hook=str, decimal_format="number").encode(answer)
+        return encoder.encode(str(error))
+
+    is_too_large = size > _MAX_ANSWER_BYTES
+    if is_too_large:
+        result.warnings.append(
+            f"the answer ends after {len(result.rows)} rows, because it may have "
+            f"{format_size(_MAX_ANSWER_BYTES)}; select fewer columns"
+        )
+    is_truncated = is_too_large or len(result.rows) == MAX_ROWS
+    return encoder.encode(EncodedResult(result.columns, result.rows, result.warnings, is_truncated))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -61,6 +61,8 @@ _DERIVED_TABLES = ("crossings", "detections", "sightings")
 _DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
 _SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
 
+_Collector = Callable[[Iterator[Any]], list[Any]]
+
 
 class QueryResult(msgspec.Struct, frozen=True):
     """Holds a query's result: the columns' names, and the rows with Python's own values.
@@ -96,8 +98,8 @@ class ResultTables:
         self._source = source if isinstance(source, Path) else [str(file) for file in source]
         self._cameras = [CameraRow(*camera) for camera in cameras]
 
-    def query(self, sql: str, limit: int | None = None) -> QueryResult:
-        """Runs one SELECT, and returns up to *limit* rows.
+    def query(self, sql: str, collect: _Collector = list) -> QueryResult:
+        """Runs one SELECT. *collect* makes the result's rows from as many as it wants to take.
 
         Raises UsageError for any other statement, with DuckDB's message if *sql* is invalid, if
         nothing is stored, and if DuckDB is missing.
@@ -109,7 +111,7 @@ class ResultTables:
                 if not self._cameras and catalog.is_empty():
                     raise UsageError("no results are stored yet")
                 scope = query_scope(inspector, sql, catalog.days)
-                result = self._run(sql, limit, catalog, scope)
+                result = self._run(sql, collect, catalog, scope)
                 if all(map(os.path.lexists, catalog.unreadable)):
                     break
 
@@ -119,17 +121,17 @@ class ResultTables:
         return QueryResult(result.columns, result.rows, warnings)
 
     def _run(
-        self, sql: str, limit: int | None, catalog: ResultCatalog, scope: dict[str, Hours] | None
+        self, sql: str, collect: _Collector, catalog: ResultCatalog, scope: dict[str, Hours] | None
     ) -> QueryResult:
         import duckdb
 
         searches = list(_SEARCHED_DAYS)
         while True:
             with closing(connect()) as database:
-                views = _Views(database, catalog, catalog.latest(searches[0]))
+                views = _Views(database, catalog, catalog.latest(searches[0]), sql)
                 try:
-                    views.create(scope, self._cameras, sql)
-                    return fetch(database, sql, limit)
+                    views.create(scope, self._cameras)
+                    return fetch(database, sql, collect)
                 except (duckdb.BinderException, duckdb.CatalogException) as error:
                     failure: duckdb.Error = error
                     del searches[0]
@@ -157,14 +159,14 @@ def check_is_select(database: DuckDBPyConnection, sql: str) -> None:
         raise UsageError("a query must be one SELECT: results are read-only")
 
 
-def fetch(database: DuckDBPyConnection, sql: str, limit: int | None = None) -> QueryResult:
+def fetch(database: DuckDBPyConnection, sql: str, collect: _Collector = list) -> QueryResult:
     """Runs *sql* without access to other files than those allowed so far. Raises duckdb.Error."""
     database.execute("SET preserve_insertion_order=false; SET enable_external_access=false")
     database.execute("SET lock_configuration=true")
     cursor = database.execute(sql)
     # DuckDB calls hour(time) "hour"("time").
     columns = [column[0].replace('"', "") for column in cursor.description or ()]
-    return QueryResult(columns, cursor.fetchall() if limit is None else cursor.fetchmany(limit))
+    return QueryResult(columns, collect(iter(cursor.fetchone, None)))
 
 
 def query_error(error: Exception, tables: Iterable[str]) -> UsageError:
@@ -223,23 +225,24 @@ def _read_error(group: FileGroup) -> str:
 
 
 class _Views:
-    """Creates the tables of one query in *database*. They also get the columns of the hours in
-    *searched*, but not their rows. ``groups`` lists the files that they read."""
+    """Creates the tables of the query *sql* in *database*. They also get the columns of the
+    hours in *searched*, but not their rows. ``groups`` lists the files that they read."""
 
     def __init__(
-        self, database: DuckDBPyConnection, catalog: ResultCatalog, searched: Hours
+        self, database: DuckDBPyConnection, catalog: ResultCatalog, searched: Hours, sql: str
     ) -> None:
         self._database = database
         self._catalog = catalog
         self._searched = searched
+        self._sql = sql
         self.groups: list[FileGroup] = []
 
-    def create(self, scope: dict[str, Hours] | None, cameras: list[CameraRow], sql: str) -> None:
+    def create(self, scope: dict[str, Hours] | None, cameras: list[CameraRow]) -> None:
         views = {}
         if scope is None:  # the query may read any table
             apps = distinct_names(self._catalog.applications(None), ())
             views = {name: self._application(app, None)[0] for app, name in apps.items()}
-            derived_tables = {name for name in _DERIVED_TABLES if name in sql.lower()}
+            derived_tables = {name for name in _DERIVED_TABLES if name in self._sql.lower()}
             scope = dict.fromkeys(derived_tables - views.keys())
 
         for name, hours in _merged_spellings(scope).items():
@@ -282,28 +285,14 @@ class _Views:
 
     def _crossings(self, hours: Hours) -> str:
         """Returns the table with one row per crossing of any line."""
-        fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
-        structure = sql_text(msgspec.json.encode(fields).decode())
         parts = []
         for app in self._catalog.applications(hours):
             table, outputs = self._application(app, hours)
-            for name, column in column_names(outputs).items():
-                output = outputs[name]
-                if output != JSON and "crossed" not in getattr(output, "fields", ()):
-                    continue
-                value = f"results.{sql_name(column)}"
-                is_regular = any(output == BUILT_IN[kind] for kind in kinds_counting("line"))
-                if not is_regular:  # earlier releases stored only the ids
-                    value = f"json_transform({converted(value, output, JSON)}, {structure})"
-                lists = (
-                    f"unnest(struct_extract({value}, 'crossed')) AS track_id, "
-                    f"unnest(struct_extract({value}, 'crossings')) AS item"
-                )
-                parts.append(
-                    f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, track_id, "
-                    f"item.label, item.direction FROM (SELECT time, camera, {lists} "
-                    f"FROM ({table}) results)"
-                )
+            lines = _line_values(outputs)
+            # A query for one line reads only its columns. All other lines share one scan.
+            named = [name for name in lines if sql_text(name) in self._sql]
+            groups = [{name: lines.pop(name)} for name in named]
+            parts += [_crossings_of(app, table, group) for group in (*groups, lines) if group]
         return union_all([_NO_CROSSINGS, *parts])
 
     def _detections(self, hours: Hours) -> str:
@@ -361,6 +350,42 @@ class _Views:
                     f"WHERE coalesce({as_text}) NOT NULL"
                 )
                 yield app, select, item
+
+
+def _line_values(outputs: OutputTypes) -> dict[str, str]:
+    """Returns the SQL for a struct with ``crossed`` and ``crossings``, by each line's name."""
+    fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
+    structure = sql_text(msgspec.json.encode(fields).decode())
+    values = {}
+    for name, column in column_names(outputs).items():
+        output = outputs[name]
+        value = f"results.{sql_name(column)}"
+        if any(output == BUILT_IN[kind] for kind in kinds_counting("line")):
+            values[name] = f"({value})"
+        elif output == JSON or "crossed" in getattr(output, "fields", ()):
+            # Earlier releases stored only the ids.
+            values[name] = f"(json_transform({converted(value, output, JSON)}, {structure}))"
+    return values
+
+
+def _crossings_of(app: str, table: str, lines: dict[str, str]) -> str:
+    """Returns the SELECT of the crossings of *lines*, as :func:`_line_values` has them."""
+    counts = ", ".join(f"len({value}.crossed)" for value in lines.values())
+    entries = ", ".join(
+        f"{{'name': {sql_text(name)}, 'ids': {value}.crossed, 'items': {value}.crossings}}"
+        for name, value in lines.items()
+    )
+    by_line = (
+        f"SELECT time, camera, unnest([{entries}]) AS line FROM ({table}) results "
+        f"WHERE greatest({counts}) > 0"
+    )
+    # If a condition leaves none of these names, the join reads no file.
+    names = union_all([f"SELECT {sql_text(name)} AS name" for name in lines])
+    return (
+        f"SELECT time, camera, {sql_text(app)}, names.name, track_id, item.label, item.direction "
+        "FROM (SELECT time, camera, line.name, unnest(line.ids) AS track_id, "
+        f"unnest(line.items) AS item FROM ({by_line})) JOIN ({names}) names USING (name)"
+    )
 
 
 def _merged_spellings(scope: dict[str, Hours]) -> dict[str, Hours]:

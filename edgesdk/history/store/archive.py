@@ -24,6 +24,7 @@ from edgesdk.history.store.hour_folders import (
     hours_of,
     names_in,
     results_of,
+    until_changed,
 )
 from edgesdk.history.store.marks import MARK_FILE
 from edgesdk.history.store.small_frames import REACH_NS, joined_with_images, joined_with_video
@@ -76,7 +77,7 @@ class Hour(NamedTuple):
 
 
 class Archive:
-    """Reads a node's history folder. It has no state: the files are the only source of truth."""
+    """Reads a node's history folder. The files are the only source of truth."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -138,7 +139,9 @@ class Archive:
         periods: list[tuple[int, int]] = []
         for hour in self._hours_of(camera, start_ns, end_ns):
             if end_ns - start_ns > _EXACT_NS:
-                periods += _named_periods(hour)
+                with suppress(OSError):  # no index
+                    index_bytes = os.stat(f"{hour.folder}/{FRAMES_FILE}").st_size
+                    periods += _named_periods(str(hour.folder), hour.begins_ns, index_bytes)
             else:
                 periods += _indexed_periods(hour, start_ns, end_ns)
 
@@ -306,25 +309,29 @@ def _indexed_periods(hour: Hour, start_ns: int, end_ns: int) -> Iterator[tuple[i
             yield int(run[0]), int(run[-1])
 
 
-def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
-    """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
+@until_changed
+def _named_periods(folder: str, begins_ns: int, index_bytes: int) -> list[tuple[int, int]]:
+    """Returns the periods of an hour's video files, and looks up only the ends before a pause.
+    Raises OSError."""
     runs: list[list[int]] = []  # the starts of consecutive files, in milliseconds of the hour
-    for file_ms in sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None):
+    for file_ms in sorted(ms for ms in map(video_ms, names_in(folder)) if ms is not None):
         if not runs or (file_ms - runs[-1][-1]) * MILLISECOND > _USUAL_FILE_NS:
             runs.append([])
         runs[-1].append(file_ms)
 
-    with suppress(OSError, ValueError):  # no index, or an empty one
-        index = hour.folder / FRAMES_FILE
-        rows = np.memmap(index, FRAME_ROW, "r", shape=index.stat().st_size // FRAME_ROW.itemsize)
+    periods = []
+    with suppress(ValueError):  # an empty index
+        row_count = index_bytes // FRAME_ROW.itemsize
+        rows = np.memmap(f"{folder}/{FRAMES_FILE}", FRAME_ROW, "r", shape=row_count)
         file_of_row = np.asarray(rows["file_ms"])
         for run in runs:
             last_file_ms = run[-1]
-            last_ns = hour.begins_ns + last_file_ms * MILLISECOND
+            last_ns = begins_ns + last_file_ms * MILLISECOND
             last_row = bisect_right(file_of_row, last_file_ms) - 1
             if file_of_row[last_row] == last_file_ms:
                 last_ns = max(last_ns, int(rows["utc_ns"][last_row]))
-            yield hour.begins_ns + run[0] * MILLISECOND, last_ns
+            periods.append((begins_ns + run[0] * MILLISECOND, last_ns))
+    return periods
 
 
 def _written_ns(file: Path) -> int:

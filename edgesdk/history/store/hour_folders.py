@@ -7,12 +7,17 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date
+from functools import lru_cache
 from pathlib import Path
+from typing import Any, TypeVar
 
-from edgesdk.support.time_units import DAY, HOUR
+from edgesdk.support.time_units import DAY, HOUR, SECOND
+
+T = TypeVar("T")
 
 HISTORY_VERSION = 1
 """The format of a history folder and of all that is in it, except ``values.sqlite``."""
@@ -20,6 +25,8 @@ HISTORY_VERSION = 1
 _DAY = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _HOURS = {f"{hour:02}": hour * HOUR for hour in range(24)}
 _PACKED = re.compile(r".+\.[0-9a-f]{8}\.parquet")
+_TIME_RESOLUTION_NS = 2 * SECOND  # of the coarsest file system, FAT
+_REMEMBERED_HOURS = 7 * 24 * 128  # a week of that many cameras, in about 12 MB
 
 
 def names_in(folder: Path | str) -> list[str]:
@@ -28,6 +35,25 @@ def names_in(folder: Path | str) -> list[str]:
         return os.listdir(folder)
     except OSError:
         return []
+
+
+def until_changed(read: Callable[..., T]) -> Callable[..., T]:
+    """Makes *read*, whose first argument is a folder's path, remember its result for as long as the
+    folder has the same entries. Callers must not change that result."""
+
+    @lru_cache(maxsize=_REMEMBERED_HOURS)
+    def remembered(_modified_ns: int, *arguments: Any) -> T:
+        return read(*arguments)
+
+    def lookup(folder: str, *arguments: Any) -> T:
+        with suppress(OSError):
+            modified_ns = os.stat(folder).st_mtime_ns
+            # A further change within the resolution of that time would go unnoticed.
+            if abs(time.time_ns() - modified_ns) > _TIME_RESOLUTION_NS:
+                return remembered(modified_ns, folder, *arguments)
+        return read(folder, *arguments)
+
+    return lookup
 
 
 def days_of(camera_folder: str) -> Iterator[tuple[int, str]]:

@@ -86,8 +86,8 @@ def history_routes(history: HistoryView) -> list[Route]:
     @reporting
     async def query(request: Request) -> Response:
         """Runs one SQL SELECT on the stored results and returns ``columns`` and up to 10,000
-        ``rows``, and ``warnings`` about skipped files. The body is the statement as a JSON string,
-        at most 16 KB.
+        ``rows`` of up to 32 MB, and ``warnings`` about skipped files. The body is the statement as
+        a JSON string, at most 16 KB.
         """
         sql = msgspec.json.decode(await posted(request), type=str)
         return json_response(await run_in_threadpool(history.query, sql))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, Literal
 
 from edgesdk.support.toml import loads
@@ -23,10 +24,11 @@ _STRING = re.compile(_STRINGS, re.DOTALL)
 _BARE_VALUE = re.compile(r"[^,\]}#\n]+")
 
 
+@lru_cache(maxsize=2)  # saving a file parses its old and its new text several times
 def locate(text: str, form: Literal["toml", "json"] = "toml") -> dict[KeyPath, int]:
     """Finds the line (from 1) of every table, key and array element of *text*, which must be valid.
 
-    Elements of arrays, of tables too, are numbered from 0 in the path.
+    Elements of arrays, of tables too, are numbered from 0 in the path. Do not change the result.
     """
     return _Scanner(text, form).scan()
 
@@ -53,11 +55,11 @@ class LocatedTable(dict[str, Any]):
 def located(
     table: dict[str, Any], file: str, path: KeyPath, lines: dict[KeyPath, int]
 ) -> LocatedTable:
-    """Returns a copy of *table* with its location."""
+    """Returns a copy of *table* with its location. It shares the file's *lines*."""
     copy = LocatedTable(table)
     copy.file = file
     copy.path = path
-    copy.lines = {key: line for key, line in lines.items() if key[: len(path)] == path}
+    copy.lines = lines
     return copy
 
 

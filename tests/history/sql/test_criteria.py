@@ -16,7 +16,7 @@ CAMERAS = [
 @pytest.fixture(autouse=True)
 def queries_in_this_process(monkeypatch):
     def ask(source, sql, cameras):
-        return ResultTables(source, cameras).query(sql, 100)
+        return ResultTables(source, cameras).query(sql)
 
     monkeypatch.setattr(criteria, "ask", ask)
 
