@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from edgesdk.errors import EdgeError
 from edgesdk.support.child import python_command, set_oom_score, signal_on_parent_exit
 
 __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
@@ -79,6 +80,11 @@ class ForkServer:
         with self._lock:
             server_socket, server_pid = self._ensure_server()
             return ForkedProcess(server_socket, server_pid, f"{kind} {name}", streams)
+
+    def prepare(self) -> None:
+        """Starts the server, unless it is running. :meth:`start` reports a failure."""
+        with self._lock, contextlib.suppress(OSError, EdgeError):
+            self._ensure_server()
 
     def _ensure_server(self) -> tuple[socket.socket, int]:
         """Starts the server unless it is running. Returns its socket and its pid."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -96,6 +97,7 @@ class Publisher:
 
         # Sampling and shedding.
         self._picker = FramePicker()
+        self._sampled_ns = 0  # the capture time of the last frame that it has seen
         self._preview_sampler = RateSampler(_PREVIEW_FPS)
         self._keyframes = KeyframeClock()
         self._keyframe_interval_ns = 0
@@ -138,6 +140,24 @@ class Publisher:
         the budget allows."""
         must_rest = self._budget.must_rest(time.monotonic_ns())
         return must_rest or self._picker.needs_keyframes_only(self._keyframe_interval_ns)
+
+    def foresee(self, frames: Sequence[tuple[int, bool]], fps: float) -> list[bool]:
+        """Returns which of a file's next *frames* the present demand needs; see ``Foresight``."""
+        demand = self._control.demand
+        if demand is None or demand.rates is None or demand.bgr:
+            return [True] * len(frames)
+
+        picker, keyframes = deepcopy((self._picker, self._keyframes))
+        needs = []
+        for offset_ns, is_key in frames:
+            capture_ns = self._sampled_ns + offset_ns
+            time_ns = capture_ns - self._origin_ns
+            interval_ns = keyframes.observe(capture_ns, self._incarnation, key=is_key)
+            due_samplers = picker.due(time_ns, self._incarnation, round(fps, 3), interval_ns)
+            for sampler in due_samplers:
+                sampler.picked(time_ns, self._incarnation)
+            needs.append(bool(due_samplers))
+        return needs
 
     def only_records(self) -> bool:
         """Returns whether nobody needs the pixels of a stream that is copied."""
@@ -209,6 +229,7 @@ class Publisher:
             self._budget.follow(demand.limit)
 
         tag = self._next_tag(decoded, capture_ns)
+        self._sampled_ns = capture_ns
         stream_time_ns = capture_ns - tag.origin_ns
         fps = self._frame_rate_of(decoded)
         fps = round(fps * 1000) / 1000  # as the ring stores it

@@ -155,6 +155,13 @@ class CaptureSupervisor:
         for stream in camera.streams:
             self._call(partial(self._start_camera, stream))
 
+    def prepare_workers(self) -> None:
+        """Has the workers' imports loaded ahead of the first camera. Returns immediately."""
+        with self._lock:
+            if self._thread.ident is None:
+                self._thread.start()
+        self._call(self._services.fork_server.prepare)
+
     def status(self, name: str) -> CameraStatus:
         """Returns the camera's status, at most 0.5 s old. Raises UsageError for an unknown name."""
         return self._get(name).status

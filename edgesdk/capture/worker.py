@@ -16,7 +16,7 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -38,6 +38,9 @@ from edgesdk.support.durations import format_count, format_seconds
 from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
+if TYPE_CHECKING:
+    from edgesdk.capture.readers.sampled_gops import Foresight
+
 CONFIG_BYTES_MAX = 1 << 20
 _READ_BYTES = 65536
 _STDIN = 0
@@ -47,6 +50,7 @@ _STDERR = 2
 # H.265 (16 frames of 1.5 bytes per pixel, doubled).
 MEMORY_BASE = 1 << 29
 MEMORY_PER_PIXEL = 48
+_LOSSLESS_NICE = 5
 
 
 def main() -> int:
@@ -56,6 +60,8 @@ def main() -> int:
     _stop_with_parent(config.parent, control)
     control.start()
     _bound_memory(config.source)
+    if config.source.lossless:  # it would take all cores from live cameras and from inference
+        os.nice(_LOSSLESS_NICE)
 
     publisher = Publisher(config, control)
     try:
@@ -126,6 +132,7 @@ def open_reader(
     copy: bool = False,
     qp: bool = True,
     defer: Callable[[], bool] = lambda: False,
+    foresee: Foresight | None = None,
     is_still: Callable[[], bool] | None = None,
     on_keyframe_wait: Callable[[], None] = lambda: None,
     positions: PacketPositions | None = None,
@@ -133,7 +140,7 @@ def open_reader(
     """Opens a reader for *source*. *sleep* waits between snapshots, and for the frames of HLS.
 
     *recorder* records an encoded stream; the node records raw cameras from their rings.
-    With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
+    With *copy*, video is only recorded and not decoded. For *qp*, *defer* and *foresee*, see
     :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`. With *is_still*, the frames of a network
     camera can be decoded later; for that and *on_keyframe_wait*, see
     :class:`~edgesdk.capture.readers.buffered.BufferedReader`. A caller that reconnects passes the
@@ -190,7 +197,14 @@ def open_reader(
         if is_still is not None:
             return BufferedReader(source, recorder, sleep, is_still, on_keyframe_wait, positions)
         return FFmpegReader(
-            source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep, positions=positions
+            source,
+            recorder,
+            copy=copy,
+            qp=qp,
+            defer=defer,
+            foresee=foresee,
+            sleep=sleep,
+            positions=positions,
         )
     except CaptureError:
         if no_images_message:
@@ -212,6 +226,7 @@ def _connect(
         copy=config.copy,
         qp=config.demand is None or config.source.qp,
         defer=publisher.defers_decoding,
+        foresee=publisher.foresee if config.source.lossless and not config.resume else None,
         is_still=is_still,
         positions=positions,
     )

@@ -13,6 +13,8 @@ def main() -> None:
     _open_closed_streams()
     # When inference uses all cores, waking a second OpenCV thread takes longer than the work.
     os.environ.setdefault("OPENCV_FOR_THREADS_NUM", "1")
+    # Idle BLAS threads otherwise busy-wait for a tenth of a second, beginning with their import.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     command = "".join(sys.argv[1:2])
     if command == "agent":
         # An early SIGHUP must not kill the agent. It has not read its configuration yet.

@@ -347,6 +347,8 @@ class Node:
         spec = self.spec
         try:
             spec.check()
+            if any(source.lossless for source in spec.sources.values()):
+                self.supervisor.prepare_workers()  # on another core, while the models load
             plan, self.fallbacks["applications"] = self._plans.compile(spec, {}, progress, cancel)
             self.plan = plan
             self.model_manager.check(plan.models)

@@ -16,8 +16,8 @@ __all__ = ["Backlog", "DisplayOrder", "HeldPacket"]
 T = TypeVar("T")
 
 # These bound the memory, and the time to catch up, if a keyframe does not come.
-_MAX_PACKETS = 600
-_MAX_BYTES = buffer_bytes() // 2
+MAX_PACKETS = 600
+MAX_BYTES = buffer_bytes() // 2
 
 
 @dataclass(slots=True, eq=False)
@@ -71,7 +71,7 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        return len(self._packets) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
+        return len(self._packets) >= MAX_PACKETS or self._bytes >= MAX_BYTES
 
     @property
     def next_displayed(self) -> HeldPacket | None:

@@ -6,16 +6,18 @@ The reader handles each packet in one of three modes:
 - *Deferring*: the packet is held in a backlog, and its frame is decoded only by its ``load``. This
   begins at a keyframe, and ends when a frame other than a keyframe is loaded.
 - *Skipping*: the decoder is too far behind a live source, so the frame is only counted.
+
+A file that is read as fast as possible goes through ``sampled_gops`` instead, where that works.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -26,6 +28,7 @@ from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
+from edgesdk.capture.readers import sampled_gops
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import (
     SOFTWARE,
@@ -34,8 +37,15 @@ from edgesdk.capture.readers.decoder import (
     interfaces_here,
 )
 from edgesdk.capture.readers.demuxer import nanoseconds, open_demuxer
-from edgesdk.capture.readers.ffmpeg_open import capture_error, ffmpeg_log, only_damaged_frames
+from edgesdk.capture.readers.ffmpeg_open import (
+    GAP_MESSAGE,
+    GAP_STEP_RATIO,
+    capture_error,
+    ffmpeg_log,
+    only_damaged_frames,
+)
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
+from edgesdk.capture.readers.sampled_gops import ClosedGops, Foresight, Gop, GopDecoder
 from edgesdk.capture.recording.intra_refresh import refresh_frames
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -51,15 +61,10 @@ __all__ = ["FFmpegReader"]
 # Consecutive packets without a frame after which a stream is considered invalid. A real camera's
 # GOP has at most a few hundred frames, and those before the first keyframe cannot be decoded.
 _MAX_PACKETS_WITHOUT_FRAME = 600
-# The H.264 decoder reports a missing frame only with this debug message. Gaps in frame numbers
-# without gaps in timestamps are intentional.
-_GAP_MESSAGE = "Frame num gap"
-# A step of the timestamps is a gap if it is this many times the previous one.
-_GAP_STEP_RATIO = 1.5
-# All of its messages about damage. They are needed because frames that reference the damaged one
-# but are displayed earlier are not flagged.
+# The H.264 decoder's messages about damage. They are needed because frames that reference the
+# damaged one but are displayed earlier are not flagged.
 _DAMAGE_MESSAGES = (
-    _GAP_MESSAGE,
+    GAP_MESSAGE,
     "Missing reference picture",
     "reference picture missing",
     "error while decoding MB",
@@ -91,6 +96,8 @@ class FFmpegReader:
     every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
     decodes the packets since the last keyframe and resumes full decoding.
 
+    With *foresee*, the frames of a file that are unlikely to be needed have only a ``load``.
+
     A decoder that falls behind a live source skips to the newest keyframe. The frames in between
     are recorded, and yielded with ``is_skipped``.
 
@@ -110,6 +117,7 @@ class FFmpegReader:
         start_ns: int = 0,
         qp: bool = True,
         defer: Callable[[], bool] = lambda: False,
+        foresee: Foresight | None = None,
         sleep: Callable[[float], None] = time.sleep,
         positions: PacketPositions | None = None,
     ) -> None:
@@ -122,6 +130,7 @@ class FFmpegReader:
         self._is_recording = is_recording
         self._measures_qp = qp
         self._defer = defer
+        self._foresee = foresee
 
         self.converter = FrameConverter(source.geometry)
         self._frame_count = 0  # decoded, deferred or skipped
@@ -232,6 +241,13 @@ class FFmpegReader:
             measures_qp=self._measures_qp,
         )
         decoder = VideoDecoder(context, prepare, interfaces)
+        self._gop_decoder: GopDecoder | None = None
+        is_plain = self._codec in sampled_gops.CODECS and not self._is_timed_by_index
+        if self._foresee is not None and is_plain and not is_recorded and not interfaces:
+            threads = self._source.threads or min(
+                len(os.sched_getaffinity(0)), sampled_gops.MAX_THREADS
+            )
+            self._gop_decoder = GopDecoder(self._stream, prepare, threads)
         if keys_only:
             context.skip_frame = "NONKEY"
         return decoder
@@ -280,7 +296,11 @@ class FFmpegReader:
         packets_without_frame = 0
         last_packet_s = time.monotonic()
         try:
-            for received in self._packets_from_start():
+            packets = self._packets_from_start()
+            if self._gop_decoder is not None:
+                rest = yield from self._frames_of_gops(self._gop_decoder, packets)
+                packets = chain(rest, packets)
+            for received in packets:
                 last_packet_s = time.monotonic()
                 frames_before = self._frame_count
                 yield from self._frames_of(received)
@@ -324,6 +344,62 @@ class FFmpegReader:
             (ReceivedPacket(data, data.size, data.is_keyframe, None, now_ns) for data in needed),
             packets,
         )
+
+    def _frames_of_gops(
+        self, decoder: GopDecoder, packets: Iterator[ReceivedPacket[Packet[Any]]]
+    ) -> Generator[DecodedFrame, None, Gop]:
+        """Yields the frames of whole GOPs, and returns the packets taken beyond them."""
+        gops = ClosedGops(packets, self._stream)
+        last_pts = None  # of the last GOP, if each of its packets gave a frame
+        for gop in gops:
+            order = sampled_gops.display_order(gop)
+            expected_count = self._frame_count + len(order)
+            if order and last_pts is not None:
+                yield from self._sampled_frames(decoder, gop, order, last_pts)
+            if not order or self._frame_count < expected_count:
+                yield from self._all_frames(gop)
+            last_pts = order[-1].pts if order and self._frame_count == expected_count else None
+        return gops.rest
+
+    def _sampled_frames(
+        self, decoder: GopDecoder, gop: Gop, order: list[Packet[Any]], last_pts: int
+    ) -> Iterator[DecodedFrame]:
+        """Yields the frames of *gop* in their *order*, up to any sign of damage."""
+        assert self._foresee is not None
+        stamps = [packet.pts or 0 for packet in order]
+        keys = [packet.is_keyframe for packet in order]
+        offsets_ns = [nanoseconds(pts - last_pts, self._time_base) or 0 for pts in stamps]
+        foreseen = self._foresee(list(zip(offsets_ns, keys, strict=True)), self._fps)
+        wanted = {*compress(stamps, foreseen), *compress(stamps, keys)}
+
+        def load(pts: int) -> DecodedFrame | None:
+            frame = decoder.frame_at(pts)
+            return None if frame is None else self._wrap_frame(frame, -1)
+
+        decoder.begin(gop, wanted)
+        try:
+            for pts in stamps:
+                frame: DecodedFrame | None
+                if pts in wanted:
+                    frame = load(pts)
+                else:
+                    frame = DecodedFrame(*self._frame_size, write_nothing, key=False)
+                    frame.load = partial(load, pts)
+                if frame is None:
+                    self._resume_pts = pts
+                    return
+                self._frame_count += 1
+                yield self._with_timestamps(frame, pts, 0)
+        finally:
+            decoder.end()
+
+    def _all_frames(self, gop: Gop) -> Iterator[DecodedFrame]:
+        """Decodes *gop* on one thread, and leaves the decoder empty."""
+        for received in gop:
+            yield from self._decode_now(received.data, received.follows_loss, received.arrived_ns)
+        yield from self._intact_frames(self._decoder.drain(), 0)
+        self._last_stamp = None  # the next packet that it decodes may be far ahead
+        self._resume_pts = None
 
     def _frames_of(self, received: ReceivedPacket[Packet[Any]]) -> Iterator[DecodedFrame]:
         """Records a packet, and decodes, defers or skips it."""
@@ -464,7 +540,7 @@ class FFmpegReader:
             return
 
         depth: int = getattr(self._stream.codec_context, "reorder_depth", -1)
-        uses_frame_threads = not self._source.live and self._source.threads != 1
+        uses_frame_threads = not self._source.live and self._source.threads > 1
         delays_frames = self._decoder.name != SOFTWARE or uses_frame_threads
         if delays_frames or last_gop_lag > depth or self._frame_size == (0, 0):
             return
@@ -600,7 +676,7 @@ class FFmpegReader:
             return True
         if not step or not self._last_step:
             return False
-        return step > _GAP_STEP_RATIO * self._last_step
+        return step > GAP_STEP_RATIO * self._last_step
 
     def _note_broken(self, packet: Packet[Any]) -> None:
         self._damaged_frames += 1
