@@ -130,3 +130,10 @@ def test_blanks_and_quotation_marks_in_a_password_show_nothing_of_it(password):
 def test_a_secret_that_is_a_plain_word_is_known_by_its_place(path: str) -> None:
     assert "hush" not in redact_url(f"http://host/{path}")
     assert redact_url("http://webhook/shot?p=1") == "http://webhook/shot?p=1"
+
+
+@pytest.mark.parametrize("part", ["192.168.1.20:554,", "a.", "pass"])
+def test_a_very_long_word_is_redacted(part):
+    # With quadratic patterns, this would exceed the time limit of a test.
+    text = f"rtsp://{part * (1_000_000 // len(part))} rtsp://admin:hunter2@camera/"
+    assert redact(text).endswith(" rtsp://***@camera/")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
@@ -214,6 +215,19 @@ def test_long_and_short_timelines_show_the_same_periods(tmp_path: Path) -> None:
     expected = [(TOP - 3 * SECOND, TOP + 39 * 10**8), (TOP + 300 * SECOND, TOP + 3019 * 10**8)]
     for reach in (HOUR // 2, DAY):
         assert Archive(tmp_path).recorded("door", TOP - reach, TOP + reach) == expected
+
+
+def test_a_long_timeline_lists_an_hour_again_only_after_a_change(tmp_path, monkeypatch):
+    for second in (0, 300):
+        record(tmp_path / "door", TOP + second * SECOND, 2, "mjpeg")
+    first, second = sorted((tmp_path / "door").rglob("*.mp4"))
+    os.utime(first.parent, (1, 1))
+    periods = Archive(tmp_path).recorded("door", TOP - DAY, TOP + DAY)
+    with monkeypatch.context() as patch:
+        patch.setattr("edgesdk.history.store.archive.names_in", None)
+        assert Archive(tmp_path).recorded("door", TOP - DAY, TOP + DAY) == periods
+    second.unlink()
+    assert Archive(tmp_path).recorded("door", TOP - DAY, TOP + DAY) == periods[:1] != periods
 
 
 @pytest.mark.parametrize("slow", [False, True])

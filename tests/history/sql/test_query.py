@@ -194,3 +194,26 @@ def test_large_integers_and_rare_fields_cross_the_cluster(tmp_path):
     assert answer == {"columns": ["n", "m"], "rows": [[2**64 - 1, str(2**70)]], "warnings": []}
     many = QueryResult(["v"], [({"a": 1},)] * 30_000 + [({"a": 1, "plate": "X"},)])
     assert combined({"node": many}, "SELECT max(v.plate) FROM rows").rows == [("X",)]
+
+
+def test_all_lines_share_one_scan_and_a_named_line_has_its_own(tmp_path):
+    def line(*ids):
+        crossings = [{"track_id": track, "label": "car", "direction": "in"} for track in ids]
+        return {"type": "line_count", "in": 0, "out": 0, "crossed": ids, "crossings": crossings}
+
+    outputs = [{f"it's {n}": line(*range(1, n % 3 + step)) for n in range(12)} for step in (0, 1)]
+    pack_hour(store(tmp_path, outputs))
+    tables = ResultTables(tmp_path)
+    expected = [(name, t) for one in outputs for name in one for t in one[name]["crossed"]]
+    assert sorted(tables.query("SELECT line, track_id FROM crossings").rows) == sorted(expected)
+    sql = "SELECT count(*) FILTER (line = 'it''s 2'), count(*) FROM crossings"
+    assert tables.query(sql).rows == [(3, len(expected))]
+    ((view,),) = tables.query("SELECT sql FROM duckdb_views() WHERE view_name = 'crossings'").rows
+    assert view.count("read_parquet") == 1
+
+
+@pytest.mark.slow
+def test_an_answer_is_cut_at_its_limit_of_bytes(history):
+    result = ask(history, "SELECT repeat('x', 1000000) FROM range(100)")
+    assert len(result.rows) == 31
+    assert "ends after 31 rows" in result.warnings[0]

@@ -1,0 +1,72 @@
+"""A file that is read at full speed gives the same frames, and decodes only the needed ones."""
+
+import av
+import pytest
+
+from edgesdk.capture import parse_source
+from edgesdk.capture.readers.ffmpeg import FFmpegReader
+from tests.capture.test_deferred import FRAMES, GOP, STREAMS, bgr
+
+
+def read(path, wanted, foreseen=None):
+    """Returns each frame's time, key flag and *wanted* pixels, the note, and the decoded count."""
+    frames = []
+
+    def foresee(upcoming, fps):
+        return [foreseen(len(frames) + index) for index in range(len(upcoming))]
+
+    source = parse_source(f"file:{path}?pace=fast&threads={3 if foreseen else 1}")
+    reader = FFmpegReader(source, foresee=foresee if foreseen else None)
+    decoded = 0
+    for frame in reader:
+        decoded += frame.load is None
+        pixels = wanted(len(frames)) and bgr(frame.loaded()).tobytes()
+        frames.append((frame.media_ns, frame.key, pixels))
+    reader.close()
+    return frames, reader.note, decoded
+
+
+def every_fifth(index):
+    return index % 5 == 0
+
+
+@pytest.fixture(params=STREAMS)
+def video(request, make_video, tmp_path):
+    name, codec, options = STREAMS[request.param]
+    path = make_video(tmp_path / name, codec, width=96, height=64, frames=FRAMES, options=options)
+    return path, "raw" not in request.param and "open" not in request.param
+
+
+def test_sampled_frames_equal_those_of_full_decoding(video):
+    path, has_closed_gops = video
+    *result, decoded = read(path, every_fifth, every_fifth)
+    assert result == list(read(path, every_fifth)[:2])
+    if has_closed_gops:  # the first and the last GOP are decoded in full
+        assert decoded == 2 * GOP + (FRAMES - 2 * GOP) // 5
+
+
+def test_a_frame_that_was_not_foreseen_is_decoded_on_request(video):
+    def wanted(index):
+        return index % 7 in (2, 6)
+
+    assert read(video[0], wanted, every_fifth)[:2] == read(video[0], wanted)[:2]
+
+
+@pytest.mark.parametrize("video", ["h264", "h264 B-frames", "h265"], indirect=True)
+@pytest.mark.parametrize("fault", ["lost", "cut short"])
+@pytest.mark.parametrize("position", [2 * GOP, 2 * GOP + 1, 3 * GOP + 4])
+def test_damage_costs_the_same_frames_as_on_one_thread(video, fault, position, tmp_path):
+    damaged = tmp_path / "damaged.ts"
+    with av.open(str(video[0])) as source, av.open(str(damaged), "w") as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for index, packet in enumerate(source.demux(video=0)):
+            if index == position and fault == "cut short":
+                packet.update(bytes(packet)[: packet.size // 2].ljust(packet.size, b"\xff"))
+            if packet.size and (index != position or fault != "lost"):
+                packet.stream = stream
+                target.mux(packet)
+
+    def always(index):
+        return True
+
+    assert read(damaged, always, always)[:2] == read(damaged, always)[:2]
