@@ -94,8 +94,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """Whether connections to private networks are allowed. False for untrusted sources."""
     max_pixels: int = 64_000_000
     """Frames with more pixels are rejected before decoding."""
-    threads: int = 0
-    """The number of decoder threads. 0 means one, or up to four for a file at ``pace=fast``."""
+    threads: int = 1
+    """The number of decoder threads."""
     decode: Literal["", "software", "auto"] = ""
     """The decoder: CPU only, or a hardware decoder if one works (``auto``). Empty uses the
     ``[node]`` setting.

@@ -39,7 +39,7 @@ from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
-    from edgesdk.capture.readers.sampled_gops import Foresight
+    from edgesdk.capture.on_demand.sampled_gops import Foresight
 
 CONFIG_BYTES_MAX = 1 << 20
 _READ_BYTES = 65536

@@ -15,7 +15,7 @@ def read(path, wanted, foreseen=None):
     def foresee(upcoming, fps):
         return [foreseen(len(frames) + index) for index in range(len(upcoming))]
 
-    source = parse_source(f"file:{path}?pace=fast&threads={3 if foreseen else 1}")
+    source = parse_source(f"file:{path}?pace=fast")
     reader = FFmpegReader(source, foresee=foresee if foreseen else None)
     decoded = 0
     for frame in reader:
@@ -55,7 +55,7 @@ def test_a_frame_that_was_not_foreseen_is_decoded_on_request(video):
 @pytest.mark.parametrize("video", ["h264", "h264 B-frames", "h265"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost", "cut short"])
 @pytest.mark.parametrize("position", [2 * GOP, 2 * GOP + 1, 3 * GOP + 4])
-def test_damage_costs_the_same_frames_as_on_one_thread(video, fault, position, tmp_path):
+def test_threads_let_no_further_damage_through(video, fault, position, tmp_path):
     damaged = tmp_path / "damaged.ts"
     with av.open(str(video[0])) as source, av.open(str(damaged), "w") as target:
         stream = target.add_stream_from_template(source.streams.video[0])
@@ -69,4 +69,8 @@ def test_damage_costs_the_same_frames_as_on_one_thread(video, fault, position, t
     def always(index):
         return True
 
-    assert read(damaged, always, always)[:2] == read(damaged, always)[:2]
+    frames, expected = set(read(damaged, always, always)[0]), set(read(damaged, always)[0])
+    assert frames >= expected
+    # One decoder also drops an intact frame of the previous GOP that it had still held.
+    intact = {pixels for *_, pixels in read(video[0], always)[0]}
+    assert {pixels for *_, pixels in frames - expected} <= intact

@@ -1,1 +1,1 @@
-"""Cameras whose packets are buffered, and decoded only when their pixels are needed."""
+"""Sources whose packets are buffered, and decoded only when their pixels are needed."""

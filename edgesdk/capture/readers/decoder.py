@@ -221,6 +221,6 @@ def configure_decoder(
         "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
     }
     context.copy_opaque = is_recorded
-    context.thread_count = source.threads or 1
+    context.thread_count = source.threads
     # Frame threading adds one frame of latency per thread, too much for a live source.
     context.thread_type = "SLICE" if source.live else "AUTO"

@@ -27,8 +27,9 @@ from edgesdk.capture.colours.device import apply_device_colours
 from edgesdk.capture.firmware.demuxer import PacketPositions
 from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
+from edgesdk.capture.on_demand import sampled_gops
+from edgesdk.capture.on_demand.sampled_gops import ClosedGops, Foresight, Gop, GopDecoder
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.readers import sampled_gops
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import (
     SOFTWARE,
@@ -45,7 +46,6 @@ from edgesdk.capture.readers.ffmpeg_open import (
     only_damaged_frames,
 )
 from edgesdk.capture.readers.geometry import recorded_geometry, stated_pixel_aspect
-from edgesdk.capture.readers.sampled_gops import ClosedGops, Foresight, Gop, GopDecoder
 from edgesdk.capture.recording.intra_refresh import refresh_frames
 from edgesdk.capture.recording.lead_in import is_independent, needed_packets
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -244,9 +244,8 @@ class FFmpegReader:
         self._gop_decoder: GopDecoder | None = None
         is_plain = self._codec in sampled_gops.CODECS and not self._is_timed_by_index
         if self._foresee is not None and is_plain and not is_recorded and not interfaces:
-            threads = self._source.threads or min(
-                len(os.sched_getaffinity(0)), sampled_gops.MAX_THREADS
-            )
+            threads = min(len(os.sched_getaffinity(0)), sampled_gops.MAX_THREADS)
+            threads = self._source.threads if self._source.threads > 1 else threads
             self._gop_decoder = GopDecoder(self._stream, prepare, threads)
         if keys_only:
             context.skip_frame = "NONKEY"
@@ -358,6 +357,8 @@ class FFmpegReader:
                 yield from self._sampled_frames(decoder, gop, order, last_pts)
             if not order or self._frame_count < expected_count:
                 yield from self._all_frames(gop)
+            for received in gop[-2:]:  # for the detection of gaps, should the next GOP need it
+                self._last_step = self._step_to(received.data)
             last_pts = order[-1].pts if order and self._frame_count == expected_count else None
         return gops.rest
 
@@ -398,7 +399,6 @@ class FFmpegReader:
         for received in gop:
             yield from self._decode_now(received.data, received.follows_loss, received.arrived_ns)
         yield from self._intact_frames(self._decoder.drain(), 0)
-        self._last_stamp = None  # the next packet that it decodes may be far ahead
         self._resume_pts = None
 
     def _frames_of(self, received: ReceivedPacket[Packet[Any]]) -> Iterator[DecodedFrame]:
@@ -540,7 +540,7 @@ class FFmpegReader:
             return
 
         depth: int = getattr(self._stream.codec_context, "reorder_depth", -1)
-        uses_frame_threads = not self._source.live and self._source.threads > 1
+        uses_frame_threads = not self._source.live and self._source.threads != 1
         delays_frames = self._decoder.name != SOFTWARE or uses_frame_threads
         if delays_frames or last_gop_lag > depth or self._frame_size == (0, 0):
             return

@@ -182,7 +182,7 @@ def test_new_results_appear_and_deleted_ones_leave_no_cache(tmp_path: Path) -> N
 def test_results_that_arrive_during_a_search_lose_no_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def list_and_append(folder: str) -> Any:
+    def list_and_append(folder: str, **_: bool) -> Any:
         found = event_cache.result_files(folder)
         store_tracks(tmp_path / "door", seen(TOP + SECOND, 1, {1: "person"}))
         return found
@@ -257,7 +257,7 @@ def test_a_first_page_from_the_last_minutes_equals_that_of_whole_hours(
 def test_an_hour_that_is_packed_during_a_search_keeps_its_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def list_then_pack(folder: str) -> list[event_cache.ResultFiles]:
+    def list_then_pack(folder: str, **_: bool) -> list[event_cache.ResultFiles]:
         listed = event_cache.result_files(folder)
         pack_hour(Path(folder))
         return listed

@@ -54,7 +54,7 @@ class Crowd:
     ) -> None:
         if previous and (previous.info.width, previous.info.height) != (info.width, info.height):
             previous = None
-        self.info = info
+        self.info: FrameInfo = info
         self.objects = context.estimates_of(tracks)
         self.number: int = 0 if previous is None else previous.number + 1
         # A reference to the previous crowd itself would keep all earlier ones alive.
