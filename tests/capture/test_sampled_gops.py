@@ -1,10 +1,15 @@
 """A file that is read at full speed gives the same frames, and decodes only the needed ones."""
 
+import shutil
+import subprocess
+from itertools import islice
+
 import av
 import pytest
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
+from edgesdk.errors import CaptureError
 from tests.capture.test_deferred import FRAMES, GOP, STREAMS, bgr
 
 
@@ -69,8 +74,42 @@ def test_threads_let_no_further_damage_through(video, fault, position, tmp_path)
     def always(index):
         return True
 
-    frames, expected = set(read(damaged, always, always)[0]), set(read(damaged, always)[0])
-    assert frames >= expected
+    frames, expected = (
+        {time: pixels for time, _, pixels in read(damaged, always, foreseen)[0]}
+        for foreseen in (always, None)
+    )
+    assert frames.keys() >= expected.keys()
     # One decoder also drops an intact frame of the previous GOP that it had still held.
     intact = {pixels for *_, pixels in read(video[0], always)[0]}
-    assert {pixels for *_, pixels in frames - expected} <= intact
+    assert {frames[time] for time in frames.keys() - expected.keys()} <= intact
+
+
+@pytest.mark.parametrize("video", ["h264 B-frames"], indirect=True)
+@pytest.mark.parametrize(
+    "options",
+    ["-metadata:s:v rotate=90 b.mp4", "-colorspace bt709 b.mkv", "-bsf:v h264_mp4toannexb b.avi"],
+)
+def test_what_the_container_states_holds_for_all_frames(video, options, tmp_path):
+    if shutil.which("ffmpeg") is None:
+        pytest.skip("needs ffmpeg")
+    command = ["ffmpeg", "-v", "error", "-i", video[0], "-c", "copy", *options.split()]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    path = tmp_path / command[-1]
+    assert read(path, every_fifth, every_fifth)[:2] == read(path, every_fifth)[:2]
+
+
+def test_packets_before_an_error_of_the_demuxer_are_not_lost(video):
+    def failing(packets):
+        yield from islice(packets, 2 * GOP + 5)
+        raise av.error.InvalidDataError(1, "damaged")
+
+    reader = FFmpegReader(
+        parse_source(str(video[0])), foresee=lambda frames, _: [True] * len(frames)
+    )
+    packets = reader._packets_from_start()
+    reader._packets_from_start = lambda: failing(packets)
+    frames = []
+    with pytest.raises(CaptureError):
+        frames.extend(frame.media_ns for frame in reader)
+    reader.close()
+    assert len(frames) > 2 * GOP

@@ -7,9 +7,10 @@ the GOP back to the reader's own decoder.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import MAX_BYTES, MAX_PACKETS
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from av.video.stream import VideoStream
 
 CODECS = "h264", "hevc"
-MAX_THREADS = 4
+_MAX_THREADS = 4
 
 Gop: TypeAlias = "list[ReceivedPacket[Packet[Any]]]"
 Foresight: TypeAlias = Callable[[Sequence[tuple[int, bool]], float], list[bool]]
@@ -32,17 +33,33 @@ frame to each, with whether it is a keyframe, and the frame rate."""
 class ClosedGops:
     """Yields runs of the *packets* of *stream* that need no others.
 
-    It ends before the last GOP of the file, or where a run would take too much memory. ``rest``
-    then has the packets that it has taken beyond the last run.
+    It ends before the last GOP of the file, or where a run would take too much memory.
     """
 
     def __init__(self, packets: Iterator[ReceivedPacket[Packet[Any]]], stream: VideoStream) -> None:
-        self.rest: Gop = []
+        self._held: Gop = []
+        self._error: Exception | None = None
         self._packets = packets
         self._stream = stream
 
     def __iter__(self) -> Iterator[Gop]:
-        held = self.rest
+        import av
+
+        try:
+            yield from self._runs()
+        except av.error.FFmpegError as error:
+            self._error = error
+
+    def rest(self) -> Iterator[ReceivedPacket[Packet[Any]]]:
+        """Yields the packets after the last run. Raises the demuxer's error in its place."""
+        yield from self._held
+        self._held.clear()
+        if self._error is not None:
+            raise self._error
+        yield from self._packets
+
+    def _runs(self) -> Iterator[Gop]:
+        held = self._held
         held_bytes = 0
         latest = 0  # the position of the last keyframe, unless frames after it need earlier ones
         for received in self._packets:
@@ -62,30 +79,30 @@ class ClosedGops:
                 return
 
 
-def display_order(gop: Gop) -> list[Packet[Any]]:
-    """Returns the packets of *gop* by time; none unless each is a displayed frame of its own."""
+def display_order(gop: Gop, *, is_reordered: bool) -> list[Packet[Any]]:
+    """Returns the packets of *gop* by time; none unless each is a displayed frame of its own. The
+    stream *is_reordered* if it may have B-frames."""
     by_time = {}
     for received in gop:
         packet = received.data
         if packet.pts is None or packet.is_discard or packet.is_corrupt or not packet.size:
             return []
         by_time[packet.pts] = packet
-    return [by_time[pts] for pts in sorted(by_time)] if len(by_time) == len(gop) else []
+    times = sorted(by_time)
+    may_be_decoding_times = is_reordered and times == list(by_time)  # as AVI has them
+    if len(times) < len(gop) or may_be_decoding_times:
+        return []
+    return [by_time[pts] for pts in times]
 
 
 class GopDecoder:
-    """Decodes GOPs of *stream* with *threads*. *prepare* configures a decoder."""
+    """Decodes GOPs with a decoder's *context*, which is not open yet, on *threads*. With one, it
+    takes a thread per core instead."""
 
-    def __init__(
-        self, stream: VideoStream, prepare: Callable[[VideoCodecContext], None], threads: int
-    ) -> None:
-        import av
-
-        original = stream.codec_context
-        self._context = cast("VideoCodecContext", av.CodecContext.create(original.name, "r"))
-        self._context.extradata = original.extradata
-        prepare(self._context)
-        self._context.thread_count = threads
+    def __init__(self, context: VideoCodecContext, threads: int) -> None:
+        cores = len(os.sched_getaffinity(0))
+        context.thread_count = threads if threads > 1 else min(cores, _MAX_THREADS)
+        self._context = context
         self._packets: list[Packet[Any]] = []
         self._wanted: Collection[int | None] = ()
         self._frames = self._decode()

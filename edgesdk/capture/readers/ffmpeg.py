@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import chain, compress
@@ -241,12 +242,6 @@ class FFmpegReader:
             measures_qp=self._measures_qp,
         )
         decoder = VideoDecoder(context, prepare, interfaces)
-        self._gop_decoder: GopDecoder | None = None
-        is_plain = self._codec in sampled_gops.CODECS and not self._is_timed_by_index
-        if self._foresee is not None and is_plain and not is_recorded and not interfaces:
-            threads = min(len(os.sched_getaffinity(0)), sampled_gops.MAX_THREADS)
-            threads = self._source.threads if self._source.threads > 1 else threads
-            self._gop_decoder = GopDecoder(self._stream, prepare, threads)
         if keys_only:
             context.skip_frame = "NONKEY"
         return decoder
@@ -296,9 +291,10 @@ class FFmpegReader:
         last_packet_s = time.monotonic()
         try:
             packets = self._packets_from_start()
-            if self._gop_decoder is not None:
-                rest = yield from self._frames_of_gops(self._gop_decoder, packets)
-                packets = chain(rest, packets)
+            if self._can_sample_gops():
+                gops = ClosedGops(packets, self._stream)
+                yield from self._frames_of_gops(gops)
+                packets = gops.rest()
             for received in packets:
                 last_packet_s = time.monotonic()
                 frames_before = self._frame_count
@@ -344,23 +340,33 @@ class FFmpegReader:
             packets,
         )
 
-    def _frames_of_gops(
-        self, decoder: GopDecoder, packets: Iterator[ReceivedPacket[Packet[Any]]]
-    ) -> Generator[DecodedFrame, None, Gop]:
-        """Yields the frames of whole GOPs, and returns the packets taken beyond them."""
-        gops = ClosedGops(packets, self._stream)
-        last_pts = None  # of the last GOP, if each of its packets gave a frame
-        for gop in gops:
-            order = sampled_gops.display_order(gop)
-            expected_count = self._frame_count + len(order)
-            if order and last_pts is not None:
-                yield from self._sampled_frames(decoder, gop, order, last_pts)
-            if not order or self._frame_count < expected_count:
-                yield from self._all_frames(gop)
-            for received in gop[-2:]:  # for the detection of gaps, should the next GOP need it
-                self._last_step = self._step_to(received.data)
-            last_pts = order[-1].pts if order and self._frame_count == expected_count else None
-        return gops.rest
+    def _can_sample_gops(self) -> bool:
+        source = self._source
+        is_plain = self._codec in sampled_gops.CODECS and not self._is_timed_by_index
+        is_in_software = source.decode != "auto" or not interfaces_here()
+        is_wanted = self._foresee is not None and self._recorder is None
+        return is_wanted and is_plain and is_in_software and os.path.isfile(source.location)
+
+    def _frames_of_gops(self, gops: ClosedGops) -> Iterator[DecodedFrame]:
+        # Only a demuxer gives a decoder the container's rotation and colours.
+        with closing(open_demuxer(self._source, time.sleep, None)) as second_demuxer:
+            context = second_demuxer.video_stream().codec_context
+            configure_decoder(
+                context, self._source, self._codec, is_recorded=False, measures_qp=self._measures_qp
+            )
+            decoder = GopDecoder(context, self._source.threads)
+            last_pts = None  # of the last GOP, if each of its packets gave a frame
+            for gop in gops:
+                is_reordered = bool(self._stream.codec_context.has_b_frames)
+                order = sampled_gops.display_order(gop, is_reordered=is_reordered)
+                full_count = self._frame_count + len(order)
+                if order and last_pts is not None:
+                    yield from self._sampled_frames(decoder, gop, order, last_pts)
+                if not order or self._frame_count < full_count:
+                    yield from self._all_frames(gop)
+                for received in gop[-2:]:  # for the detection of gaps, should the next GOP need it
+                    self._last_step = self._step_to(received.data)
+                last_pts = order[-1].pts if order and self._frame_count == full_count else None
 
     def _sampled_frames(
         self, decoder: GopDecoder, gop: Gop, order: list[Packet[Any]], last_pts: int

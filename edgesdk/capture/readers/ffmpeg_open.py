@@ -88,13 +88,13 @@ _ERROR_MESSAGES = {
     "EOFError": "the server ended the connection",
 }
 
-# FFmpeg has one log level per process, and a receiver and a decoder capture it at the same time.
 # The H.264 decoder reports a missing frame only with this debug message. Gaps in frame numbers
 # without gaps in timestamps are intentional.
 GAP_MESSAGE = "Frame num gap"
 # A step of the timestamps is a gap if it is this many times the previous one.
 GAP_STEP_RATIO = 1.5
 
+# FFmpeg has one log level per process, and a receiver and a decoder capture it at the same time.
 _active_levels: list[int] = []
 _levels_lock = threading.Lock()
 
