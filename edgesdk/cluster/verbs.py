@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from msgspec import to_builtins
+from msgspec import Raw, to_builtins
 
 from edgesdk.cluster.addresses import address_for_others, parse_address
 from edgesdk.cluster.pki.credentials import Credentials
@@ -36,7 +36,9 @@ def handler_of(verb: Verb) -> Handler:
         if verb.with_caller:
             calling_node = caller.node_id if caller.role == "node" else ""
             request = calling_node, body
-        return to_builtins(verb.answer(request), builtin_types=(bytes,))
+        reply = verb.answer(request)
+        # A large reply may be MessagePack already.
+        return reply if isinstance(reply, Raw) else to_builtins(reply, builtin_types=(bytes,))
 
     return Handler(answer, **options)
 

@@ -39,9 +39,9 @@ class ForgetRequest(msgspec.Struct, frozen=True):
     details: bool = False
 
 
-def answer_query(root: str | None, body: Any) -> Any:
+def answer_query(root: str | None, body: Any) -> msgspec.Raw:
     """Returns ``columns``, ``rows`` and ``warnings`` for a QueryRequest about the history in
-    *root*. Each row is MessagePack. Raises UsageError, also where nothing is stored, and WireError.
+    *root*, as MessagePack. Raises UsageError, also where nothing is stored, and WireError.
     """
     request = read_body(body, QueryRequest, WireError, "malformed request")
     if root is None:
@@ -52,12 +52,9 @@ def answer_query(root: str | None, body: Any) -> Any:
     result = ask_encoded(archive.root, request.sql)
 
     # Converted one by one, since all rows as objects would take many times the memory.
-    rows = [msgspec.msgpack.encode(_for_msgpack(row)) for row in result.decoded_rows()]
-    return {
-        "columns": result.columns,
-        "rows": list(map(msgspec.Raw, rows)),
-        "warnings": result.warnings,
-    }
+    rows = [msgspec.Raw(msgspec.msgpack.encode(_for_msgpack(row))) for row in result.decoded_rows()]
+    answer = {"columns": result.columns, "rows": rows, "warnings": result.warnings}
+    return msgspec.Raw(msgspec.msgpack.encode(answer))
 
 
 def _for_msgpack(value: Any) -> Any:

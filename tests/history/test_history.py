@@ -366,7 +366,7 @@ def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_p
         ]
         (hour / "light.jsonl").write_text("\n".join(map(json.dumps, lines)) + "\n")
         sql = "SELECT count(*) AS n, sum(output) AS light FROM light"
-        answer = msgspec.msgpack.encode(answer_query(str(tmp_path / node), {"sql": sql}))
+        answer = answer_query(str(tmp_path / node), {"sql": sql})
         answers[node] = msgspec.msgpack.decode(answer, type=QueryResult)
     assert combined(answers, "SELECT sum(n), sum(light) FROM rows").rows == [(3, 8.0)]
     with pytest.raises(UsageError):

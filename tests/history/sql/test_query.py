@@ -190,7 +190,7 @@ def test_output_of_the_query_process_is_not_taken_for_its_reply(history, tmp_pat
 def test_large_integers_and_rare_fields_cross_the_cluster(tmp_path):
     store(tmp_path, [{"n": 2**64 - 1, "m": 2**70}])
     answer = answer_query(str(tmp_path), {"sql": "SELECT n, m FROM gate"})
-    answer = msgspec.msgpack.decode(msgspec.msgpack.encode(answer))
+    answer = msgspec.msgpack.decode(answer)
     assert answer == {"columns": ["n", "m"], "rows": [[2**64 - 1, str(2**70)]], "warnings": []}
     many = QueryResult(["v"], [({"a": 1},)] * 30_000 + [({"a": 1, "plate": "X"},)])
     assert combined({"node": many}, "SELECT max(v.plate) FROM rows").rows == [("X",)]
