@@ -508,7 +508,8 @@ class Node:
         capture_closer = threading.Thread(target=self.supervisor.close, daemon=True)
         if self.dispatcher.running:
             self._finished.clear()
-            self.dispatcher.post([self.pipeline_manager.finish, capture_closer.start])
+            sweep = partial(self._sweep, time.monotonic_ns())  # the cameras may have ended already
+            self.dispatcher.post([self.pipeline_manager.finish, capture_closer.start, sweep])
             self._finished.wait(_FINISH_S)
         else:
             capture_closer.start()
