@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from fractions import Fraction
 from itertools import islice
 
 import av
@@ -96,6 +97,36 @@ def test_what_the_container_states_holds_for_all_frames(video, options, tmp_path
     subprocess.run(command, cwd=tmp_path, check=True)
     path = tmp_path / command[-1]
     assert read(path, every_fifth, every_fifth)[:2] == read(path, every_fifth)[:2]
+
+
+def test_a_change_of_size_reaches_the_last_gop(make_video, tmp_path):
+    _, codec, options = STREAMS["h264"]
+    path = tmp_path / "joined.mkv"
+    with av.open(str(path), "w") as target:
+        for part, width in enumerate((96, 128)):
+            file = make_video(
+                tmp_path / "a.mp4", codec, width=width, height=64, frames=FRAMES, options=options
+            )
+            with av.open(str(file)) as source:
+                video = source.streams.video[0]
+                stream = target.streams[0] if part else target.add_stream_from_template(video)
+                for index, packet in enumerate(p for p in source.demux(video) if p.size):
+                    sets = parameter_sets(video.codec_context.extradata) if index == 0 else b""
+                    copy = av.Packet(sets + bytes(packet))
+                    copy.stream, copy.time_base = stream, Fraction(1, 25)
+                    copy.pts = copy.dts = part * FRAMES + index
+                    copy.is_keyframe = packet.is_keyframe
+                    target.mux(copy)
+    frames, note, _ = read(path, every_fifth, every_fifth)
+    assert (frames, note) == read(path, every_fifth)[:2]
+    assert (len(frames), note) == (2 * FRAMES, None)
+
+
+def parameter_sets(avcc):
+    """Returns the one SPS and the one PPS of a decoder configuration, as units of a packet."""
+    sps_end = 8 + int.from_bytes(avcc[6:8], "big")
+    pps_end = sps_end + 3 + int.from_bytes(avcc[sps_end + 1 : sps_end + 3], "big")
+    return b"\0\0" + avcc[6:sps_end] + b"\0\0" + avcc[sps_end + 1 : pps_end]
 
 
 def test_packets_before_an_error_of_the_demuxer_are_not_lost(video):

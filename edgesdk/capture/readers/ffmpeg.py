@@ -371,7 +371,7 @@ class FFmpegReader:
     def _sampled_frames(
         self, decoder: GopDecoder, gop: Gop, order: list[Packet[Any]], last_pts: int
     ) -> Iterator[DecodedFrame]:
-        """Yields the frames of *gop* in their *order*, up to any sign of damage."""
+        """Yields the frames of *gop* in their *order*, up to damage or a change of size."""
         assert self._foresee is not None
         stamps = [packet.pts or 0 for packet in order]
         keys = [packet.is_keyframe for packet in order]
@@ -387,12 +387,14 @@ class FFmpegReader:
         try:
             for pts in stamps:
                 frame: DecodedFrame | None
+                size = self._frame_size
                 if pts in wanted:
                     frame = load(pts)
                 else:
                     frame = DecodedFrame(*self._frame_size, write_nothing, key=False)
                     frame.load = partial(load, pts)
-                if frame is None:
+                # New parameter sets may come only once, so both decoders must get them.
+                if frame is None or frame.size != size:
                     self._resume_pts = pts
                     return
                 self._frame_count += 1
