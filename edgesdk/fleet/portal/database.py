@@ -96,24 +96,26 @@ CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
     # outside that phrase, such as "north" and "south", the words stay beside the joined tag.
     """
 CREATE TEMP TABLE joined_tags (stored TEXT PRIMARY KEY, tags TEXT NOT NULL);
-WITH RECURSIVE
-    phrase (step, tag, is_list) AS (
-        SELECT row_number() OVER (ORDER BY length(tag) DESC), tag, NOT EXISTS (
-            SELECT 1 FROM json_each('[' || replace(json_quote(tag), ' ', '","') || ']')
-            WHERE NOT EXISTS (SELECT 1 FROM camera WHERE
-                instr(replace(' ' || tags || ' ', ' ' || tag || ' ', ' '), ' ' || value || ' ')))
-        FROM (SELECT DISTINCT tag FROM user WHERE instr(tag, ' '))),
-    joining (step, stored, tags) AS (
-        SELECT 0, tags, ' ' || tags || ' '
-        FROM (SELECT tags FROM camera UNION SELECT tags FROM deleted_camera)
-        WHERE EXISTS (SELECT 1 FROM phrase WHERE instr(tags, tag))
-        UNION ALL
-        SELECT phrase.step, stored, CASE WHEN is_list AND instr(tags, ' ' || tag || ' ')
-            THEN tags || replace(tag, ' ', char(31)) || ' '
-            ELSE replace(tags, ' ' || tag || ' ', ' ' || replace(tag, ' ', char(31)) || ' ') END
-        FROM joining JOIN phrase ON phrase.step = joining.step + 1)
+CREATE TEMP TABLE phrase AS
+SELECT row_number() OVER (ORDER BY length(tag) DESC) AS step, ' ' || tag || ' ' AS words,
+    replace(tag, ' ', char(31)) || ' ' AS joined, NOT EXISTS (
+        SELECT 1 FROM json_each('[' || replace(json_quote(tag), ' ', '","') || ']')
+        WHERE NOT EXISTS (SELECT 1 FROM camera WHERE instr(tags, value) AND
+            instr(replace(' ' || tags || ' ', ' ' || tag || ' ', ' '), ' ' || value || ' '))
+    ) AS is_list
+FROM (SELECT DISTINCT tag FROM user WHERE instr(tag, ' '));
+WITH RECURSIVE joining (step, stored, tags) AS (
+    SELECT 0, tags, ' ' || tags || ' '
+    FROM (SELECT tags FROM camera UNION SELECT tags FROM deleted_camera)
+    UNION ALL
+    SELECT phrase.step, stored,
+        CASE WHEN is_list THEN tags || joined ELSE replace(tags, words, ' ' || joined) END
+    FROM joining JOIN phrase ON phrase.step = (
+        SELECT min(step) FROM phrase WHERE step > joining.step AND instr(tags, words)))
 INSERT INTO joined_tags
-SELECT stored, trim(tags) FROM joining WHERE step = (SELECT count(*) FROM phrase);
+SELECT stored, trim(tags)
+FROM (SELECT stored, tags, max(step) FROM joining WHERE step GROUP BY stored);
+DROP TABLE phrase;
 UPDATE camera SET tags = (SELECT tags FROM joined_tags WHERE stored = camera.tags)
 WHERE tags IN (SELECT stored FROM joined_tags);
 UPDATE deleted_camera SET tags = (SELECT tags FROM joined_tags WHERE stored = deleted_camera.tags)
