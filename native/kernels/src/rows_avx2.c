@@ -124,15 +124,10 @@ ROWS_TARGET static void to_rgb_saturating(const struct matrix *matrix, const uin
 /* 16 packed pixels fill three blocks of 16 bytes. These make the shuffles between a block and the
  * 16 values of a channel. */
 #define SIXTEEN(F, a, b)                                                                           \
-    {                                                                                              \
-        F(a, b, 0), F(a, b, 1), F(a, b, 2), F(a, b, 3), F(a, b, 4), F(a, b, 5), F(a, b, 6),        \
-            F(a, b, 7), F(a, b, 8), F(a, b, 9), F(a, b, 10), F(a, b, 11), F(a, b, 12),             \
-            F(a, b, 13), F(a, b, 14), F(a, b, 15)                                                  \
-    }
-#define THREE(F, a)                                                                                \
-    {                                                                                              \
-        SIXTEEN(F, a, 0), SIXTEEN(F, a, 1), SIXTEEN(F, a, 2)                                       \
-    }
+    {F(a, b, 0),  F(a, b, 1),  F(a, b, 2),  F(a, b, 3), F(a, b, 4),  F(a, b, 5),                   \
+     F(a, b, 6),  F(a, b, 7),  F(a, b, 8),  F(a, b, 9), F(a, b, 10), F(a, b, 11),                  \
+     F(a, b, 12), F(a, b, 13), F(a, b, 14), F(a, b, 15)}
+#define THREE(F, a) {SIXTEEN(F, a, 0), SIXTEEN(F, a, 1), SIXTEEN(F, a, 2)}
 #define TO_BLOCK(block, channel, i)                                                                \
     ((16 * block + i) % 3 == channel ? (16 * block + i) / 3 : SHUFFLE_ZERO)
 #define FROM_BLOCK(channel, block, i)                                                              \
