@@ -311,7 +311,13 @@ def _command(source: PackageSource, folder: Path) -> list[str]:
         raise ModelNotFound(f"there is no pip for {python}; run: {python} -m ensurepip")
     if _is_in_source_distribution(source):  # `pip download` would run its setup.py
         return [*pip, "index", "versions", source.package, "-vv", "--no-input"]
-    flags = ("--no-deps", "--only-binary=:all:", "--no-input", "--progress-bar=off")
+    flags: tuple[str, ...] = (
+        "--no-deps",
+        "--only-binary=:all:",
+        "--no-input",
+        "--progress-bar=off",
+    )
+    flags += ("--ignore-requires-python",)  # the wheel is only unpacked
     return [*pip, "download", f"{source.package}=={source.version}", *flags, "--dest", str(folder)]
 
 
