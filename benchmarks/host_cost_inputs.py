@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from fractions import Fraction
 from pathlib import Path
+from typing import Any
 
 import av
 import numpy as np
@@ -115,7 +116,7 @@ def write_video(folder: Path, height: int, codec: str = "h264", seconds: int = 4
         options = {"preset": "superfast", "tune": "zerolatency"}
         options["x265-params"] = f"log-level=error:keyint={KEY_INTERVAL}:scenecut=0:open-gop=0"
         options["x264-params"] = f"keyint={KEY_INTERVAL}:scenecut=0"
-        stream = container.add_stream(encoder, Fraction(FPS), options=options)
+        stream: Any = container.add_stream(encoder, Fraction(FPS), options=options)
         stream.codec_context.width = width
         stream.codec_context.height = height
         stream.codec_context.bit_rate = _BIT_RATES[height]

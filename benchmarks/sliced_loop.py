@@ -61,7 +61,9 @@ def main(video: str, model: str) -> None:
             high_conf_det_threshold=HIGH_SCORE,
         )
         for frame in source.decode(video=0):
-            tracks = tracker.update(slicer(frame.to_ndarray(format="bgr24")))
+            image: np.ndarray = frame.to_ndarray(format="bgr24")
+            tracks = tracker.update(slicer(image))
+            assert tracks.tracker_id is not None
             rows = zip(tracks.tracker_id.tolist(), tracks.xyxy.tolist(), strict=True)
             print(json.dumps([(track, box, 1.0) for track, box in rows if track >= 0]))
 

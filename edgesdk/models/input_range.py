@@ -95,7 +95,7 @@ def input_range(
             covered, key=lambda option: np.ptp(option.ends()), default=candidates[0]
         )
         ends = normalisation.ends()
-        is_matching = max(abs(ends.min() - low), abs(ends.max() - high)) <= slack
+        is_matching = bool(max(abs(ends.min() - low), abs(ends.max() - high)) <= slack)
         # Symmetric quantisation gives 0 to 1 and -1 to 1 the same range.
         is_symmetric = dtype == "int8" and quantisation.zero_point == 0
         is_certain = is_matching and len(normalisation.mean) == 1 and not is_symmetric

@@ -196,7 +196,7 @@ def _group_of_each_kind(items: Items) -> Ints:
     allowed_types = (items.max_counts > 0).T.astype(np.int64)
     keys = np.concatenate([allowed_types, np.maximum(steps, _LOWEST_STEP)], axis=1)
     _, groups = np.unique(keys, axis=0, return_inverse=True)
-    return groups.reshape(-1).astype(np.int64)
+    return np.asarray(groups, np.int64).reshape(-1)
 
 
 def _split_prices(items: Items, room: Ints, group_of_kind: Ints, seconds: float) -> Floats | None:

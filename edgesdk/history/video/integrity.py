@@ -119,7 +119,7 @@ def _judge(frame: Any, codec: str) -> _Verdict:
         np.frombuffer(plane, sample).reshape(plane.height, -1)[:, : plane.width]
         for plane in frame.planes[1:3]
     )
-    is_unwritten = (blue | red)[:-_PADDING, :-_PADDING] == 0
+    is_unwritten = ~np.logical_or(blue, red)[:-_PADDING, :-_PADDING]
     is_complete = is_unwritten.sum() <= _MAX_UNWRITTEN_SHARE * is_unwritten.size
     return "intact" if is_complete else "incomplete"
 

@@ -80,7 +80,7 @@ def revise_format(
 
     boxes = rows[rows[:, :4].any(axis=1), :4]
     is_ordered = (boxes[:, 2:] >= boxes[:, :2]).all(axis=1)
-    has_corners = is_ordered.sum() >= _MIN_ORDERED_SHARE * len(boxes)
+    has_corners = int(is_ordered.sum()) >= _MIN_ORDERED_SHARE * len(boxes)
     if not has_corners and boxes.max() <= MAX_GRID_CODE:
         return guess
 

@@ -62,7 +62,9 @@ for result in run:
     if result.index == 1:
         in_child(lambda: next(run))
         in_child(run.close)
-print(len(list(av.open("out.mp4").decode())))
+with av.open("out.mp4") as video:
+    video.streams.video[0].thread_count = 1  # a child that collects it would wait for its threads
+    print(len(list(video.decode())))
 
 with edge.Analyser(app) as analyser:
     in_child(lambda: analyser.analyse(FRAMES[0]))
