@@ -107,7 +107,7 @@ def _coded(shots: list[LabelledFrame]) -> Iterator[LabelledFrame]:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(shot.image, format="bgr24")))
         container.mux(stream.encode())
     written.seek(0)
-    with av.open(written) as video:
+    with av.open(written, "r") as video:
         for shot, frame in zip(shots, video.decode(video=0), strict=True):
             yield shot._replace(image=frame.to_ndarray(format="bgr24"))
 
