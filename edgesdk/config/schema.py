@@ -14,6 +14,7 @@ from msgspec import Meta
 from edgesdk.config.reload_effects import OnReload
 from edgesdk.support.durations import HOURS_FORM, SIZE_FORM, SPACE_FORM
 from edgesdk.support.listen import OPEN_LISTEN_FORM
+from edgesdk.support.speeds import SpeedUnit
 from edgesdk.support.time_units import DAY, HOUR
 
 MIN_RESULTS_NS = HOUR
@@ -121,6 +122,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         programs: Accept and run programs that the cluster's administrators upload.
         time_zone: The time zone of notification hours, reports and commands, such as
             ``"Europe/Berlin"``. Default: the machine's; with shared cameras, their editor's.
+        speed_unit: The unit of speeds in reports, on pages, in notifications and in Home Assistant:
+            ``"km/h"`` or ``"mph"``. Results and SQL have metres per second.
         keep_totals: ``edgesdk run`` continues the totals of its last run, as an agent does.
     """
 
@@ -141,6 +144,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     programs: Annotated[Flag, OnReload.AT_ONCE] = False
     time_zone: Annotated[Annotated[str, _text("a time zone", 100)] | None, OnReload.AT_ONCE] = None
     keep_totals: Flag = False
+    speed_unit: Annotated[SpeedUnit, Meta(description='"km/h" or "mph"'), OnReload.AT_ONCE] = "km/h"
 
 
 class WebConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -65,14 +65,14 @@ class TrackTable:
         ``elapsed_ns`` of 0."""
         lib.edge_tracker_reconnect(self._tracker, now_ns)
 
-    def first_boxes(self, after_id: int) -> dict[int, list[float]]:
-        """Returns where each track with an id above *after_id* was first detected, by id."""
+    def first_boxes(self, after_id: int) -> dict[int, tuple[list[float], int]]:
+        """Returns where and when each track with an id above *after_id* was first detected."""
         boxes = {}
         new_id_count = self.last_id - after_id
         for index in reversed(range(self._tracker.count)):  # new tracks are at the end
             track = self._tracks[index]
             if track.id > after_id:
-                boxes[track.id] = list(track.first_box)
+                boxes[track.id] = list(track.first_box), track.first_seen
             if len(boxes) == new_id_count:
                 break
         return boxes

@@ -27,6 +27,10 @@ Polygon = Annotated[
     Meta(min_length=3, max_length=1000, description="3 to 1000 points: [[x, y], [x, y], [x, y]]"),
 ]
 Line = Annotated[tuple[Point, Point], Meta(description="2 points: [[x, y], [x, y]]")]
+Ground = Annotated[
+    Sequence[tuple[Fraction, Fraction, float, float]],
+    Meta(description="4 or more rows of [x, y, metres, metres]"),
+]
 OutputName = Annotated[
     str,
     Meta(
@@ -65,6 +69,7 @@ def watch(
     ignore_motion: Mapping[AreaName, Polygon] = MappingProxyType({}),
     moving_camera: bool = False,
     identify: bool | str = False,
+    ground: Ground | None = None,
 ) -> dict[str, Any]:
     """Watch: tracks people or other objects, and counts them in zones and across lines."""
     for name in zones.keys() & lines.keys():
@@ -101,5 +106,5 @@ def watch(
     for name, polygon in zones.items():
         outputs[name] = tracks.zone_count(polygon=polygon)
     for name, line in lines.items():
-        outputs[name] = tracks.line_count(line=line)
+        outputs[name] = tracks.line_count(line=line, ground=ground or None)
     return outputs

@@ -40,11 +40,14 @@ FieldType = Literal[
     "dwell_times",
     "crossings",
     "entries",
+    "durations",
+    "exits",
 ]
 """The type of a measurement's field. The first four are measured numbers: a *total* only grows
 until its counter restarts, and a *duration* is in seconds. A *period*, in seconds, and a *text*
 are fixed. *ids* is a list of track ids, and *dwell_times* has seconds by track. *entries* has the
-``track_id`` and ``label`` of each, and *crossings* also its ``direction``."""
+``track_id`` and ``label`` of each, *crossings* also its ``direction``, ``origin`` and ``speed``,
+and *exits* its ``seconds``. *durations* has seconds for each id of another field."""
 
 Counted = Literal["tracks", "zone", "line"]
 """What a counter counts. Events, SQL and Home Assistant then expect these fields:
@@ -134,7 +137,14 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "zone_count": OperatorSpec(
         "count:ZoneCount",
         version=3,
-        fields={"now": "int", "total": "total", "inside": "ids", "entries": "entries"},
+        fields={
+            "now": "int",
+            "total": "total",
+            "inside": "ids",
+            "entries": "entries",
+            "stays": "durations",
+            "exits": "exits",
+        },
         counts="zone",
     ),
 }

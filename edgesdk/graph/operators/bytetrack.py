@@ -231,7 +231,8 @@ class ByteTrack:
         first_boxes = self._tracks.first_boxes(previous_last_id)
         for row in np.flatnonzero(tracks.track_ids > previous_last_id).tolist():
             track = int(tracks.track_ids[row])
-            arrivals[track] = Arrival(first_boxes[track], tracks.boxes[row].tolist())
+            first_box, first_ns = first_boxes[track]
+            arrivals[track] = Arrival(first_box, tracks.boxes[row].tolist(), first_ns)
         return arrivals
 
 

@@ -31,6 +31,7 @@ from edgesdk.graph.operators.geometry import (
 )
 from edgesdk.graph.operators.objects.crowd import Bystanders, Crowd, Glimpse
 from edgesdk.graph.operators.objects.passages import Passages, Waypoint, new_path
+from edgesdk.graph.operators.objects.stays import Stays
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
@@ -102,7 +103,7 @@ class CountedBefore:
         tracks_to_count = []
         for track in tracks:
             arrival = context.arrivals.get(track)
-            is_standing = arrival is not None and displacement(*arrival) <= MAX_JITTER
+            is_standing = arrival is not None and displacement(*arrival[:2]) <= MAX_JITTER
             if self._exemptions_left and (self._frame_count == 1 or is_standing):
                 self._exemptions_left -= 1
             else:
@@ -340,7 +341,8 @@ class ZoneCount:
     """Counts the tracks that are inside a polygon (``now``) or have been (``total``). ``inside``
     lists the ids of the former, and ``entries`` the track and class of each that it has counted in
     this frame. A track that has passed through between frames is inside for that one frame, so that
-    it causes an event.
+    it causes an event. ``stays`` has the seconds so far of each id in ``inside``, and ``exits`` the
+    stays that have ended: see :class:`Stays`.
     """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
@@ -349,6 +351,7 @@ class ZoneCount:
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._passages = Passages(polygon, anchor)
+        self._stays = Stays()
         self._memory: TrackMemory[_Visitor] = TrackMemory(_Visitor)
         self._bystanders = Bystanders(self._memory, self._catch_up)
 
@@ -377,12 +380,14 @@ class ZoneCount:
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
         self._share_entries(objects)
+        self._stays.begin_frame(info, context)
 
         inside_ids = []
         passed_ids = []
         entered_labels = {}
         for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
             visit = sighting.entry.visit
+            was_inside = visit.inside
             self._passages.follow(sighting.entry.path, estimate, sighting.missed, info, context)
             if sighting.missed > self._confirm:
                 visit.against = 0
@@ -393,9 +398,14 @@ class ZoneCount:
             if estimate.rides:
                 continue
 
+            has_passed = not visit.inside and self._has_passed(sighting.entry, estimate, info)
+            if inside_flags[-1] or has_passed:
+                is_confirmed = visit.inside or has_passed
+                self._stays.see(estimate, context, is_confirmed=is_confirmed, was_inside=was_inside)
+
             if visit.inside:
                 inside_ids.append(estimate.track)
-            elif self._has_passed(sighting.entry, estimate, info):
+            elif has_passed:
                 passed_ids.append(estimate.track)
             else:
                 continue
@@ -404,6 +414,8 @@ class ZoneCount:
                 visit.counted = True
 
         entered_ids = self.counted_before.remove_from(list(entered_labels), info, context)
+        for track in entered_labels.keys() - entered_ids:
+            self._stays.forget_start(track)
         entered_ids = [
             track for track in entered_ids if context.motion_of(track) is TrackMotion.OWN
         ]
@@ -412,6 +424,8 @@ class ZoneCount:
 
         inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
+        fields["stays"] = [self._stays.seconds_of(track) for track in inside_ids]
+        fields["exits"] = self._stays.exits(context)
         return Measurement("zone_count", fields)
 
     def _share_entries(self, objects: list[ObjectEstimate]) -> None:

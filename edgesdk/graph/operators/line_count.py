@@ -81,7 +81,8 @@ class _Path:
 
     *distance* is the last *box*'s signed distance from the line, and *step* its last change.
     *farthest* is the greatest distance so far. *was_misplaced* is whether the track seemed to be on
-    its confirmed side only because its lower part had always been hidden.
+    its confirmed side only because its lower part had always been hidden. *behind* is
+    that of its last :class:`Crossing`.
     """
 
     sides: _SideState = field(default_factory=_SideState)
@@ -91,6 +92,21 @@ class _Path:
     farthest: float = 0.0
     was_misplaced: bool = False
     has_crossed: bool = False
+    behind: float = 0.0
+
+
+class Crossing(NamedTuple):
+    """Holds a crossing of a *track*, which has since moved on by *behind* frame heights."""
+
+    track: int
+    label: str
+    direction: str
+    behind: float
+
+    def record(self) -> dict[str, Any]:
+        """Returns its item of ``crossings``, as for the only line of a tracker."""
+        fields = {"track_id": self.track, "label": self.label, "direction": self.direction}
+        return {**fields, "origin": None}
 
 
 class _Line(NamedTuple):
@@ -106,13 +122,13 @@ class _Line(NamedTuple):
         length = math.hypot(self.along_x, self.along_y) or math.nan
         return (self.along_x * (y - self.y) - self.along_y * (x - self.x)) / length
 
-    def is_crossed_by(self, sides: _SideState) -> bool:
-        """Returns whether the path between the two sides meets the line between its ends."""
+    def crossing_point(self, sides: _SideState) -> tuple[float, float] | None:
+        """Returns where the path between the two sides meets the line, if between its ends."""
         distance_before = self.distance(sides.x, sides.y)
         distance_after = self.distance(sides.next_x, sides.next_y)
         # This happens only with imported positions, or after the frame's shape has changed.
         if distance_before == distance_after:
-            return False
+            return None
 
         path_fraction = distance_before / (distance_before - distance_after)
         crossing_x = sides.x + (sides.next_x - sides.x) * path_fraction
@@ -120,7 +136,8 @@ class _Line(NamedTuple):
 
         projection = (crossing_x - self.x) * self.along_x + (crossing_y - self.y) * self.along_y
         line_fraction = projection / (self.along_x**2 + self.along_y**2)
-        return -_END_TOLERANCE <= line_fraction <= 1 + _END_TOLERANCE
+        is_between_ends = -_END_TOLERANCE <= line_fraction <= 1 + _END_TOLERANCE
+        return (crossing_x, crossing_y) if is_between_ends else None
 
 
 class _LineState(StateV2, frozen=True):
@@ -143,13 +160,16 @@ class LineCount:
     the frame's border cannot be bypassed.
 
     ``crossings`` has the track, class and direction of each crossing in this frame, and ``crossed``
-    only the ids.
+    only the ids. For their origins and the speeds on a *ground*, a pipeline calls :meth:`find` on
+    all lines of a tracker, and then :meth:`count`: see :mod:`edgesdk.graph.counting.crossings`.
 
     Attributes:
         totals: The sums of all crossings, by direction.
     """
 
-    def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
+    def __init__(
+        self, *, line: Points, margin: float, anchor: str, confirm: int, ground: object = None
+    ) -> None:
         self.totals = {"in": 0, "out": 0}
         self._ends = [(float(x), float(y)) for x, y in line]
         self._margin = margin
@@ -189,6 +209,12 @@ class LineCount:
         context: TrackContext = NO_CONTEXT,
         crowd: Crowd | None = None,
     ) -> Measurement:
+        return self.count([each.record() for each in self.find(tracks, info, context, crowd)])
+
+    def find(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext, crowd: Crowd | None
+    ) -> list[Crossing]:
+        """Takes the next frame, and returns its crossings."""
         line = self._line_in(info)
         if crowd is None:
             objects = self._bystanders.all_objects(tracks, context)
@@ -198,7 +224,10 @@ class LineCount:
         crossings = self._crossings(objects, line, info, context)
         if context.view_moves or context.motions:  # the line has moved over what stands still
             self._memory.drop(lambda track: context.motion_of(track) is TrackMotion.CARRIED)
+        return crossings
 
+    def count(self, crossings: list[dict[str, Any]]) -> Measurement:
+        """Adds a frame's *crossings* to the totals, and returns its measurement."""
         for crossing in crossings:
             self.totals[crossing["direction"]] += 1
         crossed = [crossing["track_id"] for crossing in crossings]
@@ -233,7 +262,7 @@ class LineCount:
 
     def _crossings(
         self, objects: list[ObjectEstimate], line: _Line, info: FrameInfo, context: TrackContext
-    ) -> list[dict[str, Any]]:
+    ) -> list[Crossing]:
         # Plain floats are several times faster than arrays for the few tracks near a line.
         crossers = []
         ids = [estimate.track for estimate in objects]
@@ -259,13 +288,11 @@ class LineCount:
 
         crossings = []
         for crosser in crossers:
-            side = self._memory[crosser.track].sides.side
+            path = self._memory[crosser.track]
             counted = self._uncounted_vehicle(crosser, objects) if crosser.rides else crosser
             if counted is not None:
-                direction = "in" if side > 0 else "out"
-                crossings.append(
-                    {"track_id": counted.track, "label": counted.label, "direction": direction}
-                )
+                direction = "in" if path.sides.side > 0 else "out"
+                crossings.append(Crossing(counted.track, counted.label, direction, path.behind))
         return crossings
 
     def _uncounted_vehicle(
@@ -322,7 +349,10 @@ class LineCount:
         if sides.side != 0 and not may_cross:
             return False
 
-        has_crossed = sides.side != 0 and line.is_crossed_by(sides) and not path.was_misplaced
+        point = line.crossing_point(sides) if sides.side and not path.was_misplaced else None
+        has_crossed = point is not None
+        if point is not None:
+            path.behind = math.dist(point, (x, y))
         path.was_misplaced = False
         path.has_crossed |= has_crossed
         sides.confirm(side, x, y)

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.track_context import Arrival, ObjectEstimate, TrackContext
+from edgesdk.graph.operators.track_context import ObjectEstimate, TrackContext
 from edgesdk.values import Detections
 
 _QUARTER_TURN = 90
@@ -35,7 +35,8 @@ def rotated_context(context: TrackContext, info: FrameInfo, degrees: int) -> Tra
     """Returns the *context* of the frame *info* with rotated boxes."""
     arrivals = {}
     for track, arrival in context.arrivals.items():
-        arrivals[track] = Arrival(*_rotated_boxes(arrival, info, degrees).tolist())
+        first_box, box = _rotated_boxes(arrival[:2], info, degrees).tolist()
+        arrivals[track] = arrival._replace(first_box=first_box, box=box)
     return context._replace(
         arrivals=arrivals,
         estimates=_rotated_estimates(context.estimates, info, degrees),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations
 from typing import Annotated, Any, NamedTuple
 
@@ -38,6 +38,7 @@ _MAX_EXPORTED_TRACKS = 256
 _MAX_EXPORTED_POSITIONS = 2000
 # A track has a speed once its history covers one part in this many of the measuring time.
 _MIN_HISTORY_DIVISOR = 4
+_MAX_SPEED = 150.0  # in metres per second; more comes from a box near the horizon
 _MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
 _MIN_TRIANGLE_HEIGHT = 0.002  # of its longest side; a lane of 3 m by 500 m has 0.006
 _MIN_DETERMINANT = 1e-12
@@ -134,6 +135,21 @@ class Speed:
             has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
             speeds.append(round(_speed(history), 3) if has_enough_history else None)
         return tracks.with_attribute(self._name, tuple(speeds))
+
+    def speed_along(
+        self, sightings: Sequence[tuple[ObjectEstimate, int]], info: FrameInfo
+    ) -> float | None:
+        """Returns the latest speed that one track's *sightings*, each with its capture time, allow
+        to measure in frames like *info*. It uses and changes no state."""
+        way = _Way()
+        speed = None
+        for estimate, time_ns in sightings:
+            self._revise(way, estimate, replace(info, capture_mono_ns=time_ns))
+            anchor = np.array([anchor_of(estimate.box, "bottom", info)])
+            self._record(way.history, time_ns, *self._on_ground(anchor, info)[0])
+            if way.history[-1].time_ns > way.history[0].time_ns:
+                speed = _speed(way.history)
+        return round(speed, 2) if speed is not None and speed <= _MAX_SPEED else None
 
     def _revise(self, way: _Way, estimate: ObjectEstimate, info: FrameInfo) -> None:
         """Shifts the history of *way* by the part of its next step that is not motion."""

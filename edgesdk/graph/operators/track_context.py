@@ -28,10 +28,12 @@ class TrackMotion(Enum):
 
 
 class Arrival(NamedTuple):
-    """Holds the first box of a track, and its box in the frame that confirmed it."""
+    """Holds the first box of a track, its box in the frame that confirmed it, and the capture
+    time of the first."""
 
     first_box: Box
     box: Box
+    first_ns: int = 0
 
 
 class ObjectEstimate(NamedTuple):

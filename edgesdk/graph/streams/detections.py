@@ -12,6 +12,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
+from edgesdk.graph.operators.objects.ground import fit_ground
 from edgesdk.graph.operators.speed import check_scale
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.streams.base import MeasurementStream, Stream
@@ -257,14 +258,16 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         margin: float = 0.01,
         anchor: Anchor = "bottom",
         confirm: int = 2,
+        ground: Points | None = None,
     ) -> MeasurementStream:
         """Counts the tracks that cross a line, as ``in`` and ``out``.
 
         Viewed along the line from its first point, ``in`` is left to right and ``out`` is right to
         left. *margin* and *confirm* keep a box that jitters on the line, or briefly jumps over it,
-        from counting. ``crossings`` lists the ``track_id``, ``label`` and ``direction`` of each
-        crossing in the frame. Below 2 frames per second, or *confirm* + 2 if *confirm* is above 2,
-        a warning is logged.
+        from counting. ``crossings`` lists the ``track_id``, ``label``, ``direction`` and ``origin``
+        of each crossing in the frame. The origin is the output name of the other line that the
+        track crossed last, or None. Below 2 frames per second, or *confirm* + 2 if *confirm* is
+        above 2, a warning is logged.
 
         Args:
             line: Two points (x, y) in [0, 1] of the frame.
@@ -273,6 +276,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
                 Up to 2, one frame is enough for a track that travels steadily.
+            ground: Four or more rows of (x, y, metres, metres): points of the frame in [0, 1], and
+                their places on flat ground. Each crossing then has the ``speed`` of the second
+                before it, in metres per second, or None if that cannot be measured.
 
         Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
@@ -293,6 +299,11 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             "anchor": check.choice("line_count", "anchor", anchor, _ANCHORS),
             "confirm": confirm_frames,
         }
+        if ground is not None:  # absent by default, which keeps the operator's id
+            try:
+                params["ground"] = fit_ground(ground).rows
+            except ValueError as error:
+                raise check.wrong("line_count", "ground", ground, str(error)) from None
         return self._measure("line_count", params)
 
     @check.call_checked
@@ -304,6 +315,11 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         ``inside`` lists the ids of the tracks that ``now`` counts. They include one that stands
         still and has been missed in fewer than *confirm* frames. A box that ends at the frame's
         border is inside a polygon that also ends there.
+
+        ``stays`` has the seconds so far for each id in ``inside``. ``exits`` lists the
+        ``track_id``, ``label`` and ``seconds`` of each stay that has ended. A stay ends once its
+        object has been outside or unseen for 2.5 s, and does not include that time. One whose start
+        or end was hidden by a restart, a reconnection or a pan is not listed.
 
         Args:
             polygon: The zone, as points (x, y) in [0, 1] of the frame.

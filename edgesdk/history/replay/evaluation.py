@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
+from edgesdk.graph.counting.crossings import CrossingsByApp
 from edgesdk.graph.frames import FrameInfo, FrameView, with_camera_detections
 from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.track_context import TrackContext
@@ -134,6 +135,7 @@ class _Frame:
     updates: dict[int, str] = field(default_factory=dict)
     contexts: dict[int, TrackContext] = field(default_factory=dict)
     crowds: dict[int, Crowd | None] = field(default_factory=dict)
+    crossings: dict[int, CrossingsByApp] = field(default_factory=dict)
     has_tiles_left: bool = False  # that is stored
 
     def rung_at(self, index: int) -> None:
@@ -142,15 +144,19 @@ class _Frame:
 
 class Evaluation:
     """Advances the operators of *graph* over *stored* frames: all, or *only* those with these
-    indices."""
+    indices. A line that applications share has the origins of *app*."""
 
     def __init__(
-        self, graph: StageGraph, stored: StoredCamera, only: Container[int] | None = None
+        self,
+        graph: StageGraph,
+        stored: StoredCamera,
+        only: Container[int] | None = None,
+        app: str = "",
     ) -> None:
         self._graph = graph
         self._stored = stored
         self._only = graph.stages if only is None else only
-        self._tracking = Tracking(graph, stored)
+        self._tracking = Tracking(graph, stored, app=app)
 
     def frames(self, rows: NDArray[np.void]) -> Iterator[EvaluatedFrame]:
         """Evaluates *rows*, which follow those of the previous call."""

@@ -125,7 +125,7 @@ class StoredCounting:
         self.stored = StoredCamera(archive.root / folder)
         if present is not None:
             self.stored.follow(self._graph, present.sources.get(folder), present.heads)
-        self._evaluation = Evaluation(self._graph, self.stored, self._needed)
+        self._evaluation = Evaluation(self._graph, self.stored, self._needed, app)
 
     @property
     def needs_pipeline(self) -> bool:

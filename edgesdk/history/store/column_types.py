@@ -58,7 +58,15 @@ DETECTION = StructType(
         "track_id": "BIGINT",
     }
 )
-CROSSING = StructType({"track_id": "BIGINT", "label": "VARCHAR", "direction": "VARCHAR"})
+CROSSING = StructType(
+    {
+        "track_id": "BIGINT",
+        "label": "VARCHAR",
+        "direction": "VARCHAR",
+        "origin": "VARCHAR",
+        "speed": "DOUBLE",
+    }
+)
 _POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
 _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "int": "BIGINT",
@@ -71,6 +79,8 @@ _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "dwell_times": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
     "crossings": ListType(CROSSING),
     "entries": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR"})),
+    "durations": ListType("DOUBLE"),
+    "exits": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"})),
 }
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {

@@ -1,4 +1,4 @@
-"""Carries crossings and zone entries over from frames that end without outputs."""
+"""Carries crossings, and entries and exits of zones, over from frames that end without outputs."""
 
 from __future__ import annotations
 
@@ -7,12 +7,10 @@ from typing import Any
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.values import Measurement
 
-_LIST_TYPES = "crossings", "entries"
+_LIST_TYPES = "crossings", "entries", "exits"
 _LIST_FIELDS = {
-    kind: field
+    kind: [field for field, field_type in spec.fields.items() if field_type in _LIST_TYPES]
     for kind, spec in OPERATORS.items()
-    for field, field_type in spec.fields.items()
-    if field_type in _LIST_TYPES
 }
 _MAX_KEPT = 1000  # per output
 
@@ -33,9 +31,9 @@ class UnreportedCrossings:
     def keep(self, values: _Values) -> None:
         """Takes the *values* of a frame whose record has no outputs."""
         for (name, _), value in values.items():
-            field = _list_field(value)
-            if field and value.fields[field]:
-                self._crossings[name, field] = value.fields[field][-_MAX_KEPT:]
+            for field in _list_fields(value):
+                if value.fields[field]:
+                    self._crossings[name, field] = value.fields[field][-_MAX_KEPT:]
 
     def added_to(self, values: _Values) -> _Values:
         """Returns the *values* of a frame with the crossings kept for them, which it forgets."""
@@ -44,17 +42,18 @@ class UnreportedCrossings:
 
         completed = dict(values)
         for (name, index), value in values.items():
-            field = _list_field(value)
-            if (name, field) in self._crossings:
+            for field in _list_fields(value):
+                if (name, field) not in self._crossings:
+                    continue
                 counted = self._crossings.pop((name, field)) + value.fields[field]
-                fields = {**value.fields, field: counted}
+                fields = {**completed[name, index].fields, field: counted}
                 if "crossed" in fields:
                     fields["crossed"] = [crossing["track_id"] for crossing in counted]
                 completed[name, index] = Measurement(value.kind, fields)
         return completed
 
 
-def _list_field(value: Any) -> str:
-    """Returns the field in which *value* lists what it has counted; empty if it has none."""
-    field = _LIST_FIELDS.get(value.kind, "") if isinstance(value, Measurement) else ""
-    return field if field and field in value.fields else ""
+def _list_fields(value: Any) -> list[str]:
+    """Returns the fields in which *value* lists what it has counted."""
+    fields = _LIST_FIELDS.get(value.kind, []) if isinstance(value, Measurement) else []
+    return [field for field in fields if field in value.fields]

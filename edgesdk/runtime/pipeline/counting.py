@@ -73,12 +73,27 @@ class Counting:
     def run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs any built-in *stage*, and returns its value."""
         if stage.index in self._total_names and isinstance(stage.step, CounterWithTotals):
-            return self._count_with_totals(task, stage, stage.step, inputs)
+            value: Any = self._count_with_totals(task, stage, stage.step, inputs)
+        else:
+            value = self._tracking.run(stage, inputs, task)
 
-        value = self._tracking.run(stage, inputs, task)
+        if len(task.crossings.get(stage.index, ())) > 1:
+            self._give_own_origins(task, stage, value)
         if (context := task.contexts.get(stage.index)) is not None:
             task.contexts[stage.index] = self._with_presence(context, stage, value, task)
         return value
+
+    def _give_own_origins(self, task: FrameTask, line: Stage, value: Measurement) -> None:
+        """Gives each application that shares *line* the crossings with its own names of origins."""
+        for app, crossings in task.crossings[line.index].items():
+            if crossings == value.fields["crossings"]:
+                continue
+            for key in self._graph.named_stages():
+                if (key[0], key[2]) == (app, line.index):
+                    fields = task.output_totals.get(key, value).fields
+                    task.output_totals[key] = Measurement(
+                        value.kind, {**fields, "crossings": crossings}
+                    )
 
     def _with_presence(
         self, context: TrackContext, tracker: Stage, tracks: Detections, task: FrameTask

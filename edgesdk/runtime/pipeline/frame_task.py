@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.graph.counting.crossings import CrossingsByApp
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.objects.crowd import Crowd
 from edgesdk.graph.operators.track_context import TrackContext
@@ -70,7 +71,8 @@ class FrameTask:
             camera's sub-stream.
         contexts: What each tracker passes on to its counters.
         crowds: What the counters with one input share, by the first of them.
-        output_totals: The value of an output whose totals differ from its counter's, by
+        crossings: Those of each line, which are found together with its group's.
+        output_totals: The value of an output whose totals or origins differ from its counter's, by
             application, output name and stage index.
         dropped_by: The threads of custom operators that have dropped it for a newer frame.
     """
@@ -92,6 +94,7 @@ class FrameTask:
     awaits_detail: bool = False
     contexts: dict[int, TrackContext] = field(default_factory=dict)
     crowds: dict[int, Crowd | None] = field(default_factory=dict)
+    crossings: dict[int, CrossingsByApp] = field(default_factory=dict)
     output_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
     dropped_by: tuple[str, ...] = ()
 

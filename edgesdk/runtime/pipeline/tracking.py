@@ -7,12 +7,14 @@ stored like a gate's decisions, under the keys below, so that a recount sees the
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from edgesdk.graph.counting.crossings import CrossingsByApp, CrossingValues, LineFrame
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.operators.count import TrackCount, ZoneCount
@@ -51,8 +53,8 @@ _FULL_TURN = 360
 
 
 class TrackedFrame(Protocol):
-    """Describes a frame. *regions* is by detector. *contexts* is filled in by tracker, and
-    *crowds* by the first counter of a group."""
+    """Describes a frame. *regions* is by detector. *contexts* is filled in by tracker,
+    *crowds* by the first counter of a group, and *crossings* by line."""
 
     @property
     def info(self) -> FrameInfo: ...
@@ -63,6 +65,8 @@ class TrackedFrame(Protocol):
     @property
     def crowds(self) -> dict[int, Crowd | None]: ...
     @property
+    def crossings(self) -> dict[int, CrossingsByApp]: ...
+    @property
     def has_tiles_left(self) -> bool: ...
     def rung_at(self, index: int) -> PlannedRung | None: ...
 
@@ -71,11 +75,17 @@ class Tracking:
     """Runs the built-in stages of *graph*, each on its frames in capture order. For one thread.
 
     If *history* is a replay, trackers and counters begin anew wherever they did live.
-    *has_totals* is whether live counters continue from stored totals.
+    *has_totals* is whether live counters continue from stored totals. The value of a line that
+    applications share has the origins of *app*, or else of the first.
     """
 
     def __init__(
-        self, graph: StageGraph, history: FrameHistory | None, *, has_totals: bool = False
+        self,
+        graph: StageGraph,
+        history: FrameHistory | None,
+        *,
+        has_totals: bool = False,
+        app: str = "",
     ) -> None:
         self._graph = graph
         self._history = history
@@ -90,6 +100,9 @@ class Tracking:
 
         self._groups = _counter_groups(graph)
         self._latest_crowds: dict[int, Crowd | None] = {}  # by the first counter of a group
+        self._app = app
+        self._crossing_values: dict[int, CrossingValues] = defaultdict(CrossingValues)  # by tracker
+        self._line_names = _line_names(graph)
 
         self._view_motions: dict[int, ViewMotion] = {}
         """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
@@ -104,6 +117,8 @@ class Tracking:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
         self._incarnation = previous._incarnation
         for stage, previous_stage in self._graph.common_stages(previous._graph):
+            if previous_stage.index in previous._crossing_values:
+                self._crossing_values[stage.index] = previous._crossing_values[previous_stage.index]
             if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
                 self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
                 self._own_motions[stage.index] = previous._own_motions[previous_stage.index]
@@ -178,9 +193,35 @@ class Tracking:
             info = rotated_frame(info, degrees)
 
         crowd = None if degrees else self._crowd(stage, tracks, context, frame)
+        if isinstance(stage.step, LineCount):
+            if stage.index not in frame.crossings:
+                frame.crossings.update(self._cross(stage, tracks, info, context, crowd))
+            by_app = frame.crossings[stage.index]
+            return stage.step.count(by_app.get(self._app, by_app[min(by_app)]))
+
         measurement: Measurement = stage.run([tracks], info, context, crowd)
         self._occupants[stage.index] = measurement.fields.get("now", 0)
         return measurement
+
+    def _cross(
+        self,
+        line: Stage,
+        tracks: Detections,
+        info: FrameInfo,
+        context: TrackContext,
+        crowd: Crowd | None,
+    ) -> dict[int, CrossingsByApp]:
+        """Finds the crossings of all lines in the group of *line*, by their index."""
+        found = {}
+        for stage in self._groups[line.index]:
+            if stage.index in self._line_names:
+                self._repeat_restart(stage, info)
+                assert isinstance(stage.step, LineCount)
+                crossings = stage.step.find(tracks, info, context, crowd)
+                ground = stage.planned.params.get("ground")
+                found[stage.index] = LineFrame(crossings, self._line_names[stage.index], ground)
+        values = self._crossing_values[line.tracker].step(list(found.values()), info, context)
+        return dict(zip(found, values, strict=True))
 
     def _crowd(
         self, counter: Stage, tracks: Detections, context: TrackContext, frame: TrackedFrame
@@ -290,6 +331,18 @@ def _counter_groups(graph: StageGraph) -> dict[int, list[Stage]]:
             groups[stage.index] = by_input.setdefault((stage.inputs, stage.planned.selectors), [])
             groups[stage.index].append(stage)
     return groups
+
+
+def _line_names(graph: StageGraph) -> dict[int, dict[str, str | None]]:
+    """Returns the output name of each line in each of its applications, by the line's index."""
+    names: dict[int, dict[str, str | None]] = {}
+    for stage in graph.stages.values():
+        if isinstance(stage.step, LineCount):
+            names[stage.index] = dict.fromkeys(stage.planned.applications)
+    for app, output, index in graph.named_stages():
+        if index in names:
+            names[index][app] = names[index].get(app) or output
+    return names
 
 
 def _run_rotated(

@@ -1,0 +1,1 @@
+"""What the lines of one tracker measure together: origins and speeds."""

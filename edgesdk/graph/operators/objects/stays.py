@@ -1,0 +1,125 @@
+"""Measures how long objects stay in a zone, in capture time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.track_context import ObjectEstimate, TrackContext, TrackMotion
+from edgesdk.support.time_units import MILLISECOND, SECOND
+
+_GRACE_NS = 2500 * MILLISECOND
+# Frames that are further apart were held by a gate, so the object had not moved between them.
+_MAX_FRAME_INTERVAL_NS = SECOND
+# After a pan or a reconnection, the objects that were inside all along reappear within this time.
+_REAPPEARANCE_NS = SECOND
+
+
+@dataclass(slots=True)
+class _Stay:
+    """Holds when a track was *first* and *last* seen inside.
+
+    Attributes:
+        absent_ns: Since when it has been outside or unseen; None while it is inside.
+        is_confirmed: Whether the counter has confirmed that it entered.
+        has_start: False if it may have been inside before it was first seen.
+        has_end: False if the view has moved or was lost since it was last seen.
+    """
+
+    label: str
+    first_ns: int
+    last_ns: int
+    absent_ns: int | None = None
+    is_confirmed: bool = False
+    has_start: bool = True
+    has_end: bool = True
+
+    @property
+    def seconds(self) -> float:
+        return round((self.last_ns - self.first_ns) / SECOND, 3)
+
+
+class Stays:
+    """Follows the tracks of one zone. In each frame, call :meth:`begin_frame`, then :meth:`see` for
+    the tracks inside, and then :meth:`exits`.
+
+    A stay ends once its object has been outside or unseen for 2.5 s. One whose start or end was not
+    in view, because of a restart, a reconnection or a pan, is not reported.
+    """
+
+    def __init__(self) -> None:
+        self._stays: dict[int, _Stay] = {}
+        self._seen_ids: set[int] = set()  # inside, in this frame
+        self._info: FrameInfo | None = None
+        self._now_ns = 0
+        self._interval_ns = 0
+        self._interrupted_ns: int | None = None
+
+    def begin_frame(self, info: FrameInfo, context: TrackContext) -> None:
+        self._seen_ids.clear()
+        previous, self._info = self._info, info
+        elapsed_ns = 0 if previous is None else info.capture_mono_ns - previous.capture_mono_ns
+        # This clock of its own never goes back, as capture times do after a reboot in a recount.
+        self._now_ns += max(elapsed_ns, 0)
+        self._interval_ns = min(max(elapsed_ns, 0), _MAX_FRAME_INTERVAL_NS)
+
+        has_reconnected = previous is not None and previous.incarnation != info.incarnation
+        if has_reconnected or context.view_moves:
+            self._interrupted_ns = self._now_ns
+            for track, stay in self._stays.items():
+                is_carried = context.motion_of(track) is not TrackMotion.OWN
+                if stay.absent_ns is None and (has_reconnected or is_carried):
+                    stay.has_end = False
+
+    def see(
+        self,
+        estimate: ObjectEstimate,
+        context: TrackContext,
+        *,
+        is_confirmed: bool,
+        was_inside: bool,
+    ) -> None:
+        """Notes an object inside. It *was_inside* if the counter had confirmed that earlier."""
+        is_own_motion = context.motion_of(estimate.track) is TrackMotion.OWN
+        stay = self._stays.get(estimate.track)
+        if stay is None:
+            stay = self._stays[estimate.track] = _Stay(estimate.label, self._now_ns, self._now_ns)
+            since_ns = self._interrupted_ns
+            is_calm = since_ns is None or self._now_ns - since_ns > _REAPPEARANCE_NS
+            outruns_view = is_own_motion and estimate.track in context.motions
+            # A track that was inside without a stay has come with another node's state.
+            is_imported = was_inside and self._now_ns <= _GRACE_NS
+            stay.has_start = (is_calm or outruns_view) and not is_imported
+
+        self._seen_ids.add(estimate.track)
+        stay.label = estimate.label
+        stay.last_ns = self._now_ns
+        stay.absent_ns = None
+        stay.is_confirmed |= is_confirmed
+        stay.has_end |= is_own_motion
+
+    def forget_start(self, track: int) -> None:
+        """Notes that *track* was inside before a restart."""
+        if track in self._stays:
+            self._stays[track].has_start = False
+
+    def seconds_of(self, track: int) -> float:
+        """Returns for how long *track* is known to have been inside so far."""
+        return self._stays[track].seconds if track in self._stays else 0.0
+
+    def exits(self, context: TrackContext) -> list[dict[str, Any]]:
+        """Returns the stays that end with this frame."""
+        exits = []
+        for track, stay in list(self._stays.items()):
+            if track in self._seen_ids or track in context.unobserved_ids:
+                continue
+            if stay.absent_ns is None:
+                stay.absent_ns = self._now_ns - self._interval_ns
+            if stay.is_confirmed and self._now_ns - stay.absent_ns < _GRACE_NS:
+                continue
+
+            del self._stays[track]
+            if stay.is_confirmed and stay.has_start and stay.has_end:
+                exits.append({"track_id": track, "label": stay.label, "seconds": stay.seconds})
+        return exits
