@@ -1,4 +1,4 @@
-"""``edgesdk counts``: the counts of lines and zones, by hour or by day."""
+"""``edgesdk counts``: the counts of lines and zones, by quarter of an hour, hour or day."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def counts(
     step: Annotated[
         str | None,
         Option(
-            "--by", metavar="hour|day", help="List each period. Default: hours for up to two days."
+            "--by",
+            metavar="quarter|hour|day",
+            help="List each period. Default: hours for up to two days.",
         ),
     ] = None,
     camera: Annotated[str, Option(metavar="NAME", help="Only this camera.")] = "",
@@ -95,13 +97,14 @@ def counts(
     """
     from edgesdk.cli.places import set_occupancy
     from edgesdk.cli.site_time import settings_in_site_time
-    from edgesdk.history.counts.report import report_csv, with_only_place
+    from edgesdk.history.counts.report import with_only_place
+    from edgesdk.history.counts.report_csv import report_csv
     from edgesdk.support.records import print_line
 
     if as_csv and as_json:
         raise UsageError("--csv and --json exclude each other")
-    if step not in (None, "hour", "day"):
-        raise UsageError(f"--by {step}: expected hour or day")
+    if step not in (None, "quarter", "hour", "day"):
+        raise UsageError(f"--by {step}: expected quarter, hour or day")
     if model is not None and not (recompute and model.strip()):
         raise UsageError("--model needs --recompute and a detector: --recompute --model yolox-s")
     if model and as_csv:
@@ -229,16 +232,19 @@ def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
 
 def _print_report(report: CountReport, *, with_periods: bool, is_timed: bool) -> None:
     """Prints the totals and the places. A few counters get their periods even if not asked."""
+    from edgesdk.cli.count_values import print_values
     from edgesdk.cli.places import print_place
 
+    is_detailed = with_periods or len(report.counters) <= _MAX_DETAILED_COUNTERS
     if report.counters:
         _print_totals(report, is_timed=is_timed)
+        print_values(report, with_histograms=is_detailed)
     elif not report.places:
         print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
     for place in report.places:
         print_place(place, _labels(report), report.time_zone)
 
-    if with_periods or len(report.counters) <= _MAX_DETAILED_COUNTERS:
+    if is_detailed:
         for counter in report.counters:
             _print_periods(report, counter)
     else:
@@ -266,16 +272,19 @@ def _print_totals(report: CountReport, *, is_timed: bool) -> None:
 
 
 def _print_periods(report: CountReport, counter: CounterReport) -> None:
+    from edgesdk.cli.count_values import period_cells, period_columns
     from edgesdk.cli.display import print_table
 
     rows = []
     earlier = [*counter.previous, counter.previous_total]
     for (label, figures), previous in zip(_labelled(report, counter), earlier, strict=True):
-        rows.append(_row(label, figures, [previous.came_in], figures.status))
+        row = _row(label, figures, [previous.came_in], figures.status)
+        rows.append([*row, *period_cells(counter, figures)])
     unused_count = sum(_is_before_set_up(counter, end) for _, end in report.periods)
 
     print(f"{counter.title}: {counter.kind} {counter.name}")
-    print_table([report.time_zone, "in", "out", "in a week earlier", "status"], rows[unused_count:])
+    columns = [report.time_zone, "in", "out", "in a week earlier", "status"]
+    print_table([*columns, *period_columns(counter, report.speed_unit)], rows[unused_count:])
     print()
 
 

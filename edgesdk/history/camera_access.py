@@ -16,6 +16,7 @@ from edgesdk.history.store.location import check_mounted
 from edgesdk.history.store.marks import FolderMark, read_mark
 from edgesdk.history.store.ownership import read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
+from edgesdk.support.speeds import SpeedUnit
 
 if TYPE_CHECKING:
     from edgesdk.config import CameraConfig, Config
@@ -56,6 +57,11 @@ class CameraAccess:
         self.node: str = "" if self._config is None else node_name(self._config.node)
         if credentials := getattr(self._member, "credentials", None):
             self.node = credentials.node_id
+
+    @property
+    def speed_unit(self) -> SpeedUnit:
+        config = self._config if self._node is None else self._node.config
+        return "km/h" if config is None else config.node.speed_unit
 
     def owns(self, folder: str) -> bool:
         """Returns whether the node has marked a camera's *folder* as its own."""

@@ -1,9 +1,15 @@
-"""Merges the nodes' pages of events into one. Pure."""
+"""Reads a query's limits, and merges the nodes' pages of events into one. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
+
+from edgesdk.errors import UsageError
+from edgesdk.history.events.summary import longest_stays
+from edgesdk.support.durations import parse_duration
+from edgesdk.support.speeds import SpeedUnit, parse_speed
+from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from edgesdk.history.events.index import EventRow
@@ -13,6 +19,22 @@ if TYPE_CHECKING:
 _HANDOVER_US = 3_000_000
 _MAX_NOTES_PER_NODE = 5
 _MAX_NOTE_LENGTH = 500
+
+
+def limits_of(query: Mapping[str, Any], speed_unit: SpeedUnit) -> dict[str, float]:
+    """Returns ``faster_than`` and ``longer_than`` as an EventQuery has them, from what the user has
+    typed. A plain number is in *speed_unit* or in seconds. Raises UsageError."""
+    limits = {}
+    for key, unit in (("faster_than", speed_unit), ("longer_than", "s")):
+        if key not in query:
+            continue
+        typed = str(query[key]).strip()
+        text = typed if any(map(str.isalpha, typed)) else typed + unit
+        try:
+            limits[key] = parse_duration(text) / SECOND if unit == "s" else parse_speed(text)
+        except ValueError as error:
+            raise UsageError(f"{key.replace('_', ' ')} {typed[:100]!r}: {error}") from None
+    return limits
 
 
 def merge_events(
@@ -76,6 +98,7 @@ def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents])
         if node != event.node and abs(event.start_us - first.end_us) < _HANDOVER_US:
             first.end_us = max(first.end_us, event.end_us)
             first.zones = sorted({*first.zones, *event.zones})
+            first.stays = longest_stays(first.stays, event.stays)
             first.identity = event.identity or first.identity
         else:
             first = event

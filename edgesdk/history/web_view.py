@@ -330,12 +330,16 @@ class HistoryPage:
         return () if self._node is None else self._node.host.owner_periods()
 
     def _events(self, body: Mapping[str, Any]) -> Any:
-        from edgesdk.history.cluster_events import merge_events
+        from edgesdk.history.cluster_events import limits_of, merge_events
         from edgesdk.history.shared_periods import missing_periods
         from edgesdk.history.view_requests import EVENTS
 
-        query = EVENTS.read_body(body)
+        unit = self._access().speed_unit
+        query = EVENTS.read_body({**body, **limits_of(body, unit)})
         pages, absent = self._ask_all(EVENTS, query)
+        for page in pages.values():  # release 0.10 ignores the limits, and has no values
+            if not all(map(query.is_exceeded_by, page.events)):
+                page.events, page.next = [], None
         span = query.start_us / 1000, query.end_us / 1000
         missing = missing_periods(self._owner_periods(), absent, query.camera, span)
         if query.place:
@@ -343,7 +347,8 @@ class HistoryPage:
             missing = [gap for gap in missing if place_of(gap["camera"]) in ("", query.place)]
 
         own_name = self._access().node
-        return {**merge_events(pages, absent, query.limit, own_name), "missing": missing}
+        merged = merge_events(pages, absent, query.limit, own_name)
+        return {**merged, "missing": missing, "speed_unit": unit}
 
     def counts(self, body: Mapping[str, Any], *, waits: bool = True) -> CountReport:
         """Returns the cluster's counts for an untrusted CountQuery. Raises UsageError.
@@ -369,13 +374,14 @@ class HistoryPage:
         )
         answers, absent = self._ask_all(COUNTS, request, waits=waits)
 
-        report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)
+        unit = self._access().speed_unit
+        report = merge_counts(periods, answers, absent, self._owner_periods(), now_s, unit)
         if not report.counters and not self.has_history:
             report.notes.append(_NO_HISTORY)
         return with_only_place(report, query.place) if query.place else report
 
     def _counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
-        from edgesdk.history.counts.report import report_csv
+        from edgesdk.history.counts.report_csv import report_csv
 
         deadline_s = time.monotonic() + _CSV_PATIENCE_S
         report = self.counts(body)

@@ -29,7 +29,7 @@ from edgesdk.history.counts.copies import (
     read_sharing,
 )
 from edgesdk.history.counts.days import DayCounters, DayCounts, own_logs
-from edgesdk.history.counts.logs import HOUR_US, CounterLog, TimeSpan, within
+from edgesdk.history.counts.logs import HOUR_US, MAX_NAME_LENGTH, CounterLog, TimeSpan, within
 from edgesdk.history.events.cache import result_files
 from edgesdk.history.events.index import EventIndex
 from edgesdk.history.store.hour_files import clean_up_hour
@@ -38,7 +38,6 @@ from edgesdk.history.store.marks import read_mark
 from edgesdk.support.time_units import MICROSECOND
 
 _MINUTE_US = 60_000_000
-_MAX_LABEL_LENGTH = 1000
 
 Time = Annotated[int, Meta(ge=0, lt=1 << 52)]
 Silences = Callable[[TimeSpan], Mapping[CounterId, Sequence[TimeSpan]]]
@@ -143,7 +142,7 @@ class CameraCounts:
 
 def _confined(copy: SourcedLog, hour_us: int) -> SourcedLog:
     log = within(copy.log, (hour_us, hour_us + HOUR_US))
-    counted = [(time_us, label[:_MAX_LABEL_LENGTH], way) for time_us, label, way in log.counted]
+    counted = [(time_us, label[:MAX_NAME_LENGTH], way) for time_us, label, way in log.counted]
     return replace(copy, log=replace(log, counted=counted))
 
 

@@ -18,7 +18,14 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
-from edgesdk.history.counts.logs import CounterLog, TimeSpan, joined_spans, united_spans, without
+from edgesdk.history.counts.logs import (
+    CounterLog,
+    TimeSpan,
+    joined_spans,
+    united_spans,
+    with_new_frames,
+    without,
+)
 from edgesdk.history.events.summary import CounterKind
 from edgesdk.history.store.hour_files import COPIES_FILE, COPIES_TAG
 from edgesdk.support.files import write_atomically
@@ -93,13 +100,12 @@ def merged_copies(copies: Iterable[SourcedLog]) -> list[SourcedLog]:
 
 
 def _union(first: CounterLog, second: CounterLog) -> CounterLog:
-    # A node counts all objects of a frame at once, so the frame's time identifies them.
-    times = {time_us for time_us, _, _ in first.counted}
     return CounterLog(
         first.kind,
-        sorted([*first.counted, *(item for item in second.counted if item[0] not in times)]),
+        sorted(with_new_frames(first.counted, second.counted)),
         united_spans([*first.analysed, *second.analysed]),
         united_spans([*first.unreliable, *second.unreliable]),
+        sorted(with_new_frames(first.values, second.values), key=lambda item: item.time_us),
     )
 
 
@@ -121,6 +127,7 @@ def by_counter(hours: Iterable[Sequence[SourcedLog]]) -> dict[CounterId, dict[st
                 earlier.counted + copy.log.counted,
                 joined_spans(earlier.analysed, copy.log.analysed),
                 earlier.unreliable + copy.log.unreliable,
+                earlier.values + copy.log.values,
             )
     return counters
 

@@ -7,16 +7,23 @@ that it was made from, and is ignored once that changes. It can be deleted at an
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
+import numpy as np
+from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.copies import CounterId, SourcedLog, by_counter, read_copies
+from edgesdk.history.counts.histograms import added
 from edgesdk.history.counts.logs import (
     HOUR_US,
+    SECOND_US,
+    SLOT_US,
+    SLOTS_PER_DAY,
     CounterLog,
     SlotCounts,
     counter_key,
@@ -144,8 +151,18 @@ def _by_hour(counter: CounterId, log: CounterLog, hours_us: Iterable[int]) -> li
 
 def _day_counters(hours: Iterable[_HourCounts]) -> DayCounters:
     counters: DayCounters = {}
+    offset_s = 0
     for hour_us, app, hour_key, counts in sorted(hours, key=lambda hour: hour[:3]):
         add_hour(counters.setdefault(app, {}), hour_us, hour_key, counts)
+        offset_s = time.localtime(hour_us // SECOND_US).tm_gmtoff
+
+    midnight = -offset_s * SECOND_US // SLOT_US % SLOTS_PER_DAY
+    half_of_slot = np.where(np.arange(SLOTS_PER_DAY) < midnight, 0, midnight)
+    for outputs in counters.values():
+        for key, counts in outputs.items():
+            if counts.values and (values := added((hour, None) for hour in counts.values)):
+                halves = added([(values, half_of_slot)])
+                outputs[key] = replace(counts, values=[values], halves=halves, midnight=midnight)
     return counters
 
 
@@ -164,7 +181,8 @@ def _with_hour(day: SlotCounts | None, hour: SlotCounts, hour_of_day: int) -> Sl
         day_slots = day.counts.setdefault(label, [0] * (len(slots) * (DAY // HOUR)))
         day_slots[hour_of_day * len(slots) : (hour_of_day + 1) * len(slots)] = slots
     analysed = joined_spans(day.analysed, hour.analysed)
-    return SlotCounts(hour.kind, day.counts, analysed, day.unreliable + hour.unreliable)
+    unreliable = day.unreliable + hour.unreliable
+    return SlotCounts(hour.kind, day.counts, analysed, unreliable, day.values + hour.values)
 
 
 def _modification_times(folder: str) -> dict[str, int]:

@@ -5,27 +5,50 @@ Times are UTC microseconds, as in packed results.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
 
+from edgesdk.history.counts.histograms import Histograms, Series, bin_of, histograms_of
 from edgesdk.history.events.summary import Column, CounterKind, EventSummary, ResultColumns, row_of
+from edgesdk.history.events.zones import Measured
+from edgesdk.support.speeds import METRES_PER_SECOND
 
 SECOND_US = 1_000_000
 SLOT_US = 900_000_000
 """The resolution of stored counts. All time zones differ from UTC by a multiple of it."""
 HOUR_US = 4 * SLOT_US
+SLOTS_PER_DAY = 96
 LONGEST_PAUSE_US = 65_000_000
 """Between two results of a still scene. ``watch`` analyses a frame every 10 s."""
 TOLERATED_GAP_S = 15
 """A restart, and the pause between two results of a still scene."""
 DIRECTIONS = ("in", "out")
+MAX_NAME_LENGTH = 1000
+"""Of a class or a line, in a message between nodes."""
 _KIND_SEPARATOR = "\0"
 
 TimeSpan = tuple[int, int]
 CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
+
+
+class ObjectValues(NamedTuple):
+    """Holds what was measured of a crossing, or of a stay that has ended at *time_us*.
+
+    *origin* is empty for a crossing without one, and None if there is no other line. *value* is a
+    speed in metres per second, or a stay in seconds.
+    """
+
+    time_us: int
+    label: str
+    direction: str
+    origin: str | None
+    value: Measured | None
+
+
+_Logged = TypeVar("_Logged", tuple[int, str, str], ObjectValues)
 
 
 class CounterLog(msgspec.Struct, frozen=True, array_like=True):
@@ -38,18 +61,24 @@ class CounterLog(msgspec.Struct, frozen=True, array_like=True):
     counted: list[tuple[int, str, str]]
     analysed: list[TimeSpan]
     unreliable: list[TimeSpan]
+    values: list[ObjectValues] = []
 
 
 class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
     """Holds the counts of one output in an hour or a day of UTC.
 
     *counts* has, by class, ``in`` and ``out`` of the first slot, then of the second, and so on.
+    *values* add up to the histograms of each slot of the day. In *halves*, the rows are added up
+    before and from the slot *midnight* of the site, so that a report by day has less to add.
     """
 
     kind: CounterKind
     counts: dict[str, list[int]]
     analysed: list[TimeSpan]
     unreliable: list[TimeSpan]
+    values: list[Histograms] = []
+    halves: Histograms | None = None
+    midnight: int = 0
 
 
 def counter_key(
@@ -82,8 +111,12 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
         is_unreliable = is_continued & np.isin(frames[1:], results.unreliable_frames)
         spans = _spans(results.utc_us[frames], is_unreliable)
         unreliable = [(start, end) for start, end in spans if start < end]
-        counted = _crossings(summary, output) if kind == "line" else _entries(results, output)
-        logs[counter_key(logs, output, kind)] = CounterLog(kind, counted, analysed, unreliable)
+        if kind == "line":
+            counted, values = _crossings(summary, output, has_origins=len(results.lines) > 1)
+        else:
+            counted, values = _entries(results, output), _stays(results, output)
+        log = CounterLog(kind, counted, analysed, unreliable, values)
+        logs[counter_key(logs, output, kind)] = log
     return logs
 
 
@@ -109,12 +142,28 @@ def _spans(times_us: Column, is_linked: Column) -> list[TimeSpan]:
     return list(zip(starts, ends, strict=True))
 
 
-def _crossings(summary: EventSummary, output: str) -> list[tuple[int, str, str]]:
+def _crossings(
+    summary: EventSummary, output: str, *, has_origins: bool
+) -> tuple[list[tuple[int, str, str]], list[ObjectValues]]:
     crossings = []
+    values = []
     for event in summary.events:
         if event.crossing and event.outputs[0] == output:
             crossings.append((event.start_us, event.label, event.direction))
-    return crossings
+            origin = event.origin if has_origins else None
+            if origin is not None or event.speed is not None:
+                values.append(ObjectValues(*crossings[-1], origin, event.speed))
+    return crossings, values
+
+
+def _stays(results: ResultColumns, output: str) -> list[ObjectValues]:
+    stays = {}  # by time and track, because a crash may leave a result twice
+    for report in results.zones:
+        for stay in report.exits if report.output == output else ():
+            time_us = int(results.utc_us[report.frame])
+            values = ObjectValues(time_us, stay.label, "out", None, stay.seconds)
+            stays[time_us, stay.track_id] = values
+    return list(stays.values())
 
 
 def _entries(results: ResultColumns, output: str) -> list[tuple[int, str, str]]:
@@ -154,12 +203,21 @@ def joined_logs(
     for late_key, second in late.items():
         key = counter_key(logs, late_key, second.kind)
         first = logs.get(key) or CounterLog(second.kind, [], [], [])
-        known_times = {time_us for time_us, _, _ in first.counted}
-        counted = first.counted + [item for item in second.counted if item[0] not in known_times]
+        counted = with_new_frames(first.counted, second.counted)
+        values = with_new_frames(first.values, second.values)
         analysed = joined_spans(first.analysed, second.analysed)
         unreliable = joined_spans(first.unreliable, second.unreliable, max_pause_us=0)
-        logs[key] = CounterLog(second.kind, counted, analysed, unreliable)
+        logs[key] = CounterLog(second.kind, counted, analysed, unreliable, values)
     return logs
+
+
+def with_new_frames(known: list[_Logged], others: list[_Logged]) -> list[_Logged]:
+    """Returns *known* with those *others* that are of another frame of the same node.
+
+    A node counts all objects of a frame at once, so the frame's time identifies them.
+    """
+    known_times = {item[0] for item in known}
+    return known + [item for item in others if item[0] not in known_times]
 
 
 def joined_spans(
@@ -193,7 +251,22 @@ def in_slots(log: CounterLog) -> SlotCounts:
         slots = counts.setdefault(label, [0] * (HOUR_US // SLOT_US * len(DIRECTIONS)))
         slot = time_us % HOUR_US // SLOT_US
         slots[slot * len(DIRECTIONS) + DIRECTIONS.index(direction)] += 1
-    return SlotCounts(log.kind, counts, log.analysed, sorted(unreliable))
+    values = [histograms_of(_binned(log))] if log.values else []
+    return SlotCounts(log.kind, counts, log.analysed, sorted(unreliable), values)
+
+
+def _binned(log: CounterLog) -> Iterator[tuple[Series, int, int]]:
+    unit = METRES_PER_SECOND["km/h"] if log.kind == "line" else 1
+    for time_us, label, direction, origin, value in log.values:
+        slot = time_us // SLOT_US % SLOTS_PER_DAY
+        if origin is not None and direction in DIRECTIONS:
+            yield (
+                (label[:MAX_NAME_LENGTH], origin[:MAX_NAME_LENGTH]),
+                slot,
+                DIRECTIONS.index(direction),
+            )
+        if value is not None:
+            yield (label[:MAX_NAME_LENGTH], None), slot, bin_of(value / unit)
 
 
 def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
@@ -204,6 +277,7 @@ def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
             [item for item in log.counted if not start_us <= item[0] <= end_us],
             _outside(log.analysed, start_us, end_us),
             _outside(log.unreliable, start_us, end_us),
+            [item for item in log.values if not start_us <= item.time_us <= end_us],
         )
     return log
 
@@ -217,7 +291,8 @@ def within(log: CounterLog, period: TimeSpan) -> CounterLog:
         return [(first, last) for first, last in parts if first <= last]
 
     counted = [item for item in log.counted if start_us <= item[0] < end_us]
-    return CounterLog(log.kind, counted, inside(log.analysed), inside(log.unreliable))
+    values = [item for item in log.values if start_us <= item.time_us < end_us]
+    return CounterLog(log.kind, counted, inside(log.analysed), inside(log.unreliable), values)
 
 
 def spans_without(spans: list[TimeSpan], excluded: Iterable[TimeSpan]) -> list[TimeSpan]:

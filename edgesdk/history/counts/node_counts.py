@@ -18,11 +18,13 @@ from edgesdk.errors import EdgeError
 from edgesdk.graph.operators import total_fields
 from edgesdk.history.counts.copies import CounterId
 from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day, source_of
+from edgesdk.history.counts.histograms import Histograms, added
 from edgesdk.history.counts.logs import (
     DIRECTIONS,
     LONGEST_PAUSE_US,
     SECOND_US,
     SLOT_US,
+    SLOTS_PER_DAY,
     SlotCounts,
     TimeSpan,
     joined_spans,
@@ -44,9 +46,9 @@ if TYPE_CHECKING:
 MAX_PERIODS = 4000
 
 _DAY_US = DAY // MICROSECOND
-_SLOTS_PER_DAY = _DAY_US // SLOT_US
 _DAYS_IN_MEMORY = 2000
 _CATCH_UP_S = 1.0
+_SUM_COUNT = 3  # today, and the totals of both weeks
 
 _Text = Annotated[str, Meta(max_length=1000)]
 _UnixTime = Annotated[int, Meta(ge=0, lt=1 << 33)]
@@ -68,16 +70,24 @@ class CountRequest(msgspec.Struct, frozen=True):
 
     @property
     def steps(self) -> list[tuple[int, int]]:
-        both_weeks = self.periods[3:]
-        return both_weeks[: len(both_weeks) // 2]
+        return self.periods[step_rows(len(self.periods))]
+
+
+def step_rows(period_count: int) -> slice:
+    """Returns where the steps are among the periods of ``ReportPeriods.requested``."""
+    return slice(_SUM_COUNT, _SUM_COUNT + (period_count - _SUM_COUNT) // 2)
 
 
 class PeriodFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds one item for each period of the request. *counts* has ``in`` and ``out`` by class."""
+    """Holds one item for each period of the request. *counts* has ``in`` and ``out`` by class.
+
+    *values* has a row for each of the request's steps only.
+    """
 
     counts: dict[_Text, list[tuple[_Number, _Number]]]
     analysed_us: list[_Number]
     unreliable_us: list[_Number]
+    values: Histograms | None = None
 
 
 class NodeCounter(PeriodFigures, frozen=True, kw_only=True):
@@ -122,12 +132,16 @@ class NodeCounts(msgspec.Struct, frozen=True):
 
 @dataclass
 class _Series:
-    """Collects one output's days. *counts* has ``[days, slots, directions]`` by class."""
+    """Collects one output's days. *counts* has ``[days, slots, directions]`` by class.
+
+    *measured* has the days with values, by their position.
+    """
 
     counts: dict[str, Column] = field(default_factory=dict)
     analysed: list[TimeSpan] = field(default_factory=list)
     unreliable: list[TimeSpan] = field(default_factory=list)
     silent: list[TimeSpan] = field(default_factory=list)
+    measured: dict[int, SlotCounts] = field(default_factory=dict)
 
 
 class _OutOfTime(Exception):
@@ -352,7 +366,7 @@ def _series_of(
     """Returns the series of a camera's *days*, of one *origin* or of all. The days are by their
     start, and the series has them in that order."""
     series: dict[CounterId, _Series] = {}
-    shape = len(days), _SLOTS_PER_DAY * len(DIRECTIONS)
+    shape = len(days), SLOTS_PER_DAY * len(DIRECTIONS)
     for row, day_us in enumerate(sorted(days)):
         day = days[day_us]
         if day is None:
@@ -366,6 +380,8 @@ def _series_of(
                     counter_series.analysed[-1:], slot_counts.analysed
                 )
                 counter_series.unreliable += slot_counts.unreliable
+                if slot_counts.values:
+                    counter_series.measured[row] = slot_counts
                 for label, slots in slot_counts.counts.items():
                     if label not in counter_series.counts:
                         counter_series.counts[label] = np.zeros(shape, np.int64)
@@ -375,7 +391,7 @@ def _series_of(
 
 def _summed(series: _Series, days: Iterable[int], periods_us: Column) -> PeriodFigures:
     day_starts_us = np.array(sorted(days), np.int64)
-    slot_starts_us = (day_starts_us[:, None] + np.arange(_SLOTS_PER_DAY) * SLOT_US).ravel()
+    slot_starts_us = (day_starts_us[:, None] + np.arange(SLOTS_PER_DAY) * SLOT_US).ravel()
     first_slots, end_slots = np.searchsorted(slot_starts_us, periods_us).T
 
     counts = {}
@@ -394,7 +410,29 @@ def _summed(series: _Series, days: Iterable[int], periods_us: Column) -> PeriodF
         counts=counts,
         analysed_us=overlaps(analysed, periods_us).tolist(),
         unreliable_us=overlaps(series.unreliable, periods_us).tolist(),
+        values=_values(series, slot_starts_us, periods_us[step_rows(len(periods_us))]),
     )
+
+
+def _values(series: _Series, slot_starts_us: Column, steps_us: Column) -> Histograms | None:
+    if not series.measured or not len(steps_us):
+        return None
+
+    steps = np.searchsorted(steps_us[:, 0], slot_starts_us, "right") - 1
+    steps[slot_starts_us >= steps_us[steps, 1]] = -1
+    steps = steps.reshape(-1, SLOTS_PER_DAY)
+
+    parts: list[tuple[Histograms, Column]] = []
+    for row, day in series.measured.items():
+        step_of_slot = steps[row].tolist()
+        halves = step_of_slot[: day.midnight], step_of_slot[day.midnight :]
+        if max(step_of_slot) < 0:
+            continue
+        if day.halves is not None and all(len(set(half)) <= 1 for half in halves):
+            parts.append((day.halves, steps[row]))
+        else:
+            parts += [(histograms, steps[row]) for histograms in day.values]
+    return added(parts)
 
 
 def overlaps(spans: Sequence[TimeSpan], periods: Column) -> Column:

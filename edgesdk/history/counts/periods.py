@@ -15,13 +15,14 @@ from edgesdk.history.counts.logs import SECOND_US, SLOT_US
 from edgesdk.support.durations import is_whole_day, parse_time
 from edgesdk.support.time_units import SECOND
 
-_MAX_DAYS = {"hour": 62, "day": 1900}
+_MAX_DAYS = {"quarter": 14, "hour": 62, "day": 1900}
 _HOURLY_BY_DEFAULT = 2  # days
 _FIRST_DAY = date(1971, 1, 1)
-_HOUR_S = 3600
 _SLOT_S = SLOT_US // SECOND_US
+_STEP_S = {"quarter": _SLOT_S, "hour": 3600}
 _WEEK = timedelta(days=7)
 
+ReportStep = Literal["quarter", "hour", "day"]
 UnixPeriod = tuple[int, int]
 _Time = Annotated[str, Meta(max_length=100)]
 
@@ -33,7 +34,7 @@ class CountQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     first: _Time | None = msgspec.field(default=None, name="from")
     last: _Time | None = msgspec.field(default=None, name="to")
-    step: Literal["hour", "day"] | None = None
+    step: ReportStep | None = None
     camera: Annotated[str, Meta(max_length=1000)] = ""
     name: Annotated[str, Meta(max_length=1000)] = ""
     place: Annotated[str, Meta(max_length=1000)] = ""
@@ -44,7 +45,7 @@ class ReportPeriods(NamedTuple):
 
     first: date
     last: date
-    step: Literal["hour", "day"]
+    step: ReportStep
     steps: list[UnixPeriod]
     previous: list[UnixPeriod]
     today: UnixPeriod
@@ -93,9 +94,9 @@ def report_periods(query: CountQuery, now_s: float) -> ReportPeriods:
                 )
             )
             continue
-        for hour in range(day_start, min(day_end, int(now_s) + 1), _HOUR_S):
-            start = max(hour, start_s)
-            end = min(hour + _HOUR_S, day_end, end_s)
+        for step_start in range(day_start, min(day_end, int(now_s) + 1), _STEP_S[step]):
+            start = max(step_start, start_s)
+            end = min(step_start + _STEP_S[step], day_end, end_s)
             if start < end:
                 steps.append((start, end))
                 previous.append((_week_before(start), _week_before(start) + end - start))

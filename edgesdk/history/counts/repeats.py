@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 
-from edgesdk.history.counts.logs import CounterLog, TimeSpan, united_spans
+from edgesdk.history.counts.logs import CounterLog, ObjectValues, TimeSpan, united_spans
 
 _MIN_OVERLAP_US = 1_000_000  # at a handover, both nodes may analyse a few frames
 _SAME_TIME_US = 1_000_000
@@ -55,7 +55,21 @@ def combined(logs: Mapping[str, CounterLog]) -> CounterLog:
         sorted(counted),
         united_spans(span for log in logs.values() for span in log.analysed),
         united_spans(span for log in logs.values() for span in log.unreliable),
+        _combined_values(logs),
     )
+
+
+def _combined_values(logs: Mapping[str, CounterLog]) -> list[ObjectValues]:
+    """Pairs the values like crossings, and apart from the counts: a stay ends after its entry."""
+    as_crossings = {
+        source: CounterLog("line", [item[:3] for item in log.values], log.analysed, [])
+        for source, log in logs.items()
+    }
+    repeats = find_repeats(as_crossings)
+    values = []
+    for source, log in logs.items():
+        values += [item for index, item in enumerate(log.values) if index not in repeats[source]]
+    return values
 
 
 def _present_at_opening(log: CounterLog, other: CounterLog) -> Iterator[int]:

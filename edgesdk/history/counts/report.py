@@ -12,18 +12,17 @@ import numpy as np
 
 from edgesdk.errors import UsageError
 from edgesdk.graph.place import did_you_mean
+from edgesdk.history.counts.distributions import Distribution, Origins, step_values
 from edgesdk.history.counts.logs import DIRECTIONS, SECOND_US, TOLERATED_GAP_S, CountMark
 from edgesdk.history.counts.node_counts import NodeCounter, NodeCounts, overlaps
 from edgesdk.history.counts.origins import TIME_COLUMNS, HeldCounter, MergedCounter, merged_counters
-from edgesdk.history.counts.periods import CountQuery, ReportPeriods, with_offset
+from edgesdk.history.counts.periods import CountQuery, ReportPeriods, ReportStep, with_offset
 from edgesdk.history.events.summary import Column, CounterKind
-from edgesdk.history.places.report import PlaceReport, places_csv
-from edgesdk.support.web.spreadsheet import csv_chunks
+from edgesdk.history.places.report import PlaceReport
+from edgesdk.support.speeds import SpeedUnit
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import OwnerPeriod
-
-_CSV_COLUMNS = ("start", "end", "camera", "name", "class", "in", "out", "status")
 
 
 class CountFigures(msgspec.Struct, kw_only=True):
@@ -32,6 +31,9 @@ class CountFigures(msgspec.Struct, kw_only=True):
     ``in`` and ``out`` are null if nothing is known, and ``out`` is null for a zone. *marks* is
     empty if the counts are complete and reliable. Only recomputed counts have *recorded_on*: the
     other nodes with recordings of the period.
+
+    Only ``periods`` and ``total`` have *origins*, *speeds* and *stays*, which are by class, and
+    only if something of that kind was measured in the report's time.
     """
 
     came_in: int | None = msgspec.field(name="in")
@@ -41,6 +43,9 @@ class CountFigures(msgspec.Struct, kw_only=True):
     missing_seconds: int
     unreliable_seconds: int
     recorded_on: list[str] | msgspec.UnsetType = msgspec.UNSET
+    origins: dict[str, Origins] | msgspec.UnsetType = msgspec.UNSET
+    speeds: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
+    stays: dict[str, Distribution] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def status(self) -> list[str]:
@@ -76,7 +81,7 @@ class CounterReport(msgspec.Struct, kw_only=True):
 
 
 class CountReport(msgspec.Struct, kw_only=True):
-    """Holds the counts of a site. *periods* has the start and end of each hour or day.
+    """Holds the counts of a site. *periods* has the start and end of each step.
 
     It is not *complete* while results are still being read; ask again. *absent* names the nodes
     that did not answer, with the reason.
@@ -87,13 +92,14 @@ class CountReport(msgspec.Struct, kw_only=True):
     today: date
     first: date = msgspec.field(name="from")
     last: date = msgspec.field(name="to")
-    step: Literal["hour", "day"]
+    step: ReportStep
     periods: list[tuple[str, str]]
     counters: list[CounterReport]
     complete: bool
     absent: dict[str, str]
     notes: list[str]
     places: list[PlaceReport] = []
+    speed_unit: SpeedUnit = "km/h"
 
     @property
     def query(self) -> CountQuery:
@@ -107,6 +113,7 @@ def merge_counts(
     absent: Mapping[str, str],
     owners: Sequence[OwnerPeriod],
     now_s: float,
+    speed_unit: SpeedUnit = "km/h",
 ) -> CountReport:
     """Returns the report of the nodes' *answers*. *owners* says who ran the shared cameras when."""
     requested = periods.requested()
@@ -134,6 +141,7 @@ def merge_counts(
         is_new = set_up_us > elapsed_us.min() + TOLERATED_GAP_S * SECOND_US
 
         today, total, previous_total, *steps = _figures(merged, lengths_us, is_elsewhere)
+        _add_values([*steps[: len(periods.steps)], total], merged, speed_unit)
         counters.append(
             CounterReport(
                 node=merged.node,
@@ -172,6 +180,7 @@ def merge_counts(
         absent=dict(absent),
         notes=notes,
         places=sorted(places, key=lambda place: (place.name, place.node)),
+        speed_unit=speed_unit,
     )
 
 
@@ -279,6 +288,25 @@ def _figures(
     return figures
 
 
+def _add_values(figures: Sequence[CountFigures], merged: MergedCounter, unit: SpeedUnit) -> None:
+    """Completes the *figures* of each step, and then those of the total."""
+    if not len(merged.values.keys):
+        return
+
+    is_line = merged.parts[0].kind == "line"
+    counts = [one.classes for one in figures]
+    origins, distributions = step_values(merged.values, counts, unit if is_line else None)
+    for index, one in enumerate(figures):
+        if one.came_in is None:
+            continue
+        if origins and origins[index]:
+            one.origins = origins[index]
+        if distributions and is_line:
+            one.speeds = distributions[index]
+        elif distributions:
+            one.stays = distributions[index]
+
+
 def _distinguish(counters: Sequence[CounterReport]) -> None:
     """Extends the titles and names that would otherwise occur twice."""
     cameras = {(counter.title, counter.camera, counter.node) for counter in counters}
@@ -293,32 +321,3 @@ def _distinguish(counters: Sequence[CounterReport]) -> None:
             counter.name = f"{counter.app}.{counter.name}"
         if has_other_kind:
             counter.name += f" ({counter.kind})"
-
-
-def report_csv(report: CountReport, *, of_places: bool = False) -> Iterator[bytes]:
-    """Yields the file in chunks. It has a row for every period, counter and class."""
-    if of_places:
-        return places_csv(report.places, report.periods)
-    return csv_chunks(_CSV_COLUMNS, _rows(report))
-
-
-def _rows(report: CountReport) -> Iterator[tuple[object, ...]]:
-    for index, (start, end) in enumerate(report.periods):
-        for counter in report.counters:
-            figures = counter.periods[index]
-            for label in counter.total.classes or _other_classes(counter):
-                inward, outward = figures.classes.get(label, (0, 0))
-                yield (
-                    *(start, end, counter.title, counter.name, label),
-                    None if figures.came_in is None else inward,
-                    None if figures.went_out is None else outward,
-                    "; ".join(figures.status),
-                )
-    for node, reason in report.absent.items():
-        yield (f"Incomplete: node {node} is missing: {reason}",)
-
-
-def _other_classes(counter: CounterReport) -> list[str]:
-    """Returns the classes for the rows of a counter whose total is 0 or unknown."""
-    all_figures = (counter.today, counter.previous_total, *counter.periods)
-    return sorted({label for figures in all_figures for label in figures.classes}) or [""]

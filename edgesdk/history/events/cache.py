@@ -73,6 +73,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     outline: EventSummary = EventSummary()
     error: str = ""
     counts: dict[str, SlotCounts] = {}
+    top_speed: float = 0.0
 
 
 class CachedEvents(NamedTuple):
@@ -216,6 +217,7 @@ def _with_updated_header(cached: CachedEvents) -> CachedEvents:
         tracks=len(summary.events) - crossings,
         outline=replace(summary, events=summary.open_tracks(), peaks=peaks, levels={}),
         counts={output: in_slots(log) for output, log in logs.items()},
+        top_speed=max((event.speed or 0.0 for event in summary.events), default=0.0),
     )
     return CachedEvents(header, summary, logs)
 

@@ -41,7 +41,9 @@ from edgesdk.history.events.summary import (
     Box,
     EventSummary,
     StoredEvent,
+    longest_stays,
 )
+from edgesdk.history.events.zones import Measured
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.time_units import MICROSECOND
 
@@ -77,7 +79,10 @@ _Match = tuple[ResultFiles, StoredEvent]
 
 
 class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects events that begin from *start_us* up to *end_us*, and are listed after *before*."""
+    """Selects events that begin from *start_us* up to *end_us*, and are listed after *before*.
+
+    *faster_than* is in metres per second. *longer_than* is in seconds, in *zone* or in any.
+    """
 
     camera: _Text = ""
     label: _Text = ""
@@ -89,6 +94,8 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     end_us: _Time = LATEST_US
     before: Position = (LATEST_US, "")
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_EVENTS)] = 50
+    faster_than: Measured | None = None
+    longer_than: Measured | None = None
 
     def selects(self, event: StoredEvent) -> bool:
         """Returns whether *event* has the class, kind and start time that are sought. Its zones
@@ -99,6 +106,13 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
             and (not self.label or event.label.casefold() == self.label.casefold())
         )
 
+    def is_exceeded_by(self, event: EventRow) -> bool:
+        """Returns whether *event* has the speed and the stay that are sought."""
+        if self.faster_than is not None and (event.speed or 0) <= self.faster_than:
+            return False
+        stays = (seconds for zone, seconds in event.stays.items() if self.zone in ("", zone))
+        return self.longer_than is None or max(stays, default=0) > self.longer_than
+
 
 class EventRow(msgspec.Struct, kw_only=True):
     """Describes a track or a line crossing. Times are UTC microseconds.
@@ -108,7 +122,8 @@ class EventRow(msgspec.Struct, kw_only=True):
     ``recorded``, ``none``, or ``private`` if the camera's ``frames`` setting keeps it from the
     requesting node. *is_wrong* says that its track is marked as wrong, or as *correct_label*.
     *place* is its camera's current one. Events with the same *identity*, unless that is empty,
-    possibly show the same person.
+    possibly show the same person. A crossing may have an *origin*, and a *speed* in metres per
+    second. *stays* has the seconds of a track's longest stay in each zone.
     """
 
     id: _Text
@@ -132,6 +147,9 @@ class EventRow(msgspec.Struct, kw_only=True):
     correct_label: _Text = ""
     place: _Text = ""
     identity: _Text = ""
+    origin: _Text | None = None
+    speed: Measured | None = None
+    stays: dict[str, Measured] = {}
 
     @property
     def position(self) -> Position:
@@ -514,9 +532,11 @@ def _cut_to_limit(page: FoundEvents, limit: int) -> FoundEvents:
 
 
 def _may_match(header: CacheHeader, query: EventQuery) -> bool:
-    """Returns whether the hour has any event of the query's kind, and any of its class."""
+    """Returns whether the hour has any event of the query's kind, speed and class."""
     counts = {"track": header.tracks, "crossing": header.crossings}
     if not counts.get(query.kind, sum(counts.values())):
+        return False
+    if query.faster_than is not None and header.top_speed <= query.faster_than:
         return False
     return not query.label or query.label.casefold() in map(str.casefold, header.labels)
 
@@ -553,7 +573,7 @@ def _with_continuations(
     hour_us: int,
     outline_at: Callable[[int], EventSummary],
 ) -> StoredEvent:
-    """Returns *event* with the end, zones and identity that its track has in later hours."""
+    """Returns *event* with the end, zones, stays and identity that its track has in later hours."""
     part = event
     while part in outline.events:
         hour_us += HOUR_US
@@ -566,13 +586,14 @@ def _with_continuations(
         part = next_part
         zones = tuple(sorted({*event.zones, *part.zones}))
         identity = part.identity or event.identity
-        event = replace(event, end_us=part.end_us, zones=zones, identity=identity)
+        stays = longest_stays(event.stays, part.stays)
+        event = replace(event, end_us=part.end_us, zones=zones, identity=identity, stays=stays)
     return event
 
 
 def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[EventRow]:
-    """Returns the *matches* with the query's zone and identity after the previous page, in order
-    and each once."""
+    """Returns the *matches* with the query's zone, identity and values after the previous page,
+    in order and each once."""
     rows_by_key: dict[tuple[object, ...], EventRow] = {}
     for files, event in matches:
         # Applications that share a tracker report the same track. Without a box, an equal id in
@@ -582,11 +603,13 @@ def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[Eve
         row = rows_by_key.setdefault(key, _row(node, files, event))
         row.zones = bounded_names([*row.zones, *event.zones])
         row.identity = row.identity or event.identity[:_MAX_TEXT_LENGTH]
+        row.stays = longest_stays(row.stays, event.stays)
 
     rows = []
     for row in rows_by_key.values():
         has_zone = not query.zone or query.zone in row.zones
-        if row.position < query.before and has_zone and query.identity in ("", row.identity):
+        is_sought = has_zone and query.identity in ("", row.identity) and query.is_exceeded_by(row)
+        if row.position < query.before and is_sought:
             rows.append(row)
     return sorted(rows, key=lambda row: row.position, reverse=True)
 
@@ -619,4 +642,6 @@ def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
         best_us=event.best_us,
         score=event.score,
         box=event.box,
+        origin=(event.origin or "")[:_MAX_TEXT_LENGTH] or None,
+        speed=event.speed,
     )

@@ -214,8 +214,9 @@ class PackedResults:
         reports: list[ZoneReport] = []
         for column, value in self._zones.items():
             occupied = f"WHERE TRY_CAST({sql_name(column)}.now AS DOUBLE) > 0"
-            if "entries" in getattr(self._types[column], "fields", ()):  # of a dropped frame too
-                occupied += f" OR len({sql_name(column)}.entries::VARCHAR) > 2"
+            for field in ("entries", "exits"):  # an empty zone may have both
+                if field in getattr(self._types[column], "fields", ()):
+                    occupied += f" OR len({sql_name(column)}.{field}::VARCHAR) > 2"
             rows = self._select(f"file_row_number, {value}, {self._trackers}", occupied).fetchall()
             for row, data, trackers in rows:
                 frame = int(frame_of[row])

@@ -19,7 +19,7 @@ from edgesdk.history.events.summary import (
     ResultColumns,
     Sightings,
 )
-from edgesdk.history.events.zones import TrackerOutputs, ZoneReport, zone_visits
+from edgesdk.history.events.zones import Measured, TrackerOutputs, ZoneExit, ZoneReport, zone_visits
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 T = TypeVar("T")
@@ -46,6 +46,8 @@ class _Crossing(msgspec.Struct, gc=False):
     track_id: _Number
     label: str
     direction: str
+    origin: Any = msgspec.UNSET  # a custom field of either name may have any type
+    speed: Any = None
 
 
 class StoredOutput(msgspec.Struct, gc=False):
@@ -81,6 +83,8 @@ class _ZoneOutput(msgspec.Struct, gc=False):
     total: int | None = None
     inside: list[_Number] | None = None
     tracks: list[_DwellTime] | None = None
+    stays: Any = None
+    exits: Any = None
 
 
 class StoredTime(msgspec.Struct, gc=False):
@@ -115,6 +119,8 @@ class ResultLine(msgspec.Struct, gc=False):
 _LINE = msgspec.json.Decoder(ResultLine)
 OUTPUT_DECODER = msgspec.json.Decoder(StoredOutput)
 _ZONE = msgspec.json.Decoder(_ZoneOutput)
+_STAYS = list[Measured]
+_EXITS = list[ZoneExit]
 
 
 def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
@@ -195,10 +201,20 @@ def with_visits(fields: tuple[Any, ...]) -> ResultColumns:
 def crossing_mentions(frame: int, name: str, output: StoredOutput) -> list[Mention]:
     if not output.crossings:
         return [Mention(frame, name, track, True) for track in output.crossed or ()]
-    return [
-        Mention(frame, name, crossing.track_id, True, crossing.direction, crossing.label)
-        for crossing in output.crossings
-    ]
+    mentions = []
+    for crossing in output.crossings:
+        origin = "" if crossing.origin is None else _valid(crossing.origin, str)
+        values = crossing.direction, crossing.label, origin, _valid(crossing.speed, Measured)
+        mentions.append(Mention(frame, name, crossing.track_id, True, *values))
+    return mentions
+
+
+def _valid(value: Any, kind: Any) -> Any:
+    """Returns *value* as *kind*; None if it has another type."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        return None
 
 
 def zone_reports(
@@ -209,7 +225,7 @@ def zone_reports(
         zone = _ZONE.decode(data)
     except msgspec.DecodeError:
         return
-    if zone.type not in ZONE_KINDS or not (zone.now > 0 or zone.entries):
+    if zone.type not in ZONE_KINDS or not (zone.now > 0 or zone.entries or zone.exits):
         return
 
     tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
@@ -219,7 +235,10 @@ def zone_reports(
     entries = (
         None if zone.entries is None else [(entry.track_id, entry.label) for entry in zone.entries]
     )
-    yield ZoneReport(frame, name, tracker, zone.now, zone.total or 0, tracks, seconds, entries)
+    stays = (zone.stays and _valid(zone.stays, _STAYS)) or ()
+    exits = (zone.exits and _valid(zone.exits, _EXITS)) or ()
+    counts = zone.now, zone.total or 0
+    yield ZoneReport(frame, name, tracker, *counts, tracks, seconds, entries, stays, exits)
 
 
 def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:

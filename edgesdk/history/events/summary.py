@@ -52,7 +52,8 @@ class Sightings(NamedTuple):
 class Mention(NamedTuple):
     """Holds a track id that a counter reported as new, or as crossing its line.
 
-    The crossings of releases before 0.5 have no *direction* and no *label*.
+    The crossings of releases before 0.5 have no *direction* and no *label*, and those up to 0.10
+    have None as their *origin*, which is otherwise empty for none.
     """
 
     frame: int
@@ -61,19 +62,22 @@ class Mention(NamedTuple):
     crossed: bool
     direction: str = ""
     label: str = ""
+    origin: str | None = None
+    speed: float | None = None
 
 
 class ZoneVisits(NamedTuple):
     """Holds the tracks that a ``zone_count`` or ``dwell`` output lists, one per row.
 
     *outputs* are those in which these ids mean the same tracks. *zones* has the output's own name,
-    unless it measures the whole frame.
+    unless it measures the whole frame. *stay* has the seconds so far, or -1 if they are unknown.
     """
 
     frame: Column
     track: Column
     outputs: tuple[str, ...]
     zones: tuple[str, ...]
+    stay: Column
 
 
 class ResultColumns(NamedTuple):
@@ -124,6 +128,8 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     its place there, in fractions of the frame. *votes* counts its frames by class. *before* and
     *after* count the summary's frames on either side, and are -1 beyond a restart. *zones* are
     those that the track entered, sorted by name. *identity* is the last one that the track had.
+    *origin* and *speed* are as in :class:`Mention`. *stays* has the seconds of its longest stay in
+    each zone.
     """
 
     crossing: bool
@@ -140,6 +146,9 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     after: int = _BEYOND_RESTART
     zones: tuple[str, ...] = ()
     identity: str = ""
+    origin: str | None = None
+    speed: float | None = None
+    stays: dict[str, float] = {}
 
     @property
     def label(self) -> str:
@@ -275,7 +284,9 @@ def _with_visits(
         track = int(visits.track[rows[0]])
         first, last = visits.frame[rows[[0, -1]]].tolist()
         visit = _event_between(results, runs, track, visits.outputs, first, last)
-        visit = replace(visit, zones=visits.zones)
+        longest = float(visits.stay[rows].max())
+        stays = dict.fromkeys(visits.zones, longest) if longest >= 0 else {}
+        visit = replace(visit, zones=visits.zones, stays=stays)
 
         unrelated_events = []
         for event in by_track.get(track, ()):
@@ -469,6 +480,7 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
         direction = mention.direction or _direction(results.lines[mention.output], frame)
         votes = {mention.label: 1} if mention.label else {}
         event = replace(event, crossing=True, direction=direction, votes=votes)
+        event = replace(event, origin=mention.origin, speed=mention.speed)
         event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
 
     for _, sightings in sorted(results.tracks.items()):
@@ -519,4 +531,12 @@ def _merge_events(early: StoredEvent, late: StoredEvent) -> StoredEvent:
         before=early.before,
         after=late.after,
         identity=late.identity or early.identity,
+        stays=longest_stays(early.stays, late.stays),
     )
+
+
+def longest_stays(first: Mapping[str, float], second: Mapping[str, float]) -> dict[str, float]:
+    """Returns the longer stay in each zone, of two parts of one track."""
+    return {
+        zone: max(first.get(zone, 0), second.get(zone, 0)) for zone in sorted({*first, *second})
+    }

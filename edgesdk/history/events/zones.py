@@ -8,7 +8,7 @@ releases lack them, and are interpreted only as far as their other outputs agree
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 import numpy as np
@@ -31,12 +31,24 @@ class TrackerOutputs(msgspec.Struct, frozen=True):
     zones: tuple[str, ...]
 
 
+Measured = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+"""A speed or a stay."""
+
+
+class ZoneExit(msgspec.Struct, gc=False):
+    """Holds a stay that has ended."""
+
+    track_id: int
+    label: str
+    seconds: Measured
+
+
 class ZoneReport(NamedTuple):
-    """Holds the result of a ``zone_count`` or ``dwell`` output for a frame with tracks inside.
+    """Holds the result of a ``zone_count`` or ``dwell`` output for a frame that has tracks.
 
     *tracks* is None for the ``zone_count`` of an earlier release. Only ``dwell`` has *seconds*.
     *entries* has the id and class of each track that was counted in the frame; it is None for
-    ``dwell``, and for releases up to 0.4.
+    ``dwell``, and for releases up to 0.4. *stays* has the seconds so far of each of *tracks*.
     """
 
     frame: int
@@ -47,6 +59,8 @@ class ZoneReport(NamedTuple):
     tracks: list[int] | None
     seconds: list[float]
     entries: list[tuple[int, str]] | None = None
+    stays: Sequence[float] = ()
+    exits: Sequence[ZoneExit] = ()
 
 
 def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutputs]:
@@ -94,7 +108,11 @@ def zone_visits(results: ResultColumns, reports: Iterable[ZoneReport]) -> list[Z
 def _visits(reports: Sequence[ZoneReport], outputs: Iterable[str], is_zone: bool) -> ZoneVisits:
     frame, track = np.array(_sightings(reports), np.int64).reshape(-1, 2).T
     zones = (reports[0].output,) if reports and is_zone else ()
-    return ZoneVisits(frame, track, tuple(dict.fromkeys(outputs)), zones)
+    stays: list[float] = []
+    for report in reports:
+        count = len(report.tracks or ())
+        stays += report.stays if len(report.stays) == count else [-1] * count
+    return ZoneVisits(frame, track, tuple(dict.fromkeys(outputs)), zones, np.array(stays))
 
 
 def _sightings(reports: Iterable[ZoneReport]) -> list[tuple[int, int]]:

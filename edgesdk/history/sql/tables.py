@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
 from edgesdk.history.sql.result_sql import (
     column_names,
@@ -55,9 +54,15 @@ _NO_DETECTIONS = (
 )
 _NO_CROSSINGS = (
     "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS line, "
-    "0::BIGINT AS track_id, '' AS label, '' AS direction WHERE false"
+    "0::BIGINT AS track_id, '' AS label, '' AS direction, '' AS origin, 0::DOUBLE AS speed "
+    "WHERE false"
 )
-_DERIVED_TABLES = ("crossings", "detections", "sightings")
+_NO_STAYS = (
+    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS zone, "
+    "0::BIGINT AS track_id, '' AS label, 0::DOUBLE AS seconds WHERE false"
+)
+_DERIVED_TABLES = ("crossings", "detections", "sightings", "stays")
+_EXIT_FIELDS = {"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"}
 _DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
 _SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
 
@@ -269,6 +274,8 @@ class _Views:
             return self._application(app, hours)[0]
         if name.lower() == "crossings":
             return self._crossings(hours)
+        if name.lower() == "stays":
+            return self._stays(hours)
         if name.lower() == "detections":
             return self._detections(hours)
         return self._sightings() if name.lower() == "sightings" else ""
@@ -294,6 +301,25 @@ class _Views:
             groups = [{name: lines.pop(name)} for name in named]
             parts += [_crossings_of(app, table, group) for group in (*groups, lines) if group]
         return union_all([_NO_CROSSINGS, *parts])
+
+    def _stays(self, hours: Hours) -> str:
+        """Returns the table with one row per stay in any zone, at the time of its exit."""
+        structure = sql_text(msgspec.json.encode([_EXIT_FIELDS]).decode())
+        parts = []
+        for app in self._catalog.applications(hours):
+            table, outputs = self._application(app, hours)
+            for name, column in column_names(outputs).items():
+                output = outputs[name]
+                exits = f"results.{sql_name(column)}.exits"
+                if output != JSON and "exits" not in getattr(output, "fields", ()):
+                    continue
+                if output != BUILT_IN["zone_count"]:
+                    exits = f"json_transform(to_json({exits}), {structure})"
+                parts.append(
+                    f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, item.* FROM (SELECT "
+                    f"time, camera, unnest({exits}) AS item FROM ({table}) results)"
+                )
+        return union_all([_NO_STAYS, *parts])
 
     def _detections(self, hours: Hours) -> str:
         """Returns the table with one row per detection, track or class in any output."""
@@ -356,14 +382,14 @@ def _line_values(outputs: OutputTypes) -> dict[str, str]:
     """Returns the SQL for a struct with ``crossed`` and ``crossings``, by each line's name."""
     fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
     structure = sql_text(msgspec.json.encode(fields).decode())
+    line_type = BUILT_IN["line_count"]
     values = {}
     for name, column in column_names(outputs).items():
         output = outputs[name]
         value = f"results.{sql_name(column)}"
-        if any(output == BUILT_IN[kind] for kind in kinds_counting("line")):
-            values[name] = f"({value})"
+        if extended_type(output, line_type) == line_type and output is not None:
+            values[name] = f"({converted(value, output, line_type)})"
         elif output == JSON or "crossed" in getattr(output, "fields", ()):
-            # Earlier releases stored only the ids.
             values[name] = f"(json_transform({converted(value, output, JSON)}, {structure}))"
     return values
 
@@ -382,7 +408,8 @@ def _crossings_of(app: str, table: str, lines: dict[str, str]) -> str:
     # If a condition leaves none of these names, the join reads no file.
     names = union_all([f"SELECT {sql_text(name)} AS name" for name in lines])
     return (
-        f"SELECT time, camera, {sql_text(app)}, names.name, track_id, item.label, item.direction "
+        f"SELECT time, camera, {sql_text(app)}, names.name, track_id, item.label, item.direction, "
+        "item.origin, item.speed "
         "FROM (SELECT time, camera, line.name, unnest(line.ids) AS track_id, "
         f"unnest(line.items) AS item FROM ({by_line})) JOIN ({names}) names USING (name)"
     )

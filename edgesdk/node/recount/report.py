@@ -68,7 +68,7 @@ def report_of(
         counters = node_counters(new_counter, recount.days, recount.counters, "", {}, periods_us)
         answers.setdefault(recount.node, NodeCounts([])).counters.extend(counters)
 
-    report = merge_counts(periods, answers, stored.absent, (), now_s)
+    report = merge_counts(periods, answers, stored.absent, (), now_s, stored.speed_unit)
     for recount in recounts:
         for counter in _counters_of(report, recount):
             _mark_unreliable(

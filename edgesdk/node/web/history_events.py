@@ -15,12 +15,14 @@ from starlette.routing import Route
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.history_requests import ask_node, csv_download, reporting, time_ms
 from edgesdk.node.web.routing import json_response
+from edgesdk.support.speeds import SpeedUnit, in_unit
 from edgesdk.support.web.spreadsheet import csv_chunks
 from edgesdk.support.web.views import HistoryView
 
 _CSV_PAGE_ROWS = 5000
 _MAX_CSV_ROWS = 100_000
 _QUERY_KEYS = ("camera", "place", "label", "zone", "identity", "kind", "limit")
+_LIMIT_KEYS = ("faster_than", "longer_than")
 _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
 _DETAILS = ("direction", "track", "score", "application", "output", "zones")
 
@@ -37,7 +39,8 @@ def event_routes(history: HistoryView) -> list[Route]:
         ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
         pages. ``missing`` lists the periods in which an absent node ran a shared camera.
         ``place=`` selects the cameras with that place, and ``identity=`` the events with that
-        identity.
+        identity. ``faster_than=`` takes a speed such as ``50km/h``, and ``longer_than=`` a stay
+        such as ``2m``. An event's ``speed`` is in metres per second, and its ``stays`` in seconds.
         """
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
@@ -56,13 +59,14 @@ def event_routes(history: HistoryView) -> list[Route]:
     async def events_csv(request: Request) -> Response:
         """Returns up to 100,000 events as CSV for spreadsheets, with the filters of
         ``/past/events``: ``camera=``, ``place=``, ``label=``, ``zone=``, ``identity=``, ``kind=``,
-        ``from=`` and ``to=``. ``tz=`` is a time zone such as ``Europe/Berlin``; the default is UTC.
-        If the list is incomplete, its last rows say why.
+        ``faster_than=``, ``longer_than=``, ``from=`` and ``to=``. ``tz=`` is a time zone such as
+        ``Europe/Berlin``; the default is UTC. If the list is incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE_ROWS}
         first_page = await run_in_threadpool(history.call, "events", query)
         rows = _rows(history, query, first_page, _time_zone(request.query_params.get("tz", "")))
-        return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS), rows))
+        values = "origin", f"speed ({first_page['speed_unit']})", "longest_stay_s", "stays"
+        return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS, *values), rows))
 
     @reporting
     async def thumbnail(request: Request) -> Response:
@@ -91,6 +95,7 @@ def event_routes(history: HistoryView) -> list[Route]:
 def _query(request: Request) -> dict[str, Any]:
     parameters = request.query_params
     query: dict[str, Any] = {key: parameters[key] for key in _QUERY_KEYS if key in parameters}
+    query |= {key: parameters[key] for key in _LIMIT_KEYS if parameters.get(key)}
     for name, field in (("from", "start_us"), ("to", "end_us")):
         if (value_ms := time_ms(request, name)) is not None:
             query[field] = value_ms * 1000
@@ -111,11 +116,12 @@ def _rows(
 ) -> Iterator[tuple[object, ...]]:
     """Yields the CSV rows of *page* and of all that follow it, and then notes on any gaps."""
     count = 0
+    speed_unit = page["speed_unit"]
     notes: dict[str, None] = {}  # an ordered set
     while True:
         notes |= dict.fromkeys(_gap_notes(page, time_zone))
         for event in page["events"][: _MAX_CSV_ROWS - count]:
-            yield _event_row(event, time_zone)
+            yield _event_row(event, time_zone, speed_unit)
         count += len(page["events"])
         if count > _MAX_CSV_ROWS:
             notes[f"only the newest {_MAX_CSV_ROWS} events are listed; narrow the filters"] = None
@@ -142,7 +148,7 @@ def _gap_notes(page: Any, time_zone: tzinfo) -> Iterator[str]:
     yield from page["notes"]
 
 
-def _event_row(event: Any, time_zone: tzinfo) -> tuple[object, ...]:
+def _event_row(event: Any, time_zone: tzinfo, speed_unit: SpeedUnit) -> tuple[object, ...]:
     start = datetime.fromtimestamp(event.start_us // 1_000_000, time_zone)
     duration_us = event.end_us - event.start_us
     duration_s = round(duration_us / 1e6, 1) if event.box or duration_us else None
@@ -161,4 +167,8 @@ def _event_row(event: Any, time_zone: tzinfo) -> tuple[object, ...]:
         event.app,
         event.output,
         "; ".join(event.zones),
+        event.origin,
+        None if event.speed is None else in_unit(event.speed, speed_unit),
+        max((round(seconds, 1) for seconds in event.stays.values()), default=None),
+        "; ".join(f"{zone}: {seconds:.1f}" for zone, seconds in event.stays.items()),
     )

@@ -8,11 +8,12 @@ import { element, showNavigation } from "/common.js";
 import { drawCounts, forgetChoices } from "/counts_chart.js";
 import { countText, drawPlace, figure, showPlaces } from "/counts_places.js";
 import { showTable } from "/counts_table.js";
+import { valuesText, valueTables } from "/counts_values.js";
 import { checkBeforeDownload, isInvalidRequest, pollJson } from "/recordings.js";
 import { Poller } from "/shared/polling.js";
 import { keepingPlace } from "/shared/user_work.js";
 
-/** @typedef {import("/counts_chart.js").Figures} Figures */
+/** @typedef {import("/counts_chart.js").Figures & import("/counts_values.js").Values} Figures */
 
 /**
  * @typedef {object} Counter
@@ -35,7 +36,8 @@ import { keepingPlace } from "/shared/user_work.js";
  * @property {string} today
  * @property {string} from
  * @property {string} to
- * @property {"hour" | "day"} step
+ * @property {"quarter" | "hour" | "day"} step
+ * @property {string} speed_unit
  * @property {[string, string][]} periods
  * @property {Counter[]} counters
  * @property {import("/counts_places.js").Place[]} places
@@ -124,7 +126,7 @@ function figuresText(counter, figures) {
  */
 function periodText(shown, index) {
   const [start, end] = shown.periods[index];
-  const hours = shown.step === "hour" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
+  const hours = shown.step !== "day" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
   return `${longDayFormat.format(dateOf(start))}${hours}`;
 }
 
@@ -205,12 +207,13 @@ function cardOf(counter, shown, axis) {
   const chart = svg("svg", { role: "img", tabindex: 0, "aria-label": summary });
 
   const showPeriod = (/** @type {number | null} */ index) => {
-    reading.textContent = index === null ? summary : `${periodText(shown, index)}: ${comparison(counter.periods[index], counter.previous[index])}`;
+    reading.textContent = index === null ? summary : `${periodText(shown, index)}: ${comparison(counter.periods[index], counter.previous[index])}${valuesText(counter.periods[index], shown.speed_unit)}`;
   };
   const key = JSON.stringify([counter.node, counter.camera, counter.name, counter.kind]);
   const card = element("article", "counter");
   card.dataset.key = key;
   card.append(heading, totalsOf(counter, shown), element("p", "unreliable", doubts && `${doubts[0].toUpperCase()}${doubts.slice(1)}.`), chart, reading);
+  card.append(...valueTables(counter.name, counter.total, shown.speed_unit));
   return [card, () => drawCounts(chart, { ...counter, key }, axis, showPeriod)];
 }
 
@@ -218,7 +221,7 @@ function showCounters() {
   if (report === null) return;
   const shown = report;
   const labels = shown.periods.map(([start]) => {
-    const isClock = shown.step === "hour" && shown.from === shown.to;
+    const isClock = shown.step !== "day" && shown.from === shown.to;
     return isClock ? clockOf(start) : dayFormat.format(dateOf(start));
   });
   const axis = { labels, starts: shown.periods.map(([start]) => start) };
@@ -300,7 +303,7 @@ function absentNotes(absent) {
 /** @param {Report} shown */
 function refreshPauseMs(shown) {
   const usualMs = Math.max(REFRESH_MS, REFRESH_PER_NODE_MS * knownNodes.size);
-  if (shown.complete) return shown.periods.length > LONG_REPORT_PERIODS ? LONG_REFRESH_MS : usualMs;
+  if (shown.complete) return shown.periods.length > LONG_REPORT_PERIODS && shown.from !== shown.to ? LONG_REFRESH_MS : usualMs;
 
   const firstMs = Math.max(PENDING_REFRESH_MS, PENDING_REFRESH_PER_NODE_MS * knownNodes.size);
   return Math.min(usualMs, firstMs * PENDING_GROWTH ** pendingRefreshes);

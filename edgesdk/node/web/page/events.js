@@ -1,6 +1,7 @@
 // The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
 
 import { element, showNavigation } from "/common.js";
+import { stayText } from "/counts_values.js";
 import { relatedLinks } from "/event_links.js";
 import { markTools } from "/event_marks.js";
 import { EventPlayer } from "/event_player.js";
@@ -11,6 +12,7 @@ import { Poller } from "/shared/polling.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const MAX_MISSING_NOTES = 10;
+const METRES_PER_SECOND = { "km/h": 1 / 3.6, mph: 0.44704 };
 const PAGE_SIZE = 48;
 const DAY_AND_TIME = { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" };
 const IDENTITY_NOTE = "These events possibly show the same person. They are matched by appearance, which is often wrong in a crowd.";
@@ -40,6 +42,7 @@ function filters() {
   return {
     q, camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: q ? "" : fields.kind.value,
     place: fields.place.value, identity: fields.identity.value,
+    faster_than: q ? "" : fields.faster_than.value.trim(), longer_than: q ? "" : fields.longer_than.value.trim(),
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
 }
@@ -48,7 +51,7 @@ function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
   if (given.get("place")) fields.place.add(new Option(given.get("place"), given.get("place")));
-  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind"]) fields[name].value = given.get(name) ?? "";
+  for (const name of ["q", "camera", "place", "label", "zone", "identity", "kind", "faster_than", "longer_than"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
@@ -65,6 +68,7 @@ function offerPlaces(page) {
 }
 
 function offerChoices(page) {
+  if (page.speed_unit === "mph") fields.faster_than.placeholder = "30 mph";
   const chosen = fields.camera.value;
   const titles = new Map(chosen ? [[chosen, chosen]] : []);
   for (const { name, title } of page.cameras) titles.set(name, title || name);
@@ -93,10 +97,18 @@ function durationOf(event) {
   return (ms ? duration(ms) : "1 frame").replaceAll(" ", "\u00a0");
 }
 
-function summaryOf(event) {
+// Returns a crossing's origin and speed, or a track's zones with its stays.
+function detailsOf(event, page) {
+  const details = event.zones.map((zone) => (Object.hasOwn(event.stays, zone) ? `${zone}: ${stayText(Number(event.stays[zone].toFixed(1)))}` : zone));
+  if (event.origin) details.push(`from ${event.origin}`);
+  if (event.speed !== null) details.push(`${(event.speed / METRES_PER_SECOND[page.speed_unit]).toFixed(1)}\u00a0${page.speed_unit}`);
+  return details;
+}
+
+function summaryOf(event, page) {
   const name = `${event.label || "object"} #${event.track}`;
-  if (event.kind === "crossing") return `${name} crossed ${event.output}${directionOf(event)}`;
-  return `${name}, ${durationOf(event)}${event.zones.length ? `, entered ${event.zones.join(", ")}` : ""}`;
+  if (event.kind === "crossing") return [`${name} crossed ${event.output}${directionOf(event)}`, ...detailsOf(event, page)].join(", ");
+  return `${name}, ${durationOf(event)}${event.zones.length ? `, entered ${detailsOf(event, page).join(", ")}` : ""}`;
 }
 
 function thumbnail(event, source) {
@@ -126,11 +138,12 @@ function card(event, page) {
   first.append(element("b", "", event.label || "object"), time);
   const namesNode = page.nodes.length > 1 || source.node;
   second.append(element("span", "quiet", namesNode ? `${nameOf(source)} · ${event.node}` : nameOf(source)));
-  const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event)}; application ${event.app}` });
+  const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event, page)}; application ${event.app}` });
   button.append(thumbnail(event, source), first, second);
-  if (event.zones.length) {
+  const details = detailsOf(event, page);
+  if (details.length) {
     const zones = element("span", "zones");
-    zones.append(...event.zones.map((zone) => element("span", "", zone)));
+    zones.append(...details.map((detail) => element("span", "", detail)));
     button.append(zones);
   }
   button.addEventListener("click", () => open(event, source, page));
@@ -142,7 +155,7 @@ function card(event, page) {
 
 function open(event, source, page) {
   const [start, end] = [event.start_us / 1000, event.end_us / 1000];
-  byId("about").textContent = summaryOf(event);
+  byId("about").textContent = summaryOf(event, page);
   byId("timeline").href = address("/past", { node: source.node, camera: source.camera, at: Math.round(start) });
   byId("related").replaceChildren(...relatedLinks(event, page));
   byId("marking").replaceChildren(event.video === "recorded" ? markTools(event) : "");
@@ -237,7 +250,7 @@ function search() {
   applied = filters();
   history.replaceState(null, "", address("/events", applied));
   byId("csv").href = address("/past/events.csv", { ...applied, tz: Intl.DateTimeFormat().resolvedOptions().timeZone });
-  byId("csv").hidden = fields.kind.disabled = Boolean(applied.q);
+  byId("csv").hidden = fields.kind.disabled = fields.faster_than.disabled = fields.longer_than.disabled = Boolean(applied.q);
   form.querySelector("[type=reset]").hidden = !Object.values(applied).some(Boolean);
   byId("empty").hidden = byId("more").hidden = true;
   byId("events").replaceChildren();

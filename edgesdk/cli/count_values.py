@@ -1,0 +1,82 @@
+"""Prints the origins, speeds and stays of ``edgesdk counts``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from edgesdk.cli.display import print_table
+
+if TYPE_CHECKING:
+    from edgesdk.history.counts.distributions import Distribution
+    from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
+
+_BAR_LENGTH = 30
+
+
+def print_values(report: CountReport, *, with_histograms: bool) -> None:
+    """Prints the tables of the report's whole time, as far as it has such values."""
+    movements = []
+    for counter in report.counters:
+        for label, origins in (counter.total.origins or {}).items():
+            for line, counts in origins.items():
+                if any(counts):
+                    route = counter.title, line or "(no origin)", counter.name
+                    movements.append([*route, label, *counts])
+    if movements:
+        print("Movements")
+        print_table(["camera", "from", "to", "class", "in", "out"], movements)
+        print()
+
+    for kind, title in (("line", f"Speeds in {report.speed_unit}"), ("zone", "Stays in seconds")):
+        rows = []
+        for counter in report.counters:
+            for label, one in _distributions(counter.total).items() if counter.kind == kind else ():
+                numbers = one.count, one.without_value, *_percentiles(one)
+                rows.append([f"{counter.title}: {counter.name}", label, *numbers])
+        if rows:
+            print(title)
+            columns = [kind, "class", "measured", "without value", "median", "85th percentile"]
+            print_table(columns, rows)
+            print()
+
+    for counter in report.counters if with_histograms else ():
+        _print_histograms(counter, report.speed_unit)
+
+
+def period_columns(counter: CounterReport, speed_unit: str) -> list[str]:
+    """Returns the headings of :func:`period_cells`."""
+    unit = speed_unit if counter.kind == "line" else "s"
+    return [f"{label}: median, 85 % ({unit})" for label in _distributions(counter.total)]
+
+
+def period_cells(counter: CounterReport, figures: CountFigures) -> list[str]:
+    """Returns the two percentiles of each class in one period."""
+    found = _distributions(figures)
+    cells = []
+    for label in _distributions(counter.total):
+        has_values = label in found and found[label].count
+        cells.append(", ".join(_percentiles(found[label])) if has_values else "-")
+    return cells
+
+
+def _distributions(figures: CountFigures) -> Mapping[str, Distribution]:
+    return dict(sorted((figures.speeds or figures.stays or {}).items()))
+
+
+def _percentiles(distribution: Distribution) -> Sequence[str]:
+    return ["-" if one is None else str(one) for one in (distribution.median, distribution.p85)]
+
+
+def _print_histograms(counter: CounterReport, speed_unit: str) -> None:
+    noun, unit = ("speeds", speed_unit) if counter.kind == "line" else ("stays", "s")
+    for label, distribution in _distributions(counter.total).items():
+        highest = max((count for _, count in distribution.histogram), default=0)
+        rows: list[list[object]] = []
+        for start, count in distribution.histogram:
+            if count or rows:
+                rows.append([start, count, "#" * round(_BAR_LENGTH * count / highest)])
+        if rows:
+            print(f"{counter.title}: {counter.name}, {noun} of {label}")
+            print_table([f"from ({unit})", "objects", ""], rows)
+            print()

@@ -1,0 +1,123 @@
+"""Turns a counter's histograms into the origins, percentiles and classes of a report. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+import numpy as np
+
+from edgesdk.history.counts.histograms import Cells, split_keys, values_of
+from edgesdk.history.counts.logs import DIRECTIONS
+from edgesdk.history.events.summary import Column
+from edgesdk.support.speeds import METRES_PER_SECOND, SpeedUnit
+
+_SPEED_STARTS = {"km/h": range(0, 201, 5), "mph": range(0, 126, 5)}
+_STAY_STARTS = (0, 5, 10, 20, 30, 45, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 14_400)
+
+Origins = dict[str, tuple[int, int]]
+"""``in`` and ``out`` by the line that was crossed before. The empty name is for the others."""
+ClassCounts = Mapping[str, tuple[int, int]]
+
+
+class Distribution(msgspec.Struct):
+    """Describes the *count* speeds or stays of a class, in the report's unit or in seconds.
+
+    *without_value* is by how many its crossings or entries exceed them. *p85* is the 85th
+    percentile. *histogram* has the lower limit and the count of each range, up to the highest one
+    that is occupied in the report's time.
+    """
+
+    count: int
+    without_value: int
+    median: float | None
+    p85: float | None
+    histogram: list[tuple[int, int]]
+
+
+def step_values(
+    cells: Cells, counts: Sequence[ClassCounts], speed_unit: SpeedUnit | None
+) -> tuple[list[dict[str, Origins]], list[dict[str, Distribution]]]:
+    """Returns origins and distributions by class, for each step and then for the total, like
+    *counts*. Either list is empty if there are none. Without *speed_unit*, the values are stays."""
+    step_count = len(counts) - 1
+    origins: list[dict[str, Origins]] = [{} for _ in counts]
+    distributions: list[dict[str, Distribution]] = [{} for _ in counts]
+
+    all_series, all_steps, all_bins = split_keys(cells.keys)
+    bounds = np.searchsorted(all_series, np.arange(len(cells.series) + 1))
+    for number, (label, origin) in enumerate(cells.series):
+        own = np.arange(bounds[number], bounds[number + 1])
+        own = own[all_steps[own] < step_count]
+        steps, bins, numbers = all_steps[own], all_bins[own], cells.counts[own]
+        if not len(own):
+            continue
+        if origin is None:
+            found = _distributions(steps, bins, numbers, step_count, speed_unit)
+            for by_class, distribution in zip(distributions, found, strict=True):
+                if distribution.count:
+                    by_class[label] = distribution
+            continue
+
+        table = _table(steps, bins % len(DIRECTIONS), numbers, (step_count, len(DIRECTIONS)))
+        for index in np.flatnonzero(table.any(axis=1)).tolist():
+            inward, outward = table[index].tolist()
+            origins[index].setdefault(label, {})[origin] = inward, outward
+
+    has_distributions = any(distributions)
+    for index, classes in enumerate(counts):
+        if origins[index]:
+            origins[index] = _with_remainder(origins[index], classes)
+        for label, (inward, outward) in classes.items() if has_distributions else ():
+            found_one = distributions[index].setdefault(label, Distribution(0, 0, None, None, []))
+            found_one.without_value = max(0, inward + outward - found_one.count)
+    return origins if any(origins) else [], distributions if has_distributions else []
+
+
+def _with_remainder(origins: Mapping[str, Origins], classes: ClassCounts) -> dict[str, Origins]:
+    """Returns *origins* in order, with all crossings that name none, such as those of old results,
+    under the empty name."""
+    completed = {}
+    for label, (inward, outward) in classes.items():
+        named = {line: pair for line, pair in sorted(origins.get(label, {}).items()) if line}
+        inward -= sum(pair[0] for pair in named.values())
+        outward -= sum(pair[1] for pair in named.values())
+        completed[label] = {**named, "": (max(inward, 0), max(outward, 0))}
+    return completed
+
+
+def _table(steps: Column, columns: Column, counts: Column, shape: tuple[int, int]) -> Column:
+    """Returns the sums of *counts* in a table of *shape*, with the total as another row."""
+    sums = np.bincount(steps * shape[1] + columns, counts, shape[0] * shape[1])
+    table = sums.astype(np.int64).reshape(shape)
+    return np.vstack([table, table.sum(axis=0)])
+
+
+def _distributions(
+    steps: Column, bins: Column, counts: Column, step_count: int, speed_unit: SpeedUnit | None
+) -> list[Distribution]:
+    """Returns the distribution of each step and of the total. The cells are in ascending order."""
+    values = values_of(np.arange(bins.max() + 1))
+    starts: Sequence[int] = _STAY_STARTS
+    if speed_unit is not None:
+        values = values * (METRES_PER_SECOND["km/h"] / METRES_PER_SECOND[speed_unit])
+        starts = _SPEED_STARTS[speed_unit]
+
+    range_of_bin = np.searchsorted(starts, values.round(1), "right") - 1
+    table = _table(steps, range_of_bin[bins], counts, (step_count, range_of_bin[-1] + 1))
+    sizes = table.sum(axis=1)
+
+    # The total's cells follow those of the steps, so that one search finds all percentiles.
+    ordered_values = np.concatenate([values[bins], values])
+    ends = np.concatenate([counts, np.bincount(bins, counts).astype(np.int64)]).cumsum()
+    percentiles = []
+    for share in (0.5, 0.85):
+        ranks = sizes.cumsum() - sizes + share * np.maximum(sizes - 1, 0)
+        below = ordered_values[np.searchsorted(ends, np.floor(ranks), "right")]
+        above = ordered_values[np.searchsorted(ends, np.ceil(ranks), "right")]
+        percentiles.append((below + (above - below) * (ranks % 1)).round(1).tolist())
+
+    return [
+        Distribution(size, 0, median, p85, list(zip(starts, row, strict=False)))
+        for size, median, p85, row in zip(sizes.tolist(), *percentiles, table.tolist(), strict=True)
+    ]
