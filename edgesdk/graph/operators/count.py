@@ -400,8 +400,13 @@ class ZoneCount:
 
             has_passed = not visit.inside and self._has_passed(sighting.entry, estimate, info)
             if inside_flags[-1] or has_passed:
-                is_confirmed = visit.inside or has_passed
-                self._stays.see(estimate, context, is_confirmed=is_confirmed, was_inside=was_inside)
+                self._stays.see(
+                    estimate,
+                    context,
+                    is_confirmed=visit.inside or has_passed,
+                    was_inside=was_inside,
+                    began_inside=inside_flags[0],
+                )
 
             if visit.inside:
                 inside_ids.append(estimate.track)

@@ -18,7 +18,7 @@ _REAPPEARANCE_NS = SECOND
 
 @dataclass(slots=True)
 class _Stay:
-    """Holds when a track was *first* and *last* seen inside.
+    """Holds when a track came inside, and when it was *last* seen there.
 
     Attributes:
         absent_ns: Since when it has been outside or unseen; None while it is inside.
@@ -79,12 +79,19 @@ class Stays:
         *,
         is_confirmed: bool,
         was_inside: bool,
+        began_inside: bool,
     ) -> None:
-        """Notes an object inside. It *was_inside* if the counter had confirmed that earlier."""
+        """Notes an object inside. It *was_inside* if the counter had confirmed that earlier, and a
+        new track *began_inside* if it was there before the tracker confirmed it."""
         is_own_motion = context.motion_of(estimate.track) is TrackMotion.OWN
         stay = self._stays.get(estimate.track)
         if stay is None:
-            stay = self._stays[estimate.track] = _Stay(estimate.label, self._now_ns, self._now_ns)
+            # On average, the frames miss half of their interval at each end of a stay.
+            first_ns = self._now_ns - self._interval_ns
+            arrival = context.arrivals.get(estimate.track)
+            if arrival and began_inside and self._info:
+                first_ns -= max(self._info.capture_mono_ns - arrival.first_ns, 0)
+            stay = self._stays[estimate.track] = _Stay(estimate.label, first_ns, self._now_ns)
             since_ns = self._interrupted_ns
             is_calm = since_ns is None or self._now_ns - since_ns > _REAPPEARANCE_NS
             outruns_view = is_own_motion and estimate.track in context.motions
@@ -94,7 +101,8 @@ class Stays:
 
         self._seen_ids.add(estimate.track)
         stay.label = estimate.label
-        stay.last_ns = self._now_ns
+        if is_confirmed:  # so that an exit has the last length that was reported inside
+            stay.last_ns = self._now_ns
         stay.absent_ns = None
         stay.is_confirmed |= is_confirmed
         stay.has_end |= is_own_motion
