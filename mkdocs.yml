@@ -71,6 +71,7 @@ nav:
       - recordings/events.md
       - recordings/search.md
       - recordings/reprocessing.md
+      - recordings/surveys.md
       - recordings/missed-objects.md
       - recordings/sql.md
   - Operation:

@@ -276,7 +276,8 @@ def parse_source(uri: str) -> Source:
     path, options = _split_options(after_scheme)
     if scheme == "pipe" and "fps" in options:
         options["pace"] = "fast"
-        return _build(Kind.PIPE, unquote(path), "images", options, {"pace": _PACE, "fps": _rate})
+        parsers = {**_GEOMETRY_OPTIONS, "pace": _PACE, "fps": _rate}  # the geometry is for videos
+        return _build(Kind.PIPE, unquote(path), "images", options, parsers)
     if scheme == "v4l2":
         return _v4l2_source(path, options, text)
     if scheme == "ring":

@@ -48,6 +48,7 @@ COMMANDS = {
     "cameras": ("cameras:cameras", "List and select the cameras of a cluster."),
     "graph": ("graph:graph", "Show the operator graph of applications."),
     "counts": ("counts:counts", "Show the counts of lines and zones by hour or day."),
+    "survey": ("survey:survey", "Count video files at the times when they were filmed."),
     "search": ("search:search", "Find recorded events by describing them."),
     "query": ("history:query", "Query stored results with SQL."),
     "why": ("history:why", "Find the operator that missed an object in a frame."),
@@ -67,7 +68,16 @@ COMMANDS = {
 
 GROUPS = {
     "Set up a site": ("init", "agent", "invite", "join", "account", "doctor", "top"),
-    "Counts and recordings": ("counts", "totals", "search", "export", "forget", "query", "why"),
+    "Counts and recordings": (
+        "counts",
+        "survey",
+        "totals",
+        "search",
+        "export",
+        "forget",
+        "query",
+        "why",
+    ),
     "Try it": ("tour", "demo", "sample"),
     "Applications": ("run", "graph", "notify", "deploy", "undeploy", "apps", "cameras"),
     "Models": ("models", "bench", "ladder"),

@@ -86,7 +86,10 @@ class PipeReader:
         """Yields a video's frames as the continuation of the last, and notes how it has ended."""
         from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
-        source = Source(kind=Kind.FILE, location=path, redacted=path, fps=fps)
+        rotate, aspect = self._source.rotate, self._source.aspect
+        source = Source(
+            kind=Kind.FILE, location=path, redacted=path, fps=fps, rotate=rotate, aspect=aspect
+        )
         frame_count = 0
         offset_ns = 0
         try:

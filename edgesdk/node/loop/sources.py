@@ -81,7 +81,7 @@ def _resolve_text(text: str) -> str | list[Path]:
 
 def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
     """Returns the images among *paths* in natural order, or else the videos."""
-    files = sorted(filter(Path.is_file, paths), key=_natural_order)
+    files = sorted(filter(Path.is_file, paths), key=natural_order)
     images = list(filter(is_image, files))
     videos = list(filter(is_video, files))
     if not images and not videos:
@@ -94,7 +94,7 @@ def _files_among(source: str, paths: Iterable[Path]) -> list[Path]:
     return images or videos
 
 
-def _natural_order(path: Path) -> list[Any]:
+def natural_order(path: Path) -> list[Any]:
     """Sorts ``frame2`` before ``frame10``."""
     parts = re.split(r"(\d+)", str(path))
     return [int(part) if position % 2 else part for position, part in enumerate(parts)]

@@ -1,0 +1,1 @@
+"""Counts the video files of a survey at the times when they were filmed."""
