@@ -103,6 +103,7 @@ def test_a_container_states_its_time_and_a_raw_file_is_measured(tmp_path):
         (("a.mp4",), "metadata", "a.mp4 has no date and time in its metadata"),
         (("a.mp4",), "soon", "--start 'soon': expected"),
         (("a.mp4",), "2027-01-08 12:00", "in the future"),
+        (("a.mp4",), "1970-01-02", "that clock was not set"),
         (("20201320_070000.mp4",), "name", "2020-13-20 07:00:00"),
         (("a20200220_070000.mp4", "b20200220_070000.mp4"), "name", "a20200220_070000.mp4 lasts"),
     ],

@@ -21,13 +21,14 @@ from edgesdk.capture.source import Kind, Source, has_raw_suffix, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_video, natural_order
 from edgesdk.support.durations import format_time, parse_time
-from edgesdk.support.time_units import MICROSECOND, SECOND
+from edgesdk.support.time_units import DAY, MICROSECOND, SECOND
 
 OWN_TIMES = ("name", "metadata")
 """The values of ``--start`` with which each file states its own time."""
 TOLERANCE_NS = 2 * SECOND
 """Between the end of a file and the start of the next, whose times are in whole seconds."""
 
+_UNSET_CLOCK_NS = 2 * 365 * DAY
 _TIME_IN_NAME = re.compile(
     r"(?<!\d)(20\d\d)[-_.]?(\d\d)[-_.]?(\d\d)[-_T ]?(\d\d)[-_.:]?(\d\d)[-_.:]?(\d\d)(?!\d)(Z\b)?"
 )
@@ -153,9 +154,12 @@ def _own_start(path: str, kind: str, creation_time: str, now_ns: int) -> int:
 
 def _parsed_time(text: str, now_ns: int, subject: str) -> int:
     try:
-        return parse_time(text, now_ns)
+        time_ns = parse_time(text, now_ns)
     except ValueError as error:
         raise UsageError(f"{subject} {text!r}: {error}") from None
+    if time_ns < _UNSET_CLOCK_NS:
+        raise UsageError(f"{subject} {text!r}: that clock was not set; give --start the true time")
+    return time_ns
 
 
 def without_gaps(videos: Sequence[SurveyVideo]) -> list[list[SurveyVideo]]:
