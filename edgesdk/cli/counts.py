@@ -166,7 +166,7 @@ def counts(
             print("For the figures of a place, add --place NAME.", file=sys.stderr)
     else:
         is_timed = any("T" in (query[key] or "") for key in ("from", "to"))
-        _print_report(report, with_periods=bool(step or camera or name), is_timed=is_timed)
+        print_report(report, with_periods=bool(step or camera or name), is_timed=is_timed)
 
 
 def _absolute(text: str | None, *, is_end: bool = False) -> str | None:
@@ -230,7 +230,7 @@ def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
     return report
 
 
-def _print_report(report: CountReport, *, with_periods: bool, is_timed: bool) -> None:
+def print_report(report: CountReport, *, with_periods: bool, is_timed: bool) -> None:
     """Prints the totals and the places. A few counters get their periods even if not asked."""
     from edgesdk.cli.count_values import print_values
     from edgesdk.cli.places import print_place

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, Any, get_args, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import msgspec
 from typer import Argument, Option
@@ -72,10 +72,10 @@ def survey(
       edgesdk survey door.mp4 --start metadata --param 'lines.door=[[0.5, 0], [0.5, 1]]'
     """
     from edgesdk.capture import parse_source
-    from edgesdk.cli.counts import _print_report
+    from edgesdk.cli.counts import print_report
     from edgesdk.cli.display import progress_display
     from edgesdk.cli.site_time import settings_in_site_time
-    from edgesdk.history.counts.report import report_csv
+    from edgesdk.history.counts.report_csv import report_csv
     from edgesdk.node.host.settings import parse_params
     from edgesdk.node.survey.counting import SurveyCounter
     from edgesdk.node.survey.videos import OWN_TIMES, dated_videos, find_videos
@@ -108,7 +108,7 @@ def survey(
     elif as_csv:
         sys.stdout.buffer.writelines(report_csv(report))
     else:
-        _print_report(report, with_periods=True, is_timed=True)
+        print_report(report, with_periods=True, is_timed=True)
 
 
 def _chosen_camera(settings: Config, name: str) -> str:
@@ -124,14 +124,14 @@ def _periods(start_ns: int, end_ns: int, step: str | None) -> ReportPeriods:
     from edgesdk.history.counts.logs import SLOT_US
     from edgesdk.history.counts.periods import (
         CountQuery,
-        ReportPeriods,
+        ReportStep,
         report_periods,
         with_offset,
     )
 
-    steps = get_args(get_type_hints(ReportPeriods)["step"])
+    steps = get_args(ReportStep)
     if step is not None and step not in steps:
-        raise UsageError(f"--by {step}: expected {' or '.join(steps)}")
+        raise UsageError(f"--by {step}: expected one of {', '.join(steps)}")
     slot_s = SLOT_US * MICROSECOND // SECOND
     first_s = start_ns // SECOND // slot_s * slot_s
     last_s = (end_ns - 1) // SECOND // slot_s * slot_s

@@ -11,6 +11,7 @@ from edgesdk import start_node
 from edgesdk.history.store.frame_annotations import read_verdicts
 from edgesdk.support.listen import free_port
 from tests.browser.conftest import assert_fits
+from tests.history.counts.test_values import store_road
 from tests.history.scenes import record, seen, store_tracks
 from tests.history.stored import SECOND
 from tests.history.web_nodes import START
@@ -140,6 +141,34 @@ def test_counts_keep_their_cameras_and_a_valid_period(tabs, shop):
         page.get_by_role("link", name="Download CSV").click()
     assert download.value.suggested_filename == "counts.csv"
     assert_fits(page)
+
+
+def test_counts_and_events_show_speeds_origins_and_stays(tabs, shop):
+    store_road(shop.history / "road", START // SECOND)
+    page = tabs.open("phone")
+    page.goto(f"{shop.url}/counts?camera=road&days=3&step=quarter")
+    east = page.locator(".counter", has_text="road: east")
+    expect(east.get_by_role("row", name="<west> east car 4 0")).to_be_visible()
+    expect(east).to_contain_text(
+        "median 45\xa0km/h, 85th percentile 63.9\xa0km/h; 4 measured, 1 with"
+    )
+    expect(page.locator(".counter", has_text="road: bay")).to_contain_text(
+        "median 1\xa0min 10\xa0s"
+    )
+    assert_fits(page)
+
+    page.goto(f"{shop.url}/events?camera=road&faster_than=50")
+    expect(page.locator(".event .zones")).to_have_text(
+        ["from <west>72.0\xa0km/h", "from <west>54.0\xa0km/h"]
+    )
+    page.get_by_label("Faster than").fill("")
+    page.get_by_label("Stay longer than").fill("2 min")
+    press(page, "Refresh")
+    expect(page.locator(".event .zones")).to_have_text(["bay: 2\xa0min 10\xa0s"])
+    assert_fits(page)
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download CSV").click()
+    assert download.value.path().read_text().splitlines()[1].endswith(",bay,,,130.0,bay: 130.0")
 
 
 def test_steps_cross_a_gap_and_a_reload_keeps_the_position(tabs, shop):

@@ -112,7 +112,7 @@ def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, Cou
         spans = _spans(results.utc_us[frames], is_unreliable)
         unreliable = [(start, end) for start, end in spans if start < end]
         if kind == "line":
-            counted, values = _crossings(summary, output, has_origins=len(results.lines) > 1)
+            counted, values = _crossings(summary, output, has_other_lines=len(results.lines) > 1)
         else:
             counted, values = _entries(results, output), _stays(results, output)
         log = CounterLog(kind, counted, analysed, unreliable, values)
@@ -143,14 +143,14 @@ def _spans(times_us: Column, is_linked: Column) -> list[TimeSpan]:
 
 
 def _crossings(
-    summary: EventSummary, output: str, *, has_origins: bool
+    summary: EventSummary, output: str, *, has_other_lines: bool
 ) -> tuple[list[tuple[int, str, str]], list[ObjectValues]]:
     crossings = []
     values = []
     for event in summary.events:
         if event.crossing and event.outputs[0] == output:
             crossings.append((event.start_us, event.label, event.direction))
-            origin = event.origin if has_origins else None
+            origin = event.origin if has_other_lines else event.origin or None
             if origin is not None or event.speed is not None:
                 values.append(ObjectValues(*crossings[-1], origin, event.speed))
     return crossings, values

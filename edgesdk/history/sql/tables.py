@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from edgesdk.errors import UsageError
+from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
 from edgesdk.history.sql.result_sql import (
     column_names,
@@ -24,6 +25,7 @@ from edgesdk.history.sql.scope import Hours, either, query_scope
 from edgesdk.history.store.column_types import (
     BUILT_IN,
     CROSSING,
+    EXIT,
     JSON,
     ColumnType,
     ListType,
@@ -62,7 +64,6 @@ _NO_STAYS = (
     "0::BIGINT AS track_id, '' AS label, 0::DOUBLE AS seconds WHERE false"
 )
 _DERIVED_TABLES = ("crossings", "detections", "sightings", "stays")
-_EXIT_FIELDS = {"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"}
 _DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
 _SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
 
@@ -304,7 +305,7 @@ class _Views:
 
     def _stays(self, hours: Hours) -> str:
         """Returns the table with one row per stay in any zone, at the time of its exit."""
-        structure = sql_text(msgspec.json.encode([_EXIT_FIELDS]).decode())
+        structure = sql_text(msgspec.json.encode([EXIT.fields]).decode())
         parts = []
         for app in self._catalog.applications(hours):
             table, outputs = self._application(app, hours)
@@ -313,7 +314,7 @@ class _Views:
                 exits = f"results.{sql_name(column)}.exits"
                 if output != JSON and "exits" not in getattr(output, "fields", ()):
                     continue
-                if output != BUILT_IN["zone_count"]:
+                if getattr(output, "fields", {}).get("exits") != ListType(EXIT):
                     exits = f"json_transform(to_json({exits}), {structure})"
                 parts.append(
                     f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, item.* FROM (SELECT "
@@ -382,13 +383,14 @@ def _line_values(outputs: OutputTypes) -> dict[str, str]:
     """Returns the SQL for a struct with ``crossed`` and ``crossings``, by each line's name."""
     fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
     structure = sql_text(msgspec.json.encode(fields).decode())
-    line_type = BUILT_IN["line_count"]
     values = {}
     for name, column in column_names(outputs).items():
         output = outputs[name]
         value = f"results.{sql_name(column)}"
-        if extended_type(output, line_type) == line_type and output is not None:
-            values[name] = f"({converted(value, output, line_type)})"
+        kind = getattr(output, "kind", "")
+        declared = BUILT_IN[kind] if kind in kinds_counting("line") else None
+        if declared and extended_type(output, declared) == declared:  # it may lack newer fields
+            values[name] = f"({converted(value, output, declared)})"
         elif output == JSON or "crossed" in getattr(output, "fields", ()):
             values[name] = f"(json_transform({converted(value, output, JSON)}, {structure}))"
     return values

@@ -67,6 +67,7 @@ CROSSING = StructType(
         "speed": "DOUBLE",
     }
 )
+EXIT = StructType({"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"})
 _POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
 _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "int": "BIGINT",
@@ -80,7 +81,7 @@ _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "crossings": ListType(CROSSING),
     "entries": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR"})),
     "durations": ListType("DOUBLE"),
-    "exits": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR", "seconds": "DOUBLE"})),
+    "exits": ListType(EXIT),
 }
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {

@@ -70,9 +70,8 @@ class SurveyCounter:
             self._count_hour(app)
 
         now_s = time.time()
-        report = report_of(
-            [self._recount], periods, merge_counts(periods, {}, {}, (), now_s), now_s
-        )
+        empty = merge_counts(periods, {}, {}, (), now_s, self._settings.node.speed_unit)
+        report = report_of([self._recount], periods, empty, now_s)
         report.notes += dict.fromkeys(self._notes)
         report.time_zone = datetime.fromtimestamp(periods.steps[0][0]).astimezone().tzname() or ""
         return report

@@ -46,13 +46,13 @@ class CountingNode:
         self._totals = {"in": 0, "out": 0}
         self._sequence = 0
 
-    def analyse(self, utc_ns, directions=()):
+    def analyse(self, utc_ns, directions=(), **values):
         self._sequence += 1
         crossings = []
         for direction in directions:
             self._totals[direction] += 1
             track = sum(self._totals.values())
-            crossings.append({"track_id": track, "label": "car", "direction": direction})
+            crossings.append({"track_id": track, "label": "car", "direction": direction, **values})
         crossed = [crossing["track_id"] for crossing in crossings]
         gate = {"type": "line_count", **self._totals, "crossed": crossed, "crossings": crossings}
         record = {

@@ -116,6 +116,22 @@ def test_unchanged_settings_give_the_stored_counts(folder):
     assert totals(folder, "--recompute") == {"gate": 2, "wall": 3}
 
 
+def test_a_later_ground_and_line_give_speeds_and_origins(folder):
+    ground = "ground = [[0, 0, 0, 0], [1, 0, 8, 0], [1, 1, 8, 6], [0, 1, 0, 6]]\n"
+    edit(folder, ZONE, ZONE + ground)
+    edit(
+        folder,
+        "gate = [[0.7, 0], [0.7, 1]]",
+        "gate = [[0.7, 0], [0.7, 1]], new = [[0.4, 0], [0.4, 1]]",
+    )
+
+    assert "speeds" not in counters(folder)["gate"]["total"]
+    total = counters(folder, "--recompute", "--name", "gate")["gate"]["total"]
+    (speeds,) = total["speeds"].values()
+    (origins,) = total["origins"].values()
+    assert (speeds["count"], sum(origins["new"])) == (2, 2)
+
+
 def test_new_lines_need_no_video_and_change_nothing_stored(folder, monkeypatch):
     monkeypatch.delattr(recount, "run_over")
     for video in folder.rglob("*.mp4"):

@@ -1,0 +1,117 @@
+"""The origin and the speed of a crossing, and the stays in a zone."""
+
+from dataclasses import replace
+
+import pytest
+
+import edgesdk as edge
+from edgesdk.errors import EdgeError
+from edgesdk.graph.operators.bytetrack import ByteTrack
+from edgesdk.programs import watch
+from edgesdk.testing import ScriptedDetector
+from tests.graph.scripted_tracks import SIZE, detected, glide, play, zone_at
+from tests.graph.test_tracking import OPTIONS, frame
+
+GROUND = [[0, 0, 0, 0], [1, 0, 64, 0], [1, 1, 64, 36], [0, 1, 0, 36]]  # 20 pixels per metre
+FPS = 5
+
+
+def upright(x):
+    return [[x, 0], [x, 1]]
+
+
+def drive(metres_per_second, label="car"):
+    step = round(metres_per_second * 20 / FPS)
+    boxes = [(x, 300, x + 200, 400) for x in range(20, SIZE[0] - 220, abs(step))]
+    return [[], *([(label, box)] for box in (boxes if step > 0 else boxes[::-1]))]
+
+
+def crossings(script, **params):
+    detector = ScriptedDetector(script)
+    app = detector.replace_in(watch.with_params(classes=["car"], fps=FPS, **params))
+    found = {}
+    for result in edge.run(app, detector.frames(*SIZE), fps=FPS, progress=False):
+        for name in params["lines"]:
+            for crossing in result[name].fields["crossings"]:
+                found[name] = crossing
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("speed", [8, -8, 33, -33])
+def test_crossings_in_one_frame_follow_the_path_and_have_its_speed(speed):
+    lines = {"b": upright(0.5), "c": upright(0.51), "a": upright(0.49)}
+    found = crossings(drive(speed), lines=lines, ground=GROUND)
+
+    origins = [None, "a", "b"] if speed > 0 else ["b", "c", None]
+    assert [found[name]["origin"] for name in "abc"] == origins
+    assert [one["speed"] for one in found.values()] == pytest.approx([abs(speed)] * 3, rel=0.03)
+
+
+@pytest.mark.slow
+def test_without_a_ground_there_is_no_speed():
+    (crossing,) = crossings(drive(8), lines={"a": upright(0.5)}).values()
+    assert crossing["origin"] is None
+    assert "speed" not in crossing
+
+
+@pytest.mark.parametrize(
+    ("ground", "cause"),
+    [
+        (GROUND[:3], "4 to 100 rows"),
+        ([[0, 0, 0, 0], [1, 0, 64, 0], [1, 1, 0, 36], [0, 1, 64, 36]], "fold"),
+        ([[0, 0, 0, 0], [0.5, 0, 32, 0], [1, 0, 64, 0], [0, 1, 0, 36]], "no three lie on a line"),
+        ([[x, y, 1000 * east, 1000 * south] for x, y, east, south in GROUND], "metres"),
+        ([*GROUND, [0.5, 0.5, 60, 5]], "from where the others put it"),
+    ],
+)
+def test_an_impossible_ground_is_refused(ground, cause):
+    with pytest.raises(EdgeError, match=cause):
+        crossings([[]], lines={"a": upright(0.5)}, ground=ground)
+
+
+INSIDE = (600, 300, 660, 460)
+
+
+def stand(seconds):
+    return glide("person", (0, INSIDE), (seconds, INSIDE))
+
+
+def away(seconds):
+    return [[]] * round(seconds * FPS)
+
+
+def stays(script):
+    values = play(zone_at(400, 200, 900, 600), script)
+    return [stay["seconds"] for value in values for stay in value.fields["exits"]]
+
+
+def test_a_stay_excludes_the_time_after_it_and_bridges_a_short_absence():
+    assert stays(stand(6) + away(2)) == []
+    assert stays(stand(6) + away(3)) == [6]
+    assert stays(stand(3) + away(2) + stand(3) + away(3)) == [8]
+
+
+def test_an_exit_has_the_last_length_that_was_reported_inside():
+    walk = glide("person", (0, (200, 300, 260, 460)), (10, (1200, 300, 1260, 460)))
+    values = [value.fields for value in play(zone_at(400, 200, 900, 600), walk)]
+    (stay,) = (stay for fields in values for stay in fields["exits"])
+    assert stay["seconds"] == max(one for fields in values for one in fields["stays"])
+    assert (stay["label"], stay["seconds"]) == ("person", pytest.approx(5, abs=0.25))
+
+
+@pytest.mark.parametrize("interruption", ["reconnection", "failover"])
+def test_an_interrupted_stay_is_not_reported(interruption):
+    tracker, zone = ByteTrack(**OPTIONS), zone_at(400, 200, 900, 600)
+    exits = []
+    for number, objects in enumerate(away(1) + stand(8) + away(4)):
+        info = frame(number / FPS)
+        if interruption == "reconnection" and number >= 20:
+            info = replace(info, incarnation=info.incarnation + 1)
+            objects = []
+        elif number == 20:
+            state, zone = zone.export_state(), zone_at(400, 200, 900, 600)
+            zone.import_state(state)
+        tracks = tracker.step(detected(objects), info)
+        exits += zone.step(tracks, info, tracker.context).fields["exits"]
+    assert exits == []
