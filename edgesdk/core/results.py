@@ -34,6 +34,12 @@ _FRAME_FIELDS = "frame_sequence", "capture_mono_ns", "frame_epoch", "state", "ap
 _RECORDS_PER_TAKE = 16
 _INT64_MIN = -(2**63)
 _INT64_MAX = 2**63 - 1
+# These fields of counters follow all other values, by rank, so that they displace none that
+# firmware for release 0.10 reads. Stays come last, because each frame repeats them.
+_TRAILING_FIELDS = {
+    "line_count": {"origin": 0, "speed": 0},
+    "zone_count": {"exits": 0, "stays": 1},
+}
 
 
 @dataclass(frozen=True, eq=False)
@@ -237,16 +243,29 @@ def measurement_items(measurements: Mapping[str, Any]) -> tuple[int, list[dict[s
 
 
 def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yields all nested values except mappings with their dotted names, breadth first."""
-    pending = deque(values.items())
+    """Yields all nested values except mappings with their dotted names: breadth first, and then
+    the trailing fields of counters."""
+    pending = deque((name, value, _trailing_fields(value)) for name, value in values.items())
+    trailing = []
     while pending:
-        name, value = pending.popleft()
+        name, value, ranks = pending.popleft()
         if isinstance(value, Mapping):
-            pending.extend((f"{name}.{key}", item) for key, item in value.items())
+            for key, item in value.items():
+                if key in ranks:
+                    trailing.append((ranks[key], f"{name}.{key}", item))
+                else:
+                    pending.append((f"{name}.{key}", item, ranks))
             continue
         if isinstance(value, list):
-            pending.extend((f"{name}.{index}", item) for index, item in enumerate(value))
+            pending.extend((f"{name}.{index}", item, ranks) for index, item in enumerate(value))
         yield name, value
+
+    for _, name, value in sorted(trailing, key=lambda field: field[0]):
+        yield from _flatten({name: value})
+
+
+def _trailing_fields(output: Any) -> Mapping[str, int]:
+    return _TRAILING_FIELDS.get(str(output.get("type")), {}) if isinstance(output, Mapping) else {}
 
 
 def _value_fields(value: Any) -> dict[str, Any]:

@@ -148,6 +148,24 @@ def test_a_name_that_does_not_fit_is_counted_and_never_cut(name: str) -> None:
     assert (count, list(values)) == (3, ["d" * 63])
 
 
+@pytest.mark.parametrize("people", [2, 100])
+def test_speeds_and_stays_displace_no_other_value(name: str, people: int) -> None:
+    crossing = {"track_id": 7, "label": "car", "direction": "in"}
+    zone = {"type": "zone_count", "now": people, "inside": [*range(people)]}
+    line = {"type": "line_count", "in": 1, "crossings": [crossing]}
+    own = {"type": "own", "speed": 1, "stays": [2]}
+    _, before = measured(name, {"queue": zone, "gate": line, "own": own})
+
+    zone |= {"stays": [1.5] * people, "exits": [{"track_id": 3, "label": "car", "seconds": 9.5}]}
+    crossing |= {"origin": "west", "speed": 12.5}
+    _, values = measured(name, {"queue": zone, "gate": line, "own": own})
+    assert list(values.items())[: len(before)] == list(before.items())
+    assert values["queue.exits.0.seconds"][2] == 9.5
+    assert values["gate.crossings.0.speed"][2] == 12.5
+    assert values["gate.crossings.0.origin"][3] == b"west"
+    assert values["queue.stays.1"][2] == 1.5
+
+
 def test_a_result_is_published_even_if_its_measurements_cannot_be(name: str) -> None:
     other = RingWriter(f"{name}.measure", slot_bytes=8)
     with other, ResultWriter(name) as writer, ResultReader(name) as reader:
