@@ -14,7 +14,7 @@ from msgspec import Meta
 from edgesdk.config.reload_effects import OnReload
 from edgesdk.support.durations import HOURS_FORM, SIZE_FORM, SPACE_FORM
 from edgesdk.support.listen import OPEN_LISTEN_FORM
-from edgesdk.support.speeds import SpeedUnit
+from edgesdk.support.speeds import SPEED_FORM, SpeedUnit
 from edgesdk.support.time_units import DAY, HOUR
 
 MIN_RESULTS_NS = HOUR
@@ -486,8 +486,8 @@ class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """One rule for notifications. Without ``zones``, ``lines`` and ``directions``, it reports each
-    object that appears.
+    """One rule for notifications. Without ``zones``, ``lines``, ``directions`` and
+    ``faster_than``, it reports each object that appears.
 
     Attributes:
         url: An Apprise URL, such as ``"ntfys://ntfy.example.org/topic"``, or an ``http(s)`` URL
@@ -507,6 +507,10 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
             also on other nodes.
         place: Report the occupancy of this ``[places.NAME]``, instead of objects.
         above: With ``place``: report when its occupancy exceeds this number.
+        faster_than: Report only crossings above this speed, such as ``"50 km/h"``, ``"30 mph"`` or
+            ``"14 m/s"``. The lines need a ``ground``.
+        longer_than: With ``zones``: report an object once it has stayed inside for this long,
+            instead of when it enters.
     """
 
     url: Annotated[str, OnReload.AT_ONCE]
@@ -527,6 +531,13 @@ class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = "camera"
     place: Annotated[PlaceName | None, OnReload.AT_ONCE] = None
     above: Annotated[Occupancy | None, OnReload.AT_ONCE] = None
+    faster_than: Annotated[Annotated[str, _text(SPEED_FORM, 100)] | None, OnReload.AT_ONCE] = None
+    longer_than: Annotated[Duration | None, OnReload.AT_ONCE] = None
+
+    @property
+    def has_threshold(self) -> bool:
+        """Returns whether the rule is about a speed or a stay."""
+        return self.faster_than is not None or self.longer_than is not None
 
     def covers(self, camera: str) -> bool:
         """Returns whether the rule applies to *camera*."""

@@ -31,10 +31,12 @@ from edgesdk.support.listen import (
     parse_open_listen,
 )
 from edgesdk.support.redaction import redact_url, split_url
+from edgesdk.support.speeds import SPEED_FORM, parse_speed
 from edgesdk.support.toml.places import KeyPath
 from edgesdk.support.toml.structs import ErrorList, dotted, nearest
 
 _MAX_PORT = 65535
+_OBJECT_KEYS = ("classes", "zones", "lines", "directions", "faster_than", "longer_than")
 
 
 def config_warnings(config: Config) -> Iterator[str]:
@@ -51,6 +53,10 @@ def config_warnings(config: Config) -> Iterator[str]:
         for key in ("memory", "timeout", "start_timeout"):
             if getattr(app, key) is not None and app.isolation != "process":
                 yield f'apps.{name}.{key} has no effect without isolation = "process"'
+
+    for name, rule in config.notifications.items():
+        if rule.after and rule.has_threshold:
+            yield f"notifications.{name}.after has no effect with faster_than or longer_than"
 
     assistant = config.home_assistant
     if assistant and config.serve and config.serve.mqtt not in (None, assistant.mqtt):
@@ -134,6 +140,7 @@ def check_config(config: Config, errors: ErrorList) -> None:
         _check_application(name, config, errors)
     for name in config.notifications:
         _check_notification(name, config, errors)
+        _check_thresholds(name, config, errors)
         _check_limit(name, config, errors)
     for name in config.places:
         _check_place(name, config, errors)
@@ -213,7 +220,7 @@ def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
     except ValueError as error:
         errors.add_value((*path, "hours"), rule.hours, str(error).removeprefix("expected "))
 
-    for key in ("classes", "zones", "lines", "directions"):
+    for key in _OBJECT_KEYS:
         if rule.problems and getattr(rule, key):
             message = f"notifications.{name}.{key} selects objects, so it excludes problems = true"
             errors.add((*path, key), f"{message}; write two rules")
@@ -221,6 +228,28 @@ def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
     if rule.cooldown_per == "place" and (rule.problems or not rule.cooldown):
         needed = 'a rule about objects with a cooldown, such as cooldown = "2m"'
         errors.add((*path, "cooldown_per"), f"notifications.{name}.cooldown_per needs {needed}")
+
+
+def _check_thresholds(name: str, config: Config, errors: ErrorList) -> None:
+    rule = config.notifications[name]
+    path = ("notifications", name)
+    if rule.faster_than is not None:
+        try:
+            parse_speed(rule.faster_than)
+        except ValueError:
+            errors.add_value((*path, "faster_than"), rule.faster_than, SPEED_FORM)
+        if rule.zones:
+            message = f"notifications.{name}.faster_than is measured at lines, so it excludes zones"
+            errors.add((*path, "faster_than"), f"{message}; name lines instead, or write two rules")
+
+    if rule.longer_than is None:
+        return
+    subject = f"notifications.{name}.longer_than"
+    if not rule.zones:
+        errors.add((*path, "longer_than"), f'{subject} needs zones, such as zones = ["queue"]')
+    elif rule.lines or rule.directions:
+        message = f"{subject} is measured in zones, so it excludes lines and directions"
+        errors.add((*path, "longer_than"), f"{message}; write two rules")
 
 
 def _check_limit(name: str, config: Config, errors: ErrorList) -> None:
@@ -242,7 +271,7 @@ def _check_limit(name: str, config: Config, errors: ErrorList) -> None:
         expected = f"the name of a [places.NAME] table; {nearest(rule.place, config.places)}"
         errors.add_value((*path, "place"), rule.place, expected)
 
-    for key in ("cameras", "classes", "zones", "lines", "directions", "problems"):
+    for key in ("cameras", *_OBJECT_KEYS, "problems"):
         if getattr(rule, key):
             message = f"notifications.{name}.place reports an occupancy, so it excludes {key}"
             errors.add((*path, key), f"{message}; write two rules")

@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext, TrackMotion
+from edgesdk.support.speeds import SpeedUnit, in_unit
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -38,11 +39,20 @@ _Candidate = tuple[_Crossing | str | None, int, dict[str, Any]]
 
 class ObjectEvent(NamedTuple):
     """Holds the *attributes* that Home Assistant receives, and the object's *box* in pixels if it
-    is visible."""
+    is visible. The attribute ``speed`` is in metres per second. An object *was_there* if a restart,
+    a failover or a pan has brought it into view."""
 
     attributes: dict[str, Any]
     box: list[float] | None
     track: TrackKey
+    was_there: bool = False
+
+    def attributes_in(self, unit: SpeedUnit) -> dict[str, Any]:
+        """Returns its attributes with the ``speed`` in *unit*, and with ``speed_unit``."""
+        speed = self.attributes["speed"]
+        if speed is None:
+            return self.attributes | {"speed_unit": None}
+        return self.attributes | {"speed": in_unit(speed, unit), "speed_unit": unit}
 
 
 class NodeObjectEvents:
@@ -57,14 +67,19 @@ class NodeObjectEvents:
         self._cameras: defaultdict[str, ObjectEvents] = defaultdict(ObjectEvents)
 
     def update(
-        self, app: str, camera: str, origin: ResultOrigin, outputs: Mapping[str, Any]
+        self,
+        app: str,
+        camera: str,
+        origin: ResultOrigin,
+        outputs: Mapping[str, Any],
+        on_stay: Callable[[ObjectEvent], None] | None = None,
     ) -> list[ObjectEvent]:
         """Returns the new events in a result; see :meth:`ObjectEvents.update`."""
         feed = self._feed_of(camera)
         if feed is not None and feed not in self._seen_feeds:
             self._seen_feeds.add(feed)
             self._cameras[camera] = ObjectEvents(is_continued=feed.has_predecessor)
-        return self._cameras[camera].update(app, origin, outputs)
+        return self._cameras[camera].update(app, origin, outputs, on_stay)
 
 
 class ObjectEvents:
@@ -79,10 +94,17 @@ class ObjectEvents:
         self._reported: dict[Hashable, None] = {}  # the one seen longest ago comes first
 
     def update(
-        self, app: str, origin: ResultOrigin, outputs: Mapping[str, Any]
+        self,
+        app: str,
+        origin: ResultOrigin,
+        outputs: Mapping[str, Any],
+        on_stay: Callable[[ObjectEvent], None] | None = None,
     ) -> list[ObjectEvent]:
         """Returns the new events in a result of *app* with these *outputs*. Applications that
-        share a tracker, and a zone or line of the same name, report each object once."""
+        share a tracker, and a zone or line of the same name, report each object once.
+
+        *on_stay* gets the event ``entered`` of each visible object in a zone, new or not.
+        """
         events = []
         are_known = self._is_continued and app not in self._started_apps
         self._started_apps.add(app)
@@ -115,6 +137,13 @@ class ObjectEvents:
                 if key not in self._reported and not is_suspended:
                     events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
                 self._remember(key)
+
+                if on_stay is not None and "zone" in details and track in rows:
+                    stay = _event(app, tracks, (tracker, track), rows[track], details)
+                    estimate = context.estimates.get(track)
+                    if estimate is not None and estimate.row_label == stay.attributes["class"]:
+                        stay.attributes["class"] = estimate.label  # one frame's may be wrong
+                    on_stay(stay._replace(was_there=was_there))
         return events
 
     def _remember(self, key: Hashable) -> None:
@@ -136,8 +165,8 @@ def _candidates(
 
     if operator.is_zone:
         classes = {entry["track_id"]: entry["label"] for entry in value.fields.get("entries", ())}
-        for track in tracks_inside(value.fields):
-            details = {"event_type": "entered", "zone": output}
+        for track, seconds in seconds_inside(value.fields).items():
+            details = {"event_type": "entered", "zone": output, "seconds": seconds}
             if track in classes:
                 details["class"] = classes[track]
             candidates.append((output, track, details))
@@ -146,6 +175,7 @@ def _candidates(
         for crossing in outputs[output].fields["crossings"]:
             place = _Crossing(output, operator.key, totals, crossing["direction"])
             details = {"event_type": "crossed", "line": output, "direction": place.direction}
+            details |= {"origin": crossing["origin"], "speed": crossing.get("speed")}
             candidates.append((place, crossing["track_id"], details | {"class": crossing["label"]}))
     return candidates
 
@@ -192,11 +222,11 @@ def track_boxes(origin: ResultOrigin) -> dict[TrackKey, list[float]]:
     return boxes
 
 
-def tracks_inside(fields: Any) -> list[int]:
-    """Returns the track ids in the fields of a zone's counter."""
+def seconds_inside(fields: Any) -> dict[int, float]:
+    """Returns the stay so far of each track in the fields of a zone's counter."""
     if "inside" in fields:
-        return list(fields["inside"])
-    return [stay["track_id"] for stay in fields["tracks"]]
+        return dict(zip(fields["inside"], fields["stays"], strict=True))
+    return {stay["track_id"]: stay["seconds"] for stay in fields["tracks"]}
 
 
 def _tracked_inputs(
@@ -222,6 +252,9 @@ def _event(
         "zone": None,
         "line": None,
         "direction": None,
+        "origin": None,
+        "speed": None,
+        "seconds": None,
         "track_id": track[1],
         "application": app,
     }

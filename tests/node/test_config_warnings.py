@@ -10,6 +10,7 @@ from edgesdk import check_node, start_node
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.errors import ConfigError
 from tests.integrations.home_assistant.mock_camera import MockCamera
+from tests.integrations.notifications.test_notifier import TRACKER
 from tests.node.shop import PORCH_ZONE, write_shop
 from tests.waiting import PATIENCE
 
@@ -26,6 +27,8 @@ UNOPENED = SimpleNamespace(url="synthetic:")
     [
         ('classes = ["Person"]\nzones = ["porch"]\nlines = ["gate"]\ndirections = ["in"]', None),
         ("problems = true", None),
+        ('zones = ["porch"]\nlonger_than = "2m"', None),
+        ('faster_than = "50 km/h"', "never fires at 'gate': a speed needs a ground"),
         ('cooldown = "1m"\ncooldown_per = "place"', "none of its cameras has a place"),
         ('classes = ["people"]', "classes: 'people' never fires"),
         ('classes = ["people"]', "did you mean 'person'?"),
@@ -45,6 +48,16 @@ def test_the_check_names_the_rule_and_the_nearest_choice(tmp_path, keys, warning
     else:
         assert [text[:19] for text in warnings] == ["notifications.phone"]
         assert warning in warnings[0]
+
+
+def test_a_gate_without_a_period_hides_a_stay(tmp_path):
+    (tmp_path / "app.py").write_text(TRACKER.replace("camera.detect", "camera.gate().detect"))
+    file = write_shop(
+        tmp_path, UNOPENED, PORCH_ZONE, f'{RULE}zones = ["porch"]\nlonger_than = "2m"'
+    )
+    file.write_text(file.read_text().replace("edgesdk.programs:watch", "app.py:app"))
+    (warning,) = check_node(file).warnings
+    assert "does not fire in 'porch' while nothing moves" in warning
 
 
 def test_live_and_the_log_have_the_warnings_until_a_reload_corrects_them(tmp_path, caplog):

@@ -44,6 +44,7 @@ FIRST = {
 ISOLATED = {"apps": {"site": {"app": "app.py:first", "fps": 2}}}
 BROKER = {"home_assistant": {"mqtt": "mqtts://a"}}
 RULE = {"notifications": {"phone": {"url": "http://a"}}}
+ZONE_RULE = {"notifications": {"phone": {"url": "http://a", "zones": ["b"]}}}
 COOLDOWN = {"notifications": {"phone": {"url": "http://a", "cooldown": "1m"}}}
 ZONES = {"zones": [{"camera": "door", "zone": "a"}]}
 LIMIT = {
@@ -61,6 +62,7 @@ OTHER = {
     "node.cache": "b",
     "node.programs": True,
     "node.time_zone": "UTC0",
+    "node.speed_unit": "mph",
     "node.keep_totals": True,
     "web.listen": "127.0.0.1:2",
     "web.require_token": True,
@@ -149,6 +151,8 @@ OTHER = {
     "notifications.phone.cooldown_per": ("place", COOLDOWN),
     "notifications.phone.place": ("hall", LIMIT),
     "notifications.phone.above": (2, LIMIT),
+    "notifications.phone.faster_than": ("50 km/h", RULE),
+    "notifications.phone.longer_than": ("2m", ZONE_RULE),
     "places.shop.doors": ([{"camera": "door", "line": "b"}], LIMIT),
     "places.shop.zones": ([{"camera": "door", "zone": "b"}], {"places": {"shop": ZONES}}),
     "places.shop.reset": ("off", LIMIT),

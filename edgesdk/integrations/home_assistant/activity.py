@@ -1,4 +1,4 @@
-"""Follows every result of a node, for what a snapshot misses: events and occupancy."""
+"""Follows every result of a node, for what a snapshot misses: events, occupancy and measures."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from numpy.typing import NDArray
 
 from edgesdk.graph.operators.state import track_ids
 from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detailed
+from edgesdk.integrations.home_assistant.measures import Measures
 from edgesdk.integrations.home_assistant.outputs import output_name
-from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, tracks_inside
+from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, seconds_inside
 from edgesdk.integrations.problems import StreamName
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.values import Measurement
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.delivery.results import FrameResult, ResultOrigin
     from edgesdk.runtime.pipeline.camera import CameraFeed
     from edgesdk.runtime.pipeline.stages import Stage
+    from edgesdk.support.speeds import SpeedUnit
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))
 
@@ -62,10 +64,13 @@ class ActivityTracker:
         allows_image: Callable[[str], bool],
         clock: Callable[[], float] = time.monotonic,
         feed_of: Callable[[str], CameraFeed | None] = lambda camera: None,
+        speed_unit: Callable[[], SpeedUnit] = lambda: "km/h",
     ) -> None:
         self._allows_image = allows_image
         self._clock = clock
+        self._speed_unit = speed_unit
         self._lock = threading.Lock()
+        self._measures = Measures()
         self._objects = NodeObjectEvents(feed_of)
         self._events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=_MAX_EVENTS)
         self._images: dict[str, NDArray[np.uint8]] = {}
@@ -93,6 +98,11 @@ class ActivityTracker:
             hold_s = _UNCONFIRMED_S if empty.frames == 1 else _VACANT_S
             return self._clock() - empty.first_s < hold_s
 
+    def measure(self, sensor: str) -> float | None:
+        """Returns the value of a sensor for speeds or stays; None if it has none yet."""
+        with self._lock:
+            return self._measures.value(sensor, self._speed_unit(), self._clock())
+
     def take_events(
         self, cameras: Container[str]
     ) -> tuple[dict[str, bytes], list[tuple[str, dict[str, Any]]]]:
@@ -114,14 +124,21 @@ class ActivityTracker:
             when_detailed(view, partial(self._queue_events, camera, events, view))
 
         occupied = {stage.index for stage in origin.stages if _shows_occupant(stage, origin)}
+        kinds = {stage.index: stage.planned.kind for stage in origin.stages}
         with self._lock:
             now_s = self._clock()
             for output, index in origin.outputs.items():
-                zone = output_name(stream, output)
+                name = output_name(stream, output)
                 if index in occupied:
-                    self._empty[zone] = _Run()
-                elif zone in self._empty:
-                    self._empty[zone].extend(now_s)
+                    self._empty[name] = _Run()
+                elif name in self._empty:
+                    self._empty[name].extend(now_s)
+
+                value = origin.values.get(index)
+                if isinstance(value, Measurement) and kinds.get(index) == "zone_count":
+                    self._measures.take_zone(name, value.fields, now_s)
+                elif isinstance(value, Measurement) and kinds.get(index) == "line_count":
+                    self._measures.take_line(name, value.fields)
 
     def _queue_events(
         self, camera: str, events: Sequence[ObjectEvent], view: FrameView | None
@@ -129,7 +146,8 @@ class ActivityTracker:
         image = None if view is None else marked_copy(view, [event.box for event in events])
         with self._lock:
             now_s = self._clock()
-            self._events.extend((now_s, camera, event.attributes) for event in events)
+            unit = self._speed_unit()
+            self._events.extend((now_s, camera, event.attributes_in(unit)) for event in events)
             if image is not None:
                 self._images[camera] = image
 
@@ -143,4 +161,4 @@ def _shows_occupant(stage: Stage, origin: ResultOrigin) -> bool:
     if not stage.planned.is_zone or not isinstance(measurement, Measurement):
         return False
     detected = track_ids(origin.values[stage.inputs[0]])
-    return not set(detected).isdisjoint(tracks_inside(measurement.fields))
+    return not set(detected).isdisjoint(seconds_inside(measurement.fields))

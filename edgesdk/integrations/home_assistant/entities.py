@@ -34,6 +34,7 @@ class NodeDetails:
         load: The utilisation of the node's devices, from 0 to 1.
         counting_since: The Unix time at which each stored total began, by its name in *numbers*.
         today: The values of those *numbers* that count since midnight.
+        measures: The values of those that are speeds and stays; None before the first.
         without_owner: Why nobody runs a shared camera, by its name.
         of_nodes: The problems of the nodes that a shared camera lists, by its name.
         places: The node's places by name, with None for one that is not computed yet.
@@ -49,6 +50,7 @@ class NodeDetails:
     load: float | None = None
     counting_since: Mapping[str, float] = field(default_factory=dict)
     today: Mapping[str, int] = field(default_factory=dict)
+    measures: Mapping[str, float | None] = field(default_factory=dict)
     without_owner: Mapping[str, str] = field(default_factory=dict)
     of_nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     places: Mapping[str, PlaceStatus | None] = field(default_factory=dict)
@@ -72,6 +74,7 @@ class NodeDetails:
             self,
             numbers=numbers,
             today={name: count for name, count in self.today.items() if name in numbers},
+            measures={name: value for name, value in self.measures.items() if name in numbers},
             zones={zone: stream for zone, stream in self.zones.items() if includes(stream[1])},
             recorded=set(filter(includes, self.recorded)),
             with_images=set(filter(includes, self.with_images)),
@@ -87,6 +90,8 @@ _SENSORS: dict[Quantity, dict[str, Any]] = {
     "total": {"p": "sensor", "stat_cla": "total"},
     "duration": {**_MEASURED, "dev_cla": "duration", "unit_of_meas": "s"},
     "speed": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "m/s"},
+    "km/h": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "km/h"},
+    "mph": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "mph"},
 }
 _ALARMS = {"blind": "Detection unavailable", "problem": "Problem"}
 _ENTITIES: dict[str, dict[str, Any]] = {
@@ -284,10 +289,10 @@ def home_assistant_state(
     for stream, problem in problems.items():
         for name, number in numbers.get(stream, {}).items():
             outputs[name] = None if problem else number
-    for name, count in details.today.items():
+    for name, value in (*details.today.items(), *details.measures.items()):
         stream, _ = details.numbers[name]
         if stream in problems:
-            outputs[name] = None if problems[stream] else count
+            outputs[name] = None if problems[stream] else value
 
     state: dict[str, Any] = {}
     if now.pool is not None:

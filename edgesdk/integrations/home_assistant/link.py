@@ -15,6 +15,7 @@ from edgesdk.integrations.home_assistant.outputs import (
     Quantity,
     custom_outputs,
     output_name,
+    planned_measures,
     planned_numbers,
     planned_zones,
 )
@@ -43,7 +44,11 @@ class HomeAssistantLink:
         self._node = node
         self._site_id = site_id
         self._state = state_directory(node.config.node)
-        self._activity = ActivityTracker(node.publishes_images, feed_of=self._shared_feed)
+        self._activity = ActivityTracker(
+            node.publishes_images,
+            feed_of=self._shared_feed,
+            speed_unit=lambda: node.config.node.speed_unit,
+        )
         self._resets = TotalResets()  # outlives a publisher, as the counters do
         self._publisher: HomeAssistant | None = None
         self._broker: tuple[str, str | None] | None = None
@@ -115,6 +120,7 @@ class HomeAssistantLink:
         shared = node.host.shared_cameras()
         has_history = spec.config.history is not None
         totals = self._totals(plan)
+        measures = planned_measures(plan, spec.config.node.speed_unit)
 
         of_nodes: dict[str, list[str]] = {}
         for listed in node.host.listed_nodes().values():
@@ -124,7 +130,7 @@ class HomeAssistantLink:
         places = node.host.places()
         statuses = {} if places is None else places.last_statuses()
         return NodeDetails(
-            numbers={**planned_numbers(plan), **totals.numbers},
+            numbers={**planned_numbers(plan), **totals.numbers, **measures},
             custom=custom_outputs(plan),
             zones=zones,
             occupied={zone for zone in zones if self._activity.is_occupied(zone)},
@@ -134,6 +140,7 @@ class HomeAssistantLink:
             load=node.executor_pool.utilisation(),
             counting_since=totals.counting_since,
             today=totals.today,
+            measures={name: self._activity.measure(name) for name in measures},
             without_owner={name: view.problem for name, view in shared.items() if view.problem},
             of_nodes=of_nodes,
             places={name: statuses.get(name) for name in spec.config.places},

@@ -6,12 +6,17 @@ from typing import TYPE_CHECKING, Literal
 
 from edgesdk.graph.operators import OPERATORS, FieldType
 from edgesdk.integrations.problems import StreamName
+from edgesdk.support.speeds import SpeedUnit
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 
-Quantity = Literal["number", "total", "duration", "speed"]
-"""A total only grows until its counter restarts. Durations are in s, and speeds in m/s."""
+Quantity = Literal["number", "total", "duration", "speed", "km/h", "mph"]
+"""A total only grows until its counter restarts. A duration is in s, and a speed in m/s."""
+
+LAST_SPEED = "last speed"
+LAST_STAY = "last stay"
+LONGEST_STAY = "longest stay"
 
 _QUANTITY_OF_FIELD: dict[FieldType, Quantity] = {
     "int": "number",
@@ -40,6 +45,23 @@ def planned_numbers(plan: ExecutionPlan) -> dict[str, tuple[StreamName, Quantity
                     name = f"{output_name(stream, output)} {field}"
                     numbers[name] = stream, _quantity(plan, operator, field)
     return numbers
+
+
+def planned_measures(
+    plan: ExecutionPlan, unit: SpeedUnit
+) -> dict[str, tuple[StreamName, Quantity]]:
+    """Returns the sensors for speeds and stays, by names such as ``road north last speed``."""
+    measures: dict[str, tuple[StreamName, Quantity]] = {}
+    for stream, outputs in plan.outputs.items():
+        for output, index in outputs.items():
+            operator = plan.operators[index]
+            prefix = output_name(stream, output)
+            if operator.kind == "line_count" and "ground" in operator.params:
+                measures[f"{prefix} {LAST_SPEED}"] = stream, unit
+            elif operator.kind == "zone_count":
+                measures[f"{prefix} {LAST_STAY}"] = stream, "duration"
+                measures[f"{prefix} {LONGEST_STAY}"] = stream, "duration"
+    return measures
 
 
 def custom_outputs(plan: ExecutionPlan) -> list[str]:

@@ -19,13 +19,16 @@ class _Output(NamedTuple):
     """Describes an output that follows a tracker.
 
     *key* is that under which a rule names it, ``zones`` or ``lines``, or empty. *classes* are those
-    of its objects, in lower case; None if a custom operator decides them.
+    of its objects, in lower case; None if a custom operator decides them. It *may_pause* if a
+    motion gate lets no frame through for as long as nothing moves.
     """
 
     camera: str
     name: str
     key: str
     classes: frozenset[str] | None
+    has_ground: bool
+    may_pause: bool
 
 
 def rule_warnings(rules: Rules, plans: Iterable[ExecutionPlan]) -> list[str]:
@@ -70,10 +73,14 @@ def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[st
                 remedy = _nearest_name(name, known)
             yield f".{key}: {name!r} never fires: none of its cameras has that {key[:-1]}{remedy}"
 
-    if rule.directions and not rule.lines and not any(one.key == "lines" for one in outputs):
-        yield ".directions: it never fires: none of its cameras has a line; draw one"
+    for key in ("directions", "faster_than"):
+        if getattr(rule, key) and not rule.lines and not any(one.key == "lines" for one in outputs):
+            yield f".{key}: it never fires: none of its cameras has a line; draw one"
 
-    selected = [output for output in outputs if _selects(rule, output)] or outputs
+    selected = [output for output in outputs if _selects(rule, output)]
+    yield from _threshold_faults(rule, selected)
+
+    selected = selected or list(outputs)
     if all(output.classes is not None for output in selected):
         watched = {label for output in selected for label in output.classes or ()}
         for name in rule.classes:
@@ -82,8 +89,23 @@ def _faults(rule: NotificationConfig, outputs: Sequence[_Output]) -> Iterator[st
                 yield f".classes: {name!r} never fires: its cameras do not watch for it{remedy}"
 
 
+def _threshold_faults(rule: NotificationConfig, selected: Sequence[_Output]) -> Iterator[str]:
+    measured = {output.name for output in selected if output.has_ground}
+    unmeasured = {output.name for output in selected} - measured
+    if rule.faster_than and unmeasured and (rule.lines or not measured):
+        yield (
+            f".faster_than: it never fires at {_listed(unmeasured)}: a speed needs a ground; mark "
+            "one in the camera's editor, or give line_count the parameter ground"
+        )
+    if rule.longer_than and (paused := {output.name for output in selected if output.may_pause}):
+        yield (
+            f".longer_than: it does not fire in {_listed(paused)} while nothing moves; give the "
+            'application\'s gate a period, such as every="10s"'
+        )
+
+
 def _selects(rule: NotificationConfig, output: _Output) -> bool:
-    if output.key == "lines" and rule.directions and not rule.lines:
+    if output.key == "lines" and (rule.directions or rule.faster_than) and not rule.lines:
         return True
     return bool(output.key) and output.name in getattr(rule, output.key)
 
@@ -109,14 +131,25 @@ def _listed(names: Collection[str]) -> str:
 
 
 def _tracked_outputs(plan: ExecutionPlan) -> Iterator[_Output]:
-    for (_, camera), indices in plan.outputs.items():
+    for (app, camera), indices in plan.outputs.items():
         for name, index in indices.items():
             chain = _chain_of(plan, index)
             # A custom operator may give track ids to detections.
             if any(one.gives == "tracks" or one.custom is not None for one in chain):
                 last = chain[0]
                 key = "zones" if last.is_zone else "lines" if last.counts == "line" else ""
-                yield _Output(camera, name, key, _classes_of(chain))
+                has_ground = key == "lines" and "ground" in last.params
+                may_pause = _may_pause(plan, plan.selectors[app, camera][name])
+                yield _Output(camera, name, key, _classes_of(chain), has_ground, may_pause)
+
+
+def _may_pause(plan: ExecutionPlan, selectors: Iterable[int]) -> bool:
+    for index in selectors:
+        selector = plan.operators[index]
+        has_no_period = selector.kind == "gate" and selector.params["every_ns"] is None
+        if has_no_period or _may_pause(plan, selector.selectors):
+            return True
+    return False
 
 
 def _chain_of(plan: ExecutionPlan, index: int) -> list[PlannedOperator]:

@@ -9,6 +9,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from edgesdk.support.durations import format_seconds
+
 _LISTED_EARLIER = 5
 
 
@@ -16,7 +18,8 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     """Holds one message, as a web server receives it. *title* is the camera's, or the node's name.
 
     *time* is local, with its UTC offset. *earlier* counts the notifications that it stands for
-    besides its own. Only the event ``exceeded`` has a *place* and its *occupancy*.
+    besides its own. Only the event ``exceeded`` has a *place* and its *occupancy*. Only a rule with
+    ``longer_than`` gives *seconds*.
     """
 
     id: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
@@ -32,6 +35,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     line: str | None = None
     direction: str | None = None
     track_id: int | None = None
+    origin: str | None = None
+    speed: float | None = None
+    speed_unit: str | None = None
+    seconds: float | None = None
     earlier: int = 0
     jpeg: bytes | None = None
     place: str | msgspec.UnsetType = msgspec.UNSET
@@ -46,11 +53,27 @@ def event_message(attributes: Mapping[str, Any], time: datetime) -> str:
     """Returns a sentence for the *attributes* of an object's event."""
     subject = (attributes["class"] or "object").capitalize()
     action = "detected"
-    if attributes["event_type"] == "entered":
+    speed = ""
+    if attributes["seconds"] is not None:
+        action = f"in {attributes['zone']} for {_stay_text(attributes['seconds'])}"
+    elif attributes["event_type"] == "entered":
         action = f"entered {attributes['zone']}"
     elif attributes["event_type"] == "crossed":
         action = f"crossed {attributes['line']} ({attributes['direction']})"
-    return f"{subject} {action} at {time:%H:%M:%S}"
+        if attributes["origin"] is not None:
+            action += f" from {attributes['origin']}"
+        if attributes["speed"] is not None:
+            speed = f", at {attributes['speed']} {attributes['speed_unit']}"
+    return f"{subject} {action} at {time:%H:%M:%S}{speed}"
+
+
+def _stay_text(seconds: float) -> str:
+    """Returns ``8.2 s``, ``2 min 4 s`` or ``1 h 30 min``."""
+    minutes, rest = divmod(int(seconds), 60)
+    if not minutes:
+        return format_seconds(seconds)
+    parts = zip((*divmod(minutes, 60), rest), ("h", "min", "s"), strict=True)
+    return " ".join(f"{number} {unit}" for number, unit in parts if number)
 
 
 def summary_of(backlog: Sequence[Notification]) -> Notification:

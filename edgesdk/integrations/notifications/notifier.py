@@ -21,6 +21,7 @@ from edgesdk.errors import ConfigError
 from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detailed
 from edgesdk.integrations.notifications.backlog_file import BacklogFile
 from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter, Unsent
+from edgesdk.integrations.notifications.long_stays import LongStays
 from edgesdk.integrations.notifications.message import Notification, event_message, local_time
 from edgesdk.integrations.notifications.own_alarms import OWN_PREFIX, OwnAlarm, name_of, own_alarms
 from edgesdk.integrations.notifications.place_alarms import PlaceAlarms
@@ -98,6 +99,7 @@ class Notifier:
         self._destinations: Mapping[str, _Destination] = {}  # by rule
         self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
         self._delays: defaultdict[StreamName, EventDelay] = defaultdict(EventDelay)
+        self._long_stays: dict[str, LongStays] = {}  # by camera
         self._cooldowns = Cooldowns()
         self._written_name = written_name
         self.place_alarms = PlaceAlarms(member)
@@ -110,7 +112,7 @@ class Notifier:
         self._loop = BackgroundLoop(
             "notifications",
             self._send_due,
-            lambda: _CHECK_S if self._watches_problems or self._has_backlog else None,
+            lambda: _CHECK_S if self._has_periodic_work else None,
         )
         node.result_store.listeners.append(self._on_result)
 
@@ -179,10 +181,16 @@ class Notifier:
         outboxes = [one.sink.outbox for one in self._destinations.values()]
         return bool(self._backlog.unsent) or any(outbox.counts().pending for outbox in outboxes)
 
+    @property
+    def _has_periodic_work(self) -> bool:
+        return self._watches_problems or self._watches_stays or self._has_backlog
+
     def close(self) -> None:
         """Stops. The node closes the sinks."""
         self._loop.stop()
         self.place_alarms.close()
+        if self._watches_stays:
+            self._notified.save()
         self._save_backlog()
 
     def warnings(self) -> list[str]:
@@ -213,10 +221,16 @@ class Notifier:
         record = result.record
         camera = record.camera
         rules = {n: r for n, r in self._node.config.notifications.items() if r.covers(camera)}
-        events = self._events.update(record.app, camera, origin, result.values or {})
+        stay_rules = {name: rule for name, rule in rules.items() if rule.longer_than}
+        inside: list[ObjectEvent] = []
+        on_stay = inside.append if stay_rules else None
+        events = self._events.update(record.app, camera, origin, result.values or {}, on_stay)
         delay = self._delays[record.app, camera]
 
         due = delay.update(rules, events, track_boxes(origin), record.captured.mono_ns)
+        if stay_rules:
+            stays = self._long_stays.setdefault(camera, LongStays(camera, self._notified))
+            due += stays.update(stay_rules, record.app, inside, record.captured.mono_ns)
         for name, event in due:
             rule = rules[name]
             unix_s = record.captured.utc_ns / SECOND
@@ -225,7 +239,7 @@ class Notifier:
 
             has_image = rule.image and self._node.privacy.allows(camera, None)
             view = origin.view if has_image else None
-            notification = self._of_event(name, camera, event, unix_s)
+            notification = self._of_event(name, camera, event, unix_s, is_stay=name in stay_rules)
             config = self._node.spec.cameras.get(camera)
             if rule.cooldown_per == "place" and config is not None and config.place:
                 written_name = self._written_name(name)
@@ -252,8 +266,12 @@ class Notifier:
             self.place_alarms.note_outcome(notification.id, False)
         self.send(notification, image)
 
-    def _of_event(self, rule: str, camera: str, event: ObjectEvent, unix_s: float) -> Notification:
-        attributes = event.attributes
+    def _of_event(
+        self, rule: str, camera: str, event: ObjectEvent, unix_s: float, *, is_stay: bool
+    ) -> Notification:
+        attributes = event.attributes_in(self._node.config.node.speed_unit)
+        if not is_stay:
+            attributes["seconds"] = None
         return Notification(
             rule=rule,
             node=self._node.name,
@@ -267,6 +285,10 @@ class Notifier:
             line=attributes["line"],
             direction=attributes["direction"],
             track_id=attributes["track_id"],
+            origin=attributes["origin"],
+            speed=attributes["speed"],
+            speed_unit=attributes["speed_unit"],
+            seconds=attributes["seconds"],
         )
 
     def _title(self, camera: str) -> str:
@@ -285,6 +307,10 @@ class Notifier:
     def _watches_problems(self) -> bool:
         return any(rule.problems for rule in self._node.config.notifications.values())
 
+    @property
+    def _watches_stays(self) -> bool:
+        return any(rule.longer_than for rule in self._node.config.notifications.values())
+
     def _send_due(self) -> None:
         while self._unencoded:
             self.send(*self._unencoded.popleft())
@@ -292,6 +318,8 @@ class Notifier:
             self._check_problems(self._node.config.notifications)
         elif not self._watches_problems:
             self.site_alarms.announce(())
+        if self._watches_stays:
+            self._notified.save()
         self._save_backlog()
 
     def send_or_discard(self, notification: Notification) -> bool:

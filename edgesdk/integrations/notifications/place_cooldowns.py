@@ -36,7 +36,9 @@ def cooldown_key(name: str, rule: NotificationConfig, place: str, salt: str) -> 
     """
     classes = sorted({label.casefold() for label in rule.classes})
     events = bool(rule.zones), bool(rule.lines or rule.directions), sorted(set(rule.directions))
-    description = msgspec.json.encode((salt, name, rule.url, place, classes, events))
+    # Other rules have the same key as on a node of release 0.10.
+    thresholds = [(bool(rule.faster_than), bool(rule.longer_than))] if rule.has_threshold else []
+    description = msgspec.json.encode((salt, name, rule.url, place, classes, events, *thresholds))
     return hashlib.blake2b(description, digest_size=16).hexdigest()
 
 

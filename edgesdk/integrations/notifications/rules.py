@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.runtime.accounting.problem_log import ProblemLog
 from edgesdk.support.durations import parse_hours
+from edgesdk.support.speeds import parse_speed
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
@@ -33,14 +34,21 @@ def selects(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
     if rule.problems or (classes and (attributes["class"] or "").casefold() not in classes):
         return False
 
-    is_about_lines = bool(rule.lines or rule.directions)
+    is_about_lines = bool(rule.lines or rule.directions or rule.faster_than)
     if attributes["event_type"] == "entered":
-        return attributes["zone"] in rule.zones
+        is_long = rule.longer_than is None or attributes["seconds"] * SECOND > rule.longer_than
+        return attributes["zone"] in rule.zones and is_long
     if attributes["event_type"] == "crossed":
         has_line = not rule.lines or attributes["line"] in rule.lines
         has_direction = not rule.directions or attributes["direction"] in rule.directions
-        return is_about_lines and has_line and has_direction
+        return is_about_lines and has_line and has_direction and _is_fast(rule, attributes)
     return not rule.zones and not is_about_lines
+
+
+def _is_fast(rule: NotificationConfig, attributes: Mapping[str, Any]) -> bool:
+    if rule.faster_than is None:
+        return True
+    return attributes["speed"] is not None and attributes["speed"] > parse_speed(rule.faster_than)
 
 
 def is_within_hours(rule: NotificationConfig, time: datetime) -> bool:
@@ -110,7 +118,7 @@ class EventDelay:
         for event in events:
             track = self._tracks.setdefault(event.track, _Track(capture_ns))
             for name, rule in rules.items():
-                if selects(rule, event.attributes):
+                if rule.longer_than is None and selects(rule, event.attributes):
                     track.waiting.append((name, event))
 
         due = []
@@ -128,7 +136,8 @@ def _take_due(track: _Track, rules: Rules) -> list[tuple[str, ObjectEvent]]:
     for name, event in track.waiting:
         if name not in rules:  # a reload has removed it
             continue
-        after_ns = rules[name].after
+        # The fastest cars are in view for the shortest time, and only a real track has a speed.
+        after_ns = 0 if rules[name].faster_than else rules[name].after
         if track.tracked_ns + _JITTER_NS >= (_TRACKED_NS if after_ns is None else after_ns):
             due.append((name, event))
         else:

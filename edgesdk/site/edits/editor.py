@@ -75,7 +75,7 @@ def build_entries(
 
 def site_settings(config: Config, site_id: str) -> SiteSettings:
     zone = config.node.time_zone or machine_time_zone()
-    return SiteSettings(site_id, zone, rule_of(zone))
+    return SiteSettings(site_id, zone, rule_of(zone), config.node.speed_unit)
 
 
 def portable_application(name: str, app: ApplicationConfig) -> tuple[ApplicationConfig, bytes]:

@@ -27,8 +27,12 @@ from edgesdk.config import (
 from edgesdk.config.reading import without_defaults
 from edgesdk.deployment.records import Digest
 from edgesdk.errors import MalformedMessage
+from edgesdk.support.speeds import SpeedUnit
 
 _Zone = Annotated[str, Meta(max_length=100)]
+# Release 0.10 ignores unknown keys, so it would apply a rule about speeds or stays to all objects.
+# Such rules travel under a key that it ignores as a whole.
+_THRESHOLD_RULES = "threshold_notifications"
 
 
 class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,11 +86,13 @@ class SiteSettings(msgspec.Struct, frozen=True):
         id: The fingerprint of the site's first cluster. Home Assistant's entities keep their ids
             if a takeover creates another one.
         time_zone: Its name if it has one. *time_zone_rule* serves a node that lacks that name.
+        speed_unit: None from an editor of release 0.10.
     """
 
     id: Digest
     time_zone: _Zone
     time_zone_rule: _Zone
+    speed_unit: SpeedUnit | None = None
 
 
 class CameraIndex(msgspec.Struct, frozen=True, kw_only=True):
@@ -181,15 +187,21 @@ def digest_of(blob: bytes) -> str:
 
 def encode_entry(entry: CameraEntry) -> bytes:
     """Returns *entry* as MessagePack. Raises TypeError for parameters that are not plain data."""
-    return msgspec.msgpack.encode(without_defaults(entry))
+    table = without_defaults(entry)
+    for name, rule in entry.notifications.items():
+        if rule.has_threshold:
+            table.setdefault(_THRESHOLD_RULES, {})[name] = table["notifications"].pop(name)
+    return msgspec.msgpack.encode(table)
 
 
 def decode_entry(blobs: Mapping[str, bytes], digest: str) -> CameraEntry:
     """Reads the entry *digest* among *blobs*. Raises MalformedMessage."""
     try:
         table: Any = msgspec.msgpack.decode(blobs.get(digest, b""))
+        if _THRESHOLD_RULES in table:
+            table["notifications"] = table.get("notifications", {}) | table[_THRESHOLD_RULES]
         return msgspec.convert(table, CameraEntry, dec_hook=read_value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError):
         # The decoder's message could quote a password.
         raise MalformedMessage(
             "its entry cannot be read; install the same version of edgesdk on both nodes"

@@ -141,9 +141,13 @@ class _Merger:
                 )
 
     def node_config(self) -> NodeConfig:
-        """Returns ``[node]`` with the site's time zone."""
+        """Returns ``[node]`` with the site's time zone and unit of speeds."""
         own = self._own.node
         site = self.index.site
+        if site is not None and site.speed_unit not in (None, own.speed_unit):
+            if own.speed_unit != NodeConfig().speed_unit:
+                self._warn_of_local_edit("node", " speed_unit")
+            own = replace(own, speed_unit=site.speed_unit)
         if site is None or not rule_of(site.time_zone_rule):
             return own
         if own.time_zone is not None and rule_of(own.time_zone) != site.time_zone_rule:

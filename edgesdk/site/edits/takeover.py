@@ -282,6 +282,8 @@ def _site_keys(
     zone = merged.node.time_zone
     if zone and rule_of(zone) != rule_of(own.node.time_zone or machine_time_zone()):
         keys["node", "time_zone"] = zone
+    if merged.node.speed_unit != own.node.speed_unit:
+        keys["node", "speed_unit"] = merged.node.speed_unit
     if merged.history is not None and merged.history != own.history:
         keys["history", "results"] = _periods_in_days(merged.history).get("results")
     return keys

@@ -37,6 +37,21 @@ def gate(camera: edge.Camera):
 
 
 @edge.app
+def road(camera: edge.Camera):
+    tracks = camera.detect("any").track()
+    ground = [(0, 0, 0, 0), (1, 0, 32, 0), (1, 1, 32, 24), (0, 1, 0, 24)]
+    return {
+        "west": tracks.line_count(line=[(0.4, 1), (0.4, 0)], ground=ground),
+        "east": tracks.line_count(line=[(0.6, 1), (0.6, 0)], ground=ground),
+    }
+
+
+def car_at(speed):
+    """Returns the frames of a car on that road, whose *speed* is in metres per second."""
+    return [[("car", (x, 100, x + 80, 150))] for x in range(5, 240, speed)]
+
+
+@edge.app
 def peak(camera: edge.Camera):
     cars = camera.detect("any").track().filter(classes=["car"])
     return cars.count().window(seconds=60, field="now")
@@ -129,6 +144,27 @@ def test_objects_that_cross_both_ways_in_one_frame_have_their_directions(watched
     ]
     events = events_of(watched(script, gate), "event_type", "class", "direction")
     assert events[2:] == [("crossed", "person", "in"), ("crossed", "car", "out")]
+
+
+def test_a_crossing_has_its_origin_and_speed_and_sets_the_sensor(watched):
+    run = watched(car_at(10), road)
+    *_, first, second = events_of(run, "line", "origin", "speed", "speed_unit")
+    assert first[:2] == ("west", None)
+    assert second == ("east", "west", pytest.approx(36, abs=1), "km/h")
+    assert run.activity.measure("door road east last speed") == second[2]
+
+
+def test_the_longest_stay_outlasts_a_missed_detection(watched):
+    run = watched([[PERSON]] * 25 + [[]] * 5, porch)
+    assert run.activity.measure("door porch longest stay") == 2
+    assert run.activity.measure("door porch last stay") is None
+    run.clock.now += 3
+    assert run.activity.measure("door porch longest stay") == 0
+
+
+def test_the_last_stay_is_that_of_an_exit(watched):
+    run = watched([[]] + [[PERSON]] * 12 + [[]] * 30, porch)
+    assert run.activity.measure("door porch last stay") == pytest.approx(1.0, abs=0.15)
 
 
 def test_events_are_of_the_tracks_behind_an_output(watched):

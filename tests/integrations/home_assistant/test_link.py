@@ -6,6 +6,7 @@ import json
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 from paho.mqtt import subscribe
 
 from edgesdk.config import parse_config
@@ -81,6 +82,21 @@ def test_a_broker_under_serve_starts_no_pool_and_gives_the_same_ids(site, config
         wait_for(lambda: "door steps occupancy" in ids(site), "the new zone")
         assert [name for name in ids(site) if "porch" in str(name)] == []
         assert ids(site)["door objects total"] == with_pool["door objects total"]
+
+
+@pytest.mark.slow
+def test_speeds_and_stays_are_sensors_with_units(site, config):
+    settings = config(SERVE)
+    settings.apps["door"].params.update(
+        lines={"gate": [[0.8, 0], [0.8, 1]]},
+        ground=[[0, 0, 0, 0], [1, 0, 9, 0], [1, 1, 9, 9], [0, 1, 0, 9]],
+    )
+    with start_node(replace(settings, node=replace(settings.node, speed_unit="mph"))):
+        wait_for(lambda: '"door door porch longest stay": 0' in str(site.log), "a value")
+        announced = json.loads(messages(site, "/config")[-1][1])["cmps"].values()
+    units = {one["name"]: (one.get("dev_cla"), one.get("unit_of_meas")) for one in announced}
+    assert units["door gate last speed"] == ("speed", "mph")
+    assert units["door porch last stay"] == units["door porch longest stay"] == ("duration", "s")
 
 
 @pytest.mark.slow

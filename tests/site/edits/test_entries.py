@@ -11,7 +11,13 @@ from edgesdk.config import parse_config
 from edgesdk.deployment.records import SignedRecord
 from edgesdk.errors import ConfigError, MalformedMessage
 from edgesdk.site.edits.editor import build_entries, site_settings
-from edgesdk.site.edits.entries import CameraIndex, SharedRevision, SignedIndex
+from edgesdk.site.edits.entries import (
+    CameraEntry,
+    CameraIndex,
+    SharedRevision,
+    SignedIndex,
+    encode_entry,
+)
 from edgesdk.site.edits.overlay import merge_entries, with_private_cameras_pinned
 from edgesdk.site.sharing.fitness import Fault
 from edgesdk.support.time_units import DAY
@@ -154,6 +160,15 @@ def test_a_camera_whose_frames_stay_on_their_node_does_not_move():
     config = parse_config(CLUSTER + DOOR.replace("keep", 'frames = "node", keep'))
     assert with_private_cameras_pinned(config, "b").cameras["door"].nodes == ("b",)
     assert with_private_cameras_pinned(config, "").cameras["door"].nodes == ("a",)
+
+
+def test_a_rule_about_speeds_travels_with_its_unit_and_is_hidden_from_release_0_10(merged):
+    rule = 'notifications.a = { url = "x://a", faster_than = "9 mph" }'
+    config = merged(f'node.speed_unit = "mph"\n{DOOR}{rule}').config
+    assert (config.notifications["a"].faster_than, config.node.speed_unit) == ("9 mph", "mph")
+
+    entry = CameraEntry(camera=config.cameras["door"], notifications=config.notifications)
+    assert msgspec.msgpack.decode(encode_entry(entry))["notifications"] == {}
 
 
 def test_only_an_administrators_signature_of_an_index_is_valid(authority, administrator):

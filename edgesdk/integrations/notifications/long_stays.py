@@ -1,0 +1,98 @@
+"""Decides when a rule with ``longer_than`` reports a stay. Times are arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from edgesdk.integrations.notifications.rules import Rules, selects
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.integrations.object_events import ObjectEvent, TrackKey
+    from edgesdk.runtime.accounting.problem_log import ProblemLog
+
+_GONE_NS = 25 * SECOND  # behind the gate of watch, an object that is missed once is unseen for 20 s
+# Follows a rule's name in the log's entry that is open while a reported object is still there.
+_STAY_SUFFIX = ":stay"
+
+
+@dataclass
+class _Stay:
+    """Holds a stay as the application *app* has last seen it, and the rules that are *done*."""
+
+    app: str
+    done: set[str]
+    seconds: float = 0.0
+    seen_ns: int = 0
+
+
+class LongStays:
+    """Reports each stay on one *camera* once per rule. Not thread-safe.
+
+    Stays begin anew after a restart or a failover. If *notified* shows that a reported object was
+    still there by then, the rule does not report those that were in view.
+    """
+
+    def __init__(self, camera: str, notified: ProblemLog) -> None:
+        self._camera = camera
+        self._notified = notified
+        self._stays: dict[tuple[TrackKey, str], _Stay] = {}
+        self._last_ns: int | None = None
+        self._resumed_ns = 0
+
+    def update(
+        self, rules: Rules, app: str, inside: Sequence[ObjectEvent], now_ns: int
+    ) -> list[tuple[str, ObjectEvent]]:
+        """Takes the objects *inside* the zones of *app* in a frame. Returns those that are due,
+        each with the name of its rule. All *rules* have ``longer_than``."""
+        if self._last_ns is None or abs(now_ns - self._last_ns) > _GONE_NS:
+            self._resumed_ns = now_ns
+        self._last_ns = now_ns
+
+        due = []
+        for event in inside:
+            stay = self._stay_of(event, rules, app, now_ns)
+            if stay.app != app:  # it shares the tracker and the zone's name
+                continue
+            stay.seconds = event.attributes["seconds"]
+            stay.seen_ns = now_ns
+            for name, rule in rules.items():
+                if name not in stay.done and selects(rule, event.attributes):
+                    stay.done.add(name)
+                    due.append((name, event))
+
+        for key, stay in list(self._stays.items()):
+            if stay.app == app and abs(now_ns - stay.seen_ns) > _GONE_NS:
+                del self._stays[key]
+        self._note_reported(rules, now_ns)
+        return due
+
+    def _stay_of(self, event: ObjectEvent, rules: Rules, app: str, now_ns: int) -> _Stay:
+        key = event.track, event.attributes["zone"]
+        stay = self._stays.get(key)
+        if stay is None:
+            done = set()
+            for name, rule in rules.items():
+                if event.was_there and key[1] in rule.zones and self._is_open(name):
+                    done.add(name)
+            stay = self._stays[key] = _Stay(app, done)
+        elif stay.app != app:
+            if abs(now_ns - stay.seen_ns) > _GONE_NS:  # a reload has removed that application
+                stay.app = app
+        elif event.attributes["seconds"] < stay.seconds:  # it has left and returned
+            stay.done.clear()
+        return stay
+
+    def _note_reported(self, rules: Rules, now_ns: int) -> None:
+        # After a start or an outage, the tracker needs some frames to find the objects again.
+        is_settled = now_ns - self._resumed_ns > _GONE_NS
+        present = [stay for stay in self._stays.values() if abs(now_ns - stay.seen_ns) <= _GONE_NS]
+        for name in rules:
+            is_there = any(name in stay.done for stay in present)
+            if is_there != self._is_open(name) and (is_there or is_settled):
+                self._notified.note_notification(name + _STAY_SUFFIX, self._camera)
+
+    def _is_open(self, rule: str) -> bool:
+        return self._notified.is_open(rule + _STAY_SUFFIX, self._camera)
