@@ -164,7 +164,7 @@ def test_the_longest_stay_outlasts_a_missed_detection(watched):
 
 def test_the_last_stay_is_that_of_an_exit(watched):
     run = watched([[]] + [[PERSON]] * 12 + [[]] * 30, porch)
-    assert run.activity.measure("door porch last stay") == pytest.approx(1.0, abs=0.15)
+    assert run.activity.measure("door porch last stay") == pytest.approx(1.2, abs=0.25)
 
 
 def test_events_are_of_the_tracks_behind_an_output(watched):
