@@ -24,7 +24,7 @@ _MAX_POINTS = 200
 _MAX_CLASSES = 100
 _MIN_WIDTH = 0.005  # of the frame, as in the web UI
 _SHAPE_KEYS = ("zones", "lines", "ignore", "ignore_motion")
-_EDITABLE_KEYS = ("classes", "score", *_SHAPE_KEYS)
+EDITABLE_KEYS = ("classes", "score", *_SHAPE_KEYS, "ground")
 # Classes become part of a model's reference, so none may make that look like a path or an address.
 _CLASS_NAME = re.compile(r"\w[\w '&().+-]*")
 
@@ -32,11 +32,12 @@ _Name = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f]{1,64}\Z")]
 _Fraction = Annotated[float, Meta(ge=0, le=1)]
 _Points = Annotated[list[tuple[_Fraction, _Fraction]], Meta(min_length=2, max_length=_MAX_POINTS)]
 _Shapes = Annotated[dict[_Name, _Points], Meta(max_length=_MAX_SHAPES)]
+_Ground = Annotated[list[tuple[_Fraction, _Fraction, float, float]], Meta(max_length=_MAX_POINTS)]
 
 
 class WatchParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Holds new values of parameters. One that is left out stays as it is. A *score* of null
-    selects the model's."""
+    selects the model's, and an empty *ground* removes it."""
 
     classes: Annotated[list[_Name], Meta(min_length=1, max_length=_MAX_CLASSES)] | UnsetType = UNSET
     score: Annotated[float, Meta(gt=0, le=1)] | UnsetType | None = UNSET
@@ -44,6 +45,7 @@ class WatchParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     lines: _Shapes | UnsetType = UNSET
     ignore: _Shapes | UnsetType = UNSET
     ignore_motion: _Shapes | UnsetType = UNSET
+    ground: _Ground | UnsetType = UNSET
 
 
 class WatchEdit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,9 +57,19 @@ class WatchEdit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class WatchSave(WatchEdit, frozen=True, forbid_unknown_fields=True):
     """Also names the *new_counters*: lines and zones whose totals start at 0, even if they replace
-    one of the same name."""
+    one of the same name. A *dry_run* saves nothing: it checks the values, without regard to the
+    camera, and returns them with their ``ground_fit``."""
 
     new_counters: Annotated[list[_Name], Meta(max_length=2 * _MAX_SHAPES)] = []
+    dry_run: bool = False
+
+
+class GroundProjection(msgspec.Struct, frozen=True):
+    """Holds the homography *to_image* from metres to fractions of the frame, and the largest
+    *misfit* of a point, in metres."""
+
+    to_image: list[list[float]]
+    misfit: float
 
 
 class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +77,7 @@ class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     *refusal* explains why they cannot be saved. *warnings* are about the last edit. *node*
     has them in its file, as part of *all_params*, which a node of release 0.10 does not send.
+    If *is_custom*, *app* passes them on to ``watch``, and *all_params* omits its other parameters.
     """
 
     app: str = ""
@@ -74,16 +87,21 @@ class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     node: str = ""
     all_params: dict[str, Any] | None = None
+    is_custom: bool = False
+    ground_fit: GroundProjection | None = None
 
 
 def settings_of(app: str, params: Mapping[str, Any]) -> WatchSettings:
-    editable = {key: params[key] for key in _EDITABLE_KEYS if key in params}
+    editable = {key: params[key] for key in EDITABLE_KEYS if key in params}
     revision = hashlib.sha256(repr((app, editable)).encode()).hexdigest()[:16]
     return WatchSettings(app=app, params=editable, revision=revision, all_params=dict(params))
 
 
-def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any]:
-    """Returns *params* with the values of *edit*. Raises UsageError."""
+def edited_params(
+    params: Mapping[str, Any], edit: WatchParams, *, keeps_empty: bool = False
+) -> dict[str, Any]:
+    """Returns *params* with the values of *edit*. An empty value removes its key, unless it
+    *keeps_empty* ones, which override a custom application's defaults. Raises UsageError."""
     for name in () if edit.classes is UNSET else edit.classes:
         is_plain = _CLASS_NAME.fullmatch(name) is not None and not is_path(name.partition("@")[0])
         if not is_plain and name not in params.get("classes", ()):
@@ -93,7 +111,7 @@ def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any
     for key, value in msgspec.json.decode(msgspec.json.encode(edit)).items():
         if key in _SHAPE_KEYS and key != "lines":
             _check_areas(value, params.get(key, {}))
-        if value:
+        if value or (keeps_empty and value is not None):
             edited[key] = value
         elif edited.get(key):
             del edited[key]

@@ -6,20 +6,25 @@ Those for ``NAME@NODE`` go to that node, which answers only the one in its ``[cl
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
+from weakref import WeakKeyDictionary
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
-from edgesdk.config import load_config
+from edgesdk.config import ApplicationConfig, load_config
 from edgesdk.config.editing import check_editable
 from edgesdk.config.watch_settings import (
+    GroundProjection,
     WatchEdit,
+    WatchParams,
     WatchSave,
     WatchSettings,
     added_counters,
@@ -27,19 +32,21 @@ from edgesdk.config.watch_settings import (
     settings_of,
 )
 from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.graph.operators.objects.ground import fit_ground
 from edgesdk.node.config_source import ConfigSource, content_of
 from edgesdk.node.params_edit import ParamsEdit
 from edgesdk.runtime.accounting.totals import TotalSelection
-from edgesdk.runtime.loader import load_application
+from edgesdk.runtime.loader import DeployedConfig, load_application
 from edgesdk.runtime.management.inputs import Change
 from edgesdk.runtime.management.reconfigurer import SubmittedChange
 from edgesdk.runtime.node_views import redacted_params, watch_of
 from edgesdk.runtime.service import NodeService
-from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest, NodeTooOld, fan_out
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.graph.application import Application
     from edgesdk.history.places.logs import PlaceCounter
     from edgesdk.runtime.agent import Agent
     from edgesdk.site.places.service import PlaceService
@@ -67,6 +74,7 @@ _READ = NodeRequest[_PeerRequest, WatchSettings](
 _SAVE = dataclasses.replace(_READ, timeout_s=LONG_REQUEST_S)
 _READ_OWN = dataclasses.replace(_READ, verb="camera.own_watch")
 _SAVE_OWN = dataclasses.replace(_READ_OWN, timeout_s=LONG_REQUEST_S)
+_TAKES_GROUND = NodeRequest[None, bool]("camera.takes_ground", bool, 3.0)  # release 0.10 lacks it
 
 
 class WatchEditor(NodeService):
@@ -83,6 +91,8 @@ class WatchEditor(NodeService):
         self._source = source
         self._member = member
         self._places = places
+        self._forwarded: WeakKeyDictionary[Application[Any], dict[str, Any] | None]
+        self._forwarded = WeakKeyDictionary()
 
     def start(self) -> None:
         """Does nothing: it works on demand."""
@@ -97,6 +107,7 @@ class WatchEditor(NodeService):
         return {
             **_READ.serve(self._answer_peer, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES),
             **_READ_OWN.serve(self._answer_inviter, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES),
+            **_TAKES_GROUND.serve(lambda _caller, _body: True, for_nodes=True),
         }
 
     def settings(self, camera: str) -> WatchSettings:
@@ -122,6 +133,12 @@ class WatchEditor(NodeService):
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"invalid request: {error}") from None
 
+        ground_fit = _ground_fit(save.params)
+        if save.dry_run:
+            return WatchSettings(params=edited_params({}, save.params), ground_fit=ground_fit)
+        if ground_fit is not None:
+            self._check_nodes_take_ground(camera)
+
         edit = WatchEdit(save.revision, save.params)
         name, _, node = camera.partition("@")
         if not node and not self._is_edited_elsewhere(camera):
@@ -141,6 +158,27 @@ class WatchEditor(NodeService):
 
         warnings = self._orphaned_places(camera, before, settings, {})
         return replace(settings, warnings=[*settings.warnings, *warnings])
+
+    def _check_nodes_take_ground(self, camera: str) -> None:
+        """Raises EdgeError if a node that saves or runs *camera* would not know the parameter."""
+        member = self._member
+        if member is None:
+            return
+        nodes = {camera.partition("@")[2]}
+        entry = self._agent.node.config.cameras.get(camera)
+        if entry is not None and entry.nodes:
+            entries = self._source.entries
+            spares = () if entries is None else entries.spares.get(camera, ())
+            nodes = {self._editor(), *entry.nodes, *spares}
+
+        others = sorted(nodes - {"", self._own_name()})
+        replies = fan_out(lambda node: member.peer_requests.ask(node, _TAKES_GROUND, None), others)
+        for node, error in replies.errors.items():
+            if isinstance(error, NodeTooOld):
+                raise EdgeError(
+                    f"edgesdk on node {node} is too old for a ground; upgrade it, or delete the "
+                    "ground to save the other changes"
+                )
 
     def _is_edited_elsewhere(self, camera: str) -> bool:
         """Raises UsageError for an unknown camera."""
@@ -219,10 +257,33 @@ class WatchEditor(NodeService):
         return self._save(camera, peer_request.edit, peer_request.new_counters, account, caller)
 
     def _running_settings(self, camera: str) -> WatchSettings:
-        watch = watch_of(self._agent.node.spec, camera)
-        if watch is None:
-            return WatchSettings(refusal="no watch application runs on this camera alone")
-        return settings_of(*watch)
+        spec = self._agent.node.spec
+        if watch := watch_of(spec, camera):
+            return settings_of(*watch)
+
+        for placement in spec.placements:
+            name = placement.application.name
+            entry = spec.config.apps.get(name)
+            if entry is None or isinstance(entry, DeployedConfig) or placement.cameras != (camera,):
+                continue
+            if params := self._forwarded_params(placement.application, camera):
+                return replace(settings_of(name, params), is_custom=True)
+        return WatchSettings(
+            refusal="no watch application runs on this camera alone, nor one that passes its "
+            "parameters on to watch"
+        )
+
+    def _forwarded_params(
+        self, application: Application[Any], camera: str
+    ) -> dict[str, Any] | None:
+        """Builds *application* only once, because that runs its code."""
+        from edgesdk.runtime.watch_forwarding import forwarded_params
+
+        if application not in self._forwarded:
+            self._forwarded[application] = self._agent.reconfigurer.between_attempts(
+                lambda: forwarded_params(application, camera)
+            )
+        return self._forwarded[application]
 
     def _own_settings(self, camera: str) -> WatchSettings:
         settings = self._running_settings(camera)
@@ -235,7 +296,7 @@ class WatchEditor(NodeService):
         """Returns the settings as they are on disk, so that text to paste erases no edit there."""
         settings = self._running_settings(camera)
         file = self._agent.reconfigurer.latest().file.origin
-        if isinstance(file, Path) and file.is_file():
+        if isinstance(file, Path) and file.is_file() and not settings.is_custom:
             with suppress(EdgeError, KeyError):
                 application = load_application(self._agent.node.config.apps[settings.app].app)
                 entry = load_config(file, warns=False).apps[settings.app]
@@ -310,10 +371,14 @@ class WatchEditor(NodeService):
 
         entry = self._agent.node.config.apps[settings.app]
         before = dict(entry.params or {})
-        params_edit = ParamsEdit(settings.app, before, edited_params(before, edit.params))
+        after = edited_params(before, edit.params, keeps_empty=settings.is_custom)
+        params_edit = ParamsEdit(settings.app, before, after)
+        if settings.is_custom:
+            _check_custom(settings, entry, camera, edit.params, after)
+        elif params_edit.keys:
+            load_application(entry.app).with_params(**after).build()
         if not params_edit.keys:
             return settings, params_edit, None
-        load_application(entry.app).with_params(**params_edit.after).build()
 
         reconfigurer = self._agent.reconfigurer
         undoing.enter_context(params_edit.written(reconfigurer, account))
@@ -347,6 +412,35 @@ class WatchEditor(NodeService):
         from edgesdk.site.places.check import edit_warnings
 
         return edit_warnings(config, self._own_name(), camera, before, saved, wanted)
+
+
+def _ground_fit(edit: WatchParams) -> GroundProjection | None:
+    """Returns None unless *edit* sets a ground. Raises UsageError."""
+    if not edit.ground:
+        return None
+    try:
+        fit = fit_ground(edit.ground)
+    except ValueError as error:
+        raise UsageError(f"the ground needs {error}") from None
+    return GroundProjection(np.linalg.inv(fit.homography).tolist(), fit.misfit)
+
+
+def _check_custom(
+    settings: WatchSettings,
+    entry: ApplicationConfig,
+    camera: str,
+    edit: WatchParams,
+    after: Mapping[str, Any],
+) -> None:
+    """Raises UsageError unless *edit* reaches ``watch`` when *entry* has the parameters *after*."""
+    from edgesdk.runtime.watch_forwarding import check_forwarded
+
+    params = copy.copy(entry.params or {})  # a table from a file keeps its location
+    params.clear()
+    params.update(after)
+    wanted = edited_params(settings.params, edit)
+    keys = list(msgspec.to_builtins(edit))
+    check_forwarded(settings.app, replace(entry, params=params), camera, wanted, keys)
 
 
 def _how_to_allow(node: str) -> str:

@@ -87,6 +87,34 @@ def test_shapes_are_drawn_moved_renamed_and_deleted(page, shop):
     assert "ignore_motion" not in params
 
 
+def test_a_ground_is_marked_checked_moved_and_deleted(page, tabs, shop):
+    file, url = shop
+    tabs.allow("400")
+    page.goto(f"{url}/#camera=door")
+    press(page, "Mark the ground")
+    for corner in ((0.2, 0.9), (0.8, 0.9), (0.6, 0.4), (0.9, 0.2)):
+        drag(page, corner)
+    expect(page.locator(".outcome")).to_contain_text("sides A and B")
+    page.get_by_label("Side A").fill("3,5")
+    page.get_by_label("Side B").fill("10")
+    expect(page.locator(".outcome")).to_contain_text("fold it over")
+    expect(page.get_by_role("button", name="Save")).to_be_disabled()
+
+    drag(page, (0.9, 0.2), (0.4, 0.4))
+    expect(page.locator(".hint").first).to_contain_text("0.5 m by 0.5 m")
+    expect(page.locator(".metres .over")).to_be_visible()
+    assert_fits(page)
+    rows = (0.2, 0.9, 0, 0), (0.8, 0.9, 3.5, 0), (0.6, 0.4, 3.5, 10), (0.4, 0.4, 0, 10)
+    assert save(page, file)["ground"] == near(*rows)
+
+    press(page, "ground")
+    drag(page, (0.7, 0.8), (0.8, 0.8))
+    assert save(page, file)["ground"] == near(*[(x + 0.1, *rest) for x, *rest in rows])
+    press(page, "Mark the ground")
+    press(page, "Delete")
+    assert "ground" not in save(page, file)
+
+
 def test_a_refused_edit_is_offered_as_text_and_survives_closing(tabs, shop):
     file, url = shop
     tabs.allow("409")

@@ -34,6 +34,7 @@ ALSO_RESTRICTED = """
 """
 BOTH = """
     activity camera.diagnosis camera.handover camera.heads camera.own_watch camera.watch
+    camera.takes_ground
     cameras.entry cameras.images cameras.index cameras.list cameras.live cameras.owners
     clients.frames deploy.program deploy.records history.copies
     history.counts history.erase history.holders history.non_recipients

@@ -10,7 +10,7 @@ import pytest
 import tomlkit
 
 from edgesdk import start_node
-from edgesdk.config import load_config
+from edgesdk.config import ApplicationConfig, load_config
 from edgesdk.config.watch_settings import (
     WatchParams,
     WatchSettings,
@@ -21,15 +21,26 @@ from edgesdk.config.watch_settings import (
 from edgesdk.errors import UsageError
 from edgesdk.node.web import node_accounts
 from edgesdk.node.web.node_accounts import NodeAccounts
+from edgesdk.runtime.accounting.totals import TotalName
+from edgesdk.runtime.loader import load_entry
+from edgesdk.runtime.watch_forwarding import check_forwarded, forwarded_params
 from edgesdk.site.places.check import edit_warnings
 from edgesdk.support.toml import loads
-from tests.integrations.home_assistant.mock_camera import MockCamera
+from tests.integrations.home_assistant.mock_camera import PORCH, MockCamera
 from tests.node.shop import PORCH_ZONE, write_shop
-from tests.waiting import PATIENCE
+from tests.waiting import PATIENCE, wait_for
 
 PATH = "/cameras/door/watch"
 LINE = [[0.5, 0.0], [0.5, 1.0]]
 AREA = [[0.0, 0.0], [1.0, 0.0], [1.0, 1.0]]
+GROUND = [[0.2, 0.9, 0, 0], [0.8, 0.9, 4, 0], [0.6, 0.4, 4, 10], [0.4, 0.4, 0, 10]]
+CUSTOM = """import edgesdk as edge
+from edgesdk.programs import watch
+
+@edge.app
+def app(camera, {}):
+    return {}
+"""
 APP = '[apps.door]\napp = "a:b"  # first\n'
 SHAPES = "kept = [[0, 0], [1, 0], [1, 1]]  # second\n{prefix}gone = [[0, 0], [1, 0], [0, 1]]\n"
 LAYOUTS = {
@@ -128,7 +139,8 @@ def test_a_save_warns_only_of_places_that_lose_a_door(tmp_path, edited, door, is
 
 
 class Shop:
-    def __init__(self, file, node, client):
+    def __init__(self, file, node, client, camera):
+        self.camera = camera
         self.file = file
         self.node = node
         self.client = client
@@ -147,7 +159,7 @@ def shop(tmp_path):
         file = write_shop(tmp_path, camera, PORCH_ZONE, rule, web='remote = "127.0.0.1:0"')
         file.chmod(0o640)
         with start_node(file) as node, httpx.Client(base_url=node.url, timeout=PATIENCE) as client:
-            yield Shop(file, node, client)
+            yield Shop(file, node, client, camera)
 
 
 @pytest.mark.slow
@@ -182,6 +194,8 @@ def test_nothing_else_can_be_changed(shop):
         {"classes": ["model.onnx"]},
         {"classes": []},
         {"score": 2},
+        {"ground": GROUND[:3]},
+        {"ground": [[x, x, *place] for x, _, *place in GROUND]},
         {"lines": {"porch": LINE}},
         {"lines": {"tracks": LINE}},
         {"lines": {"a": AREA}},
@@ -234,6 +248,77 @@ def test_only_an_account_with_the_right_may_save(shop, caplog):
         with caplog.at_level(logging.INFO, "edgesdk.node.watch_editor"):
             assert shop.save({"score": 0.6}, remote).is_success
     assert "account anna edited camera door: score" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_ground_restarts_no_total(shop):
+    def cross_and_expect(total):
+        gate = TotalName("door", "door", "gate", "line_count")
+        shop.node.node.pipeline_manager.totals.add(gate, {"in": 1}, 0)  # a mock crossing
+        wait_for(lambda: output("gate").get("in") == total, f"a total of {total}")
+        wait_for(lambda: output("porch").get("total") == 1, "the visitor")
+
+    def output(name):
+        view = shop.client.get("/cameras").json()["cameras"]["door"]["applications"]["door"]
+        return view["outputs"].get(name, {})
+
+    shop.camera.people = [PORCH]
+    shop.save({"lines": {"gate": LINE}}).raise_for_status()
+    cross_and_expect(1)
+
+    assert shop.save({"ground": GROUND}).json()["params"]["ground"] == GROUND
+    cross_and_expect(2)
+    shop.file.write_text(shop.file.read_text().replace("10.0", "12.0"))
+    assert shop.node.reload().apps_changed == ["door"]
+    cross_and_expect(3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolation", ["thread", "process"])
+def test_a_custom_application_saves_what_it_passes_on_and_shows_nothing_else(shop, isolation):
+    parameters = f"*, key, model, zones, lines={ {'gate': LINE} }, ground=None, score=0.5"
+    call = "watch(camera, model=model, zones=zones, lines=lines, ground=ground)"
+    (shop.file.parent / "own.py").write_text(CUSTOM.format(parameters, call))
+    text = shop.file.read_text().replace("params = {", 'params = { key = "hush",')
+    own = f'"own.py:app"\nisolation = "{isolation}"'
+    shop.file.write_text(text.replace('"edgesdk.programs:watch"', own))
+    shop.node.reload()
+
+    settings = shop.client.get(PATH)
+    assert (settings.json()["refusal"], settings.json()["params"]["lines"]) == ("", {"gate": LINE})
+    assert "hush" not in settings.text + shop.client.get("/cameras").text
+    assert "does not pass score on to watch" in shop.save({"score": 0.7}).text
+
+    assert shop.save({"lines": {}, "ground": GROUND}).json()["params"]["ground"] == GROUND
+    assert set(shop.node.node.plan.outputs["door", "door"]) == {"tracks", "objects", "porch"}
+    assert load_config(shop.file).apps["door"].params["key"] == "hush"
+
+
+@pytest.mark.parametrize(
+    ("parameters", "returned", "verdict"),
+    [
+        ("**params", "watch(camera, **params)", ""),
+        ("**params", "watch(camera, classes='car', **params)", "does not take"),
+        ("**params", "watch(camera)", "does not pass classes, ground on"),
+        ("classes=(), lines={}", "watch(camera, lines=lines)", "does not take"),
+        ("classes='car', lines={}, ground=None", "watch(camera, classes=classes)", "pass ground"),
+        ("**params", "watch(camera, **params)['objects']", "does not pass ground"),
+        ("", "watch(camera)", None),
+        ("**params", "camera.detect('yolox-nano', classes='car')", None),
+    ],
+)
+def test_an_edit_must_reach_watch(tmp_path, parameters, returned, verdict):
+    (tmp_path / "own.py").write_text(CUSTOM.format(parameters, returned))
+    entry = ApplicationConfig(app=f"{tmp_path}/own.py:app")
+    assert (forwarded_params(load_entry("door", entry), "door") is None) == (verdict is None)
+
+    wanted = {"classes": ["dog"], "ground": GROUND}
+    edited = ApplicationConfig(app=entry.app, params=wanted)
+    if verdict:
+        with pytest.raises(UsageError, match=verdict):
+            check_forwarded("door", edited, "door", wanted, wanted)
+    elif verdict is not None:
+        check_forwarded("door", edited, "door", wanted, wanted)
 
 
 def test_only_a_new_polygon_needs_an_area():

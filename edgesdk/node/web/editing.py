@@ -26,8 +26,8 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
     """Returns the routes of ``/cameras/NAME/watch``."""
 
     async def settings(request: Request) -> Response:
-        """Returns the ``classes``, ``score``, ``zones``, ``lines``, ``ignore`` and
-        ``ignore_motion`` that are set for the camera's ``watch``, and their ``revision``.
+        """Returns the ``classes``, ``score``, ``zones``, ``lines``, ``ignore``, ``ignore_motion``
+        and ``ground`` that are set for the camera's ``watch``, and their ``revision``.
         ``refusal`` explains why this client cannot save them, or is empty. Another node's own
         camera is named ``NAME@NODE``.
         """
@@ -43,7 +43,7 @@ def editing_routes(editor: WatchEditing) -> list[Route]:
         """Writes ``params`` into the configuration file, reloads the node, and returns the new
         settings. The JSON body, of at most 64 KB, also has the ``revision`` that was read. The
         status is 400 for invalid values, 403 without the right to edit or from another origin, and
-        409 if they cannot be saved now.
+        409 if they cannot be saved now. With ``dry_run``, it only checks the values.
         """
         if not request.scope.get(MAY_EDIT, True):
             return PlainTextResponse(f"{NO_RIGHT}\n", 403)

@@ -17,6 +17,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError, SinkError
 from edgesdk.integrations.home_assistant import device
+from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.runtime.management.assignment import DeployedApplication
 from edgesdk.site.sharing import service
 from edgesdk.support.background import loop_time_ns
@@ -351,6 +352,26 @@ def test_a_save_on_any_listed_node_reaches_all_with_the_notification_rules(nodes
     settings = nodes.get("b", "/cameras/door/watch").json()
     assert "on node a" in settings["refusal"]
     assert (settings["node"], list(settings["params"]["lines"])) == ("a", ["gate"])
+
+
+def test_a_ground_is_refused_while_a_node_of_the_camera_is_too_old(nodes, monkeypatch):
+    nodes.write("a", nodes.door(), is_editor=True)
+    nodes.write("b")
+    nodes.start("a")
+    with monkeypatch.context() as mock_release:
+        mock_release.setattr(WatchEditor, "verbs", lambda self: {})
+        nodes.start("b")
+    wait_for(lambda: nodes.view("b"), "the entry")
+
+    def save(node, **params):
+        revision = nodes.get(node, "/cameras/door/watch").json()["revision"]
+        url = f"{nodes.running[node].url}/cameras/door/watch"
+        return httpx.put(url, json={"revision": revision, "params": params}, timeout=PATIENCE)
+
+    ground = [[0, 0, 0, 0], [1, 0, 8, 0], [1, 1, 8, 8], [0, 1, 0, 8]]
+    assert "node b is too old for a ground" in save("a", ground=ground).text
+    assert save("a", score=0.6).is_success
+    assert save("b", ground=ground).json()["params"] == {"score": 0.6, "ground": ground}
 
 
 def test_a_draft_in_a_nodes_file_does_not_block_a_peers_edit(nodes):

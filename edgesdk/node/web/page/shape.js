@@ -62,6 +62,12 @@ export function freeName(stem, names) {
   return name;
 }
 
+/** The keys of a table, one on each line. A null stands for a key to remove. */
+export function tomlEntries(table) {
+  const line = ([key, value]) => (value === null ? `# remove ${key}` : `${tomlKey(key)} = ${tomlValue(value)}`);
+  return Object.entries(table).map(line).join("\n");
+}
+
 /** The table of node.toml that runs watch with these params on the camera. */
 export function watchTable(app, camera, params) {
   const lines = [`[apps.${tomlKey(app)}]`, 'app = "edgesdk.programs:watch"'];

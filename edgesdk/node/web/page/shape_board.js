@@ -2,7 +2,7 @@
 
 import { svg } from "/chart.js";
 import { arrow, drawnAt, nearest } from "/shape.js";
-import { isComplete, isCounter, isLine } from "/watch_draft.js";
+import { isComplete, isCounter, isGround, isLine } from "/watch_draft.js";
 
 /** @typedef {import("/watch_draft.js").Point} Point */
 /** @typedef {import("/watch_draft.js").Shape} Shape */
@@ -42,6 +42,8 @@ export class ShapeBoard {
   isDrawing = false;
   /** Whether the image lacks the names of lines and zones. */
   labelsCounters = false;
+  /** The lines of the ground's grid of metres. @type {Point[][]} */
+  grid = [];
 
   #element;
   #onChange;
@@ -92,15 +94,35 @@ export class ShapeBoard {
   }
 
   render() {
-    // Lines come last, so that one inside a zone can be selected.
-    const ordered = [...this.shapes.entries()].sort(([, a], [, b]) => Number(isLine(a)) - Number(isLine(b)));
+    // The ground comes first and lines last, so that a shape inside a larger one can be selected.
+    const layerOf = (/** @type {Shape} */ shape) => Number(isLine(shape)) - Number(isGround(shape));
+    const ordered = [...this.shapes.entries()].sort(([, a], [, b]) => layerOf(a) - layerOf(b));
     const parts = ordered.map(([index, shape]) => this.#drawShape(shape, index));
+    if (this.selected && isGround(this.selected)) parts.unshift(this.#drawGrid());
     if (this.#cursor && this.isDrawing) {
       const [x, y] = this.#inPixels(this.#cursor);
       parts.push(...outlined("path", { d: `M${x - 14},${y}h28M${x},${y - 14}v28` }));
     }
     this.#element.querySelector("g")?.replaceChildren(...parts);
     this.#element.classList.toggle("drawing", this.isDrawing);
+  }
+
+  #drawGrid() {
+    const lines = this.grid.filter((ends) => ends.length > 0);
+    const group = svg("g", { class: "metres" });
+    group.append(...outlined("path", { d: lines.map((ends) => `M${ends.map((end) => this.#inPixels(end)).join(" ")}`).join("") }));
+    return group;
+  }
+
+  /**
+   * Returns a label in the middle of some points.
+   * @param {Point[]} points
+   * @param {string} text
+   */
+  #drawLabel(points, text) {
+    const mean = (/** @type {number} */ axis) => points.reduce((sum, point) => sum + point[axis], 0) / points.length;
+    const [x, y] = this.#inPixels([mean(0), mean(1)]);
+    return svg("text", { x, y: Math.max(14, y - 10) }, text);
   }
 
   /**
@@ -119,10 +141,10 @@ export class ShapeBoard {
       const points = path(/** @type {Point[]} */ (arrow([shape.points[0], shape.points[1]], width / height || 1)));
       group.append(...outlined("polyline", { points, "marker-end": "url(#tip)" }));
     }
-    if (isComplete(shape) && (this.labelsCounters || !isCounter(shape))) {
-      const mean = (/** @type {number} */ axis) => shape.points.reduce((sum, point) => sum + point[axis], 0) / shape.points.length;
-      const [x, y] = this.#inPixels([mean(0), mean(1)]);
-      group.append(svg("text", { x, y: Math.max(14, y - 10) }, shape.name));
+    if (isComplete(shape) && shape.sides && isSelected) {
+      group.append(this.#drawLabel(shape.points.slice(0, 2), "A"), this.#drawLabel(shape.points.slice(1, 3), "B"));
+    } else if (isComplete(shape) && (this.labelsCounters || !isCounter(shape))) {
+      group.append(this.#drawLabel(shape.points, shape.name));
     }
     for (const point of isSelected ? shape.points : []) {
       const [cx, cy] = this.#inPixels(point);
@@ -199,12 +221,14 @@ export class ShapeBoard {
 
   #release() {
     this.#drag = null;
-    this.#endCompleteLine();
+    this.#endCompleteShape();
     this.#onChange();
   }
 
-  #endCompleteLine() {
-    if (this.selected && isLine(this.selected) && isComplete(this.selected)) this.isDrawing = false;
+  /** Ends the drawing of a shape that has a fixed number of points. */
+  #endCompleteShape() {
+    const shape = this.selected;
+    if (shape && (isLine(shape) || isGround(shape)) && isComplete(shape)) this.isDrawing = false;
   }
 
   /** @param {KeyboardEvent} event */
@@ -224,7 +248,7 @@ export class ShapeBoard {
     } else if (this.isDrawing && (event.key === "Enter" || event.key === " ")) {
       this.#cursor = cursor;
       shape.points.push(cursor);
-      this.#endCompleteLine();
+      this.#endCompleteShape();
     } else if (isErasing && this.isDrawing) {
       shape.points.pop();
     } else if (isErasing) {

@@ -1,11 +1,12 @@
-// One camera, large, with the editor of its lines, zones, ignored areas, classes and score.
+// One camera, large, with the editor of its lines, zones, ignored areas, ground, classes and score.
 
 import { element, showAlerts } from "/common.js";
+import { GroundGrid } from "/ground_grid.js";
 import { closeCamera, openCamera } from "/live_images.js";
-import { code, freeName, watchTable } from "/shape.js";
+import { code, freeName, tomlEntries, watchTable } from "/shape.js";
 import { ShapeBoard } from "/shape_board.js";
 import { askBeforeLeaving } from "/shared/user_work.js";
-import { isComplete, isCounter, isLine, newCounters, nounOf, problemOf, withChanges } from "/watch_draft.js";
+import { isComplete, isCounter, isGround, isLine, lacksSides, newCounters, nounOf, problemOf, rowsOf, withChanges } from "/watch_draft.js";
 import { WatchSession } from "/watch_session.js";
 
 /** @typedef {import("/watch_draft.js").Shape} Shape */
@@ -15,7 +16,9 @@ const DRAWING_HINTS = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
   zone: "Click or tap the corners of the zone, on the ground. Then choose Done.",
   area: "Click or tap the corners of the area to ignore. Then choose Done.",
+  ground: "For speeds, click or tap the four corners of a rectangle on the ground, in order around it.",
 };
+const SIDE_INPUTS = ["side-a", "side-b"];
 
 const viewer = /** @type {HTMLDialogElement} */ (document.getElementById("viewer"));
 const part = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (viewer.querySelector(selector));
@@ -26,6 +29,7 @@ const snippets = /** @type {HTMLDetailsElement} */ (part("details"));
 const boardElement = /** @type {SVGSVGElement} */ (viewer.querySelector("svg"));
 const tools = [...viewer.querySelectorAll("[data-key]")];
 const board = new ShapeBoard(boardElement, onEdit);
+const grid = new GroundGrid(show);
 
 /** By camera. One with changes outlives the dialog. @type {Map<string, WatchSession>} */
 const sessions = new Map();
@@ -95,10 +99,18 @@ function showDraft() {
   }
 }
 
+function showGrid() {
+  const ground = board.shapes.find(isGround);
+  const isWanted = ground && !lacksSides(ground) && (ground === board.selected || "ground" in session.changes);
+  grid.follow(session.path, isWanted ? rowsOf(ground) : []);
+  board.grid = grid.lines;
+}
+
 function show() {
   showUnsaved();
   if (!viewer.open) return;
   showDraft();
+  showGrid();
   const isEditing = board.selected !== null || session.hasChanges;
   showImage(isEditing);
   board.labelsCounters = isEditing;
@@ -145,10 +157,15 @@ function showSelection(shape) {
     return;
   }
 
-  part(".hint").textContent = board.isDrawing ? DRAWING_HINTS[nounOf(shape)] : "Drag a corner, or the whole shape.";
+  part(".hint").textContent = board.isDrawing ? DRAWING_HINTS[nounOf(shape)] : `Drag a corner, or the whole shape. ${isGround(shape) ? grid.caption : ""}`;
+  part(".naming").hidden = isGround(shape);
+  for (const [index, name] of SIDE_INPUTS.entries()) {
+    part(`.${name}`).hidden = !shape.sides;
+    if (shape.sides && input(name).value !== shape.sides[index]) input(name).value = shape.sides[index];
+  }
   if (input("name").value !== shape.name) input("name").value = shape.name;
   input("motion").checked = shape.key === "ignore_motion";
-  part(".motion").hidden = isCounter(shape);
+  part(".motion").hidden = nounOf(shape) !== "area";
   button("turn").hidden = !isLine(shape) || !isComplete(shape);
   button("undo").hidden = !board.isDrawing || shape.points.length === 0;
 }
@@ -160,7 +177,7 @@ function restartNotices() {
 }
 
 function showSaving() {
-  const problem = problemOf(session.draft, session.params);
+  const problem = problemOf(session.draft, session.params) || ("ground" in session.changes ? grid.problem : "");
   const isChanged = session.hasChanges;
   let message = session.outcome || (isChanged ? ["Unsaved changes.", ...restartNotices()].join(" ") : "");
   if (session.refusal && !session.outcome && (isChanged || session.hasWatch)) {
@@ -186,9 +203,15 @@ function setText(target, text) {
 function showSnippets(shape) {
   const [cameraName] = session.camera.split("@");
   const file = `node.toml on ${session.node}`;
-  const action = session.hasWatch ? `In ${file}, replace these lines` : `Add these lines to ${file}`;
+  let action = session.hasWatch ? `In ${file}, replace these lines` : `Add these lines to ${file}`;
+  let text = watchTable(session.app, cameraName, withChanges(session.params, session.changes));
+  if (session.isCustom) {
+    // The application's other parameters may be secret, so the page does not have them.
+    action = `In ${file}, set these keys in the params of [apps.${session.app}]`;
+    text = tomlEntries(session.changes) || "# nothing has changed";
+  }
   setText(part(".how"), `${action}, then reload or restart that node.`);
-  setText(part("pre"), watchTable(session.app, cameraName, withChanges(session.params, session.changes)));
+  setText(part("pre"), text);
 
   const python = shape && isCounter(shape) ? code(nounOf(shape), shape.points) : "";
   setText(part("output"), python);
@@ -216,7 +239,10 @@ for (const tool of tools) {
     if (wasActive || session.isSaving) return;
     const shape = /** @type {Shape} */ ({ key: tool.getAttribute("data-key"), name: "", points: [] });
     shape.name = freeName(nounOf(shape), [...savedCounterNames(), ...board.shapes.map((other) => other.name)]);
-    board.beginDrawing(shape);
+    if (isGround(shape)) Object.assign(shape, { name: "ground", sides: ["", ""] });
+    const ground = isGround(shape) && board.shapes.find(isGround); // a camera has only one
+    if (ground) board.select(ground);
+    else board.beginDrawing(shape);
     boardElement.focus({ preventScroll: true });
   });
 }
@@ -226,6 +252,9 @@ on(part(".shapes"), "click", (event) => {
 });
 on(input("name"), "input", () => Object.assign(board.selected ?? {}, { name: input("name").value }));
 on(input("motion"), "change", () => Object.assign(board.selected ?? {}, { key: input("motion").checked ? "ignore_motion" : "ignore" }));
+for (const name of SIDE_INPUTS) {
+  on(input(name), "input", () => Object.assign(board.selected ?? {}, { sides: SIDE_INPUTS.map((side) => input(side).value) }));
+}
 on(input("classes"), "input", () => Object.assign(session.draft, { classes: input("classes").value }));
 on(input("score"), "input", () => Object.assign(session.draft, { score: input("score").value }));
 on(button("turn"), "click", () => board.selected?.points.reverse());

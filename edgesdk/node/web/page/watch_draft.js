@@ -3,8 +3,16 @@
 import { freeName, least } from "/shape.js";
 
 /** @typedef {[number, number]} Point In fractions of the frame. */
-/** @typedef {"lines" | "zones" | "ignore" | "ignore_motion"} ShapeKey */
-/** @typedef {{key: ShapeKey, name: string, points: Point[], savedName?: string}} Shape A new one has no savedName. */
+/** @typedef {"lines" | "zones" | "ignore" | "ignore_motion" | "ground"} ShapeKey */
+/**
+ * @typedef {object} Shape
+ * @property {ShapeKey} key
+ * @property {string} name
+ * @property {Point[]} points
+ * @property {string} [savedName] A new shape has none.
+ * @property {string[]} [sides] Of a ground that is a rectangle, in metres, as typed.
+ * @property {number[][]} [places] Of the points of any other ground, in metres.
+ */
 /** @typedef {{shapes: Shape[], classes: string, score: string}} Draft As typed. */
 /** @typedef {Record<string, any>} Params */
 
@@ -14,7 +22,8 @@ const RESERVED_NAMES = ["tracks", "objects"];
 const DEFAULT_CLASSES = ["person"];
 const PROPOSED_NAME = /^(line|zone|area)\d*$/;
 const MIN_WIDTH = 0.005; // of the frame; clicks along a row stray less from it
-const NOUNS = { lines: "line", zones: "zone", ignore: "area", ignore_motion: "area" };
+const NOUNS = { lines: "line", zones: "zone", ignore: "area", ignore_motion: "area", ground: "ground" };
+const GROUND_CORNERS = 4;
 
 /** @param {Shape} shape */
 export const nounOf = (shape) => NOUNS[shape.key];
@@ -23,10 +32,54 @@ export const nounOf = (shape) => NOUNS[shape.key];
 export const isLine = (shape) => shape.key === "lines";
 
 /** @param {Shape} shape */
-export const isCounter = (shape) => nounOf(shape) !== "area";
+export const isGround = (shape) => shape.key === "ground";
 
 /** @param {Shape} shape */
-export const isComplete = (shape) => shape.points.length >= (isLine(shape) ? least.line : least.zone);
+export const isCounter = (shape) => isLine(shape) || shape.key === "zones";
+
+/** @param {Shape} shape */
+export function isComplete(shape) {
+  if (isGround(shape)) return shape.points.length >= GROUND_CORNERS;
+  return shape.points.length >= (isLine(shape) ? least.line : least.zone);
+}
+
+/**
+ * Returns 0 for a text that is no length.
+ * @param {string} text
+ */
+function metresOf(text) {
+  const metres = Number(text.replace(",", ".").replace(/m\s*$/, ""));
+  return Number.isFinite(metres) && metres > 0 ? metres : 0;
+}
+
+/** @param {Shape} shape */
+export const lacksSides = (shape) => shape.sides?.map(metresOf).includes(0) ?? false;
+
+/** @param {number[]} sides */
+const cornersOf = ([a, b]) => [[0, 0], [a, 0], [a, b], [0, b]];
+
+/**
+ * Returns a shape as the parameter ground; empty unless it is a complete ground.
+ * @param {Shape | undefined} shape
+ */
+export function rowsOf(shape) {
+  if (!shape || !isGround(shape) || !isComplete(shape)) return [];
+  const places = shape.places ?? cornersOf((shape.sides ?? []).map(metresOf));
+  return shape.points.map((point, index) => [...point, ...places[index]]);
+}
+
+/**
+ * @param {number[][]} rows
+ * @returns {Shape}
+ */
+function groundOf(rows) {
+  const points = rows.map(([x, y]) => /** @type {Point} */ ([x, y]));
+  const places = rows.map((row) => row.slice(2));
+  const sides = places[2];
+  const isRectangle = String(places) === String(cornersOf(sides)) && Math.min(...sides) > 0;
+  // It has both keys, so that it replaces either kind in a merge.
+  return { key: "ground", name: "ground", points, sides: isRectangle ? sides.map(String) : undefined, places: isRectangle ? undefined : places };
+}
 
 /**
  * Returns what no two shapes may have in common.
@@ -35,7 +88,7 @@ export const isComplete = (shape) => shape.points.length >= (isLine(shape) ? lea
 const scopedName = (shape) => `${isCounter(shape) ? "counter" : shape.key} ${shape.name.trim()}`;
 
 /** @param {Shape | undefined} shape */
-const geometry = (shape) => JSON.stringify(shape && [shape.key, shape.points]);
+const geometry = (shape) => JSON.stringify(shape && [shape.key, shape.points, rowsOf(shape)]);
 
 /** @param {Shape[]} shapes */
 const byName = (shapes) => new Map(shapes.map((shape) => [scopedName(shape), shape]));
@@ -45,12 +98,14 @@ const byName = (shapes) => new Map(shapes.map((shape) => [scopedName(shape), sha
  * @returns {Draft}
  */
 export function draftOf(params) {
+  /** @type {Shape[]} */
   const shapes = [];
   for (const key of SHAPE_KEYS) {
     for (const [name, points] of Object.entries(params[key] ?? {})) {
       shapes.push({ key, name, points: structuredClone(points), savedName: name });
     }
   }
+  if (params.ground?.length >= GROUND_CORNERS) shapes.push(groundOf(params.ground));
   const classes = [params.classes ?? DEFAULT_CLASSES].flat().join(", ");
   return { shapes, classes, score: String(params.score ?? "") };
 }
@@ -69,6 +124,7 @@ function paramsOf(draft) {
     const shapes = draft.shapes.filter((shape) => shape.key === key && isComplete(shape));
     params[key] = Object.fromEntries(shapes.map((shape) => [shape.name.trim(), shape.points]));
   }
+  params.ground = rowsOf(draft.shapes.find(isGround));
   return params;
 }
 
@@ -146,7 +202,7 @@ function mergeShapes(shapes, before, after) {
       if (own && other) Object.assign(own, other);
       else if (own) shapes.splice(shapes.indexOf(own), 1);
       else if (other) shapes.push(other);
-    } else if (own && other && !old) {
+    } else if (own && other && !old && !isGround(own)) {
       // These are two new shapes. Every window proposes the same name, so that is no conflict.
       const isProposed = PROPOSED_NAME.test(name);
       own.name = freeName(isProposed ? nounOf(own) : name, [...shapes, ...after.values()].map((shape) => shape.name));
@@ -181,6 +237,11 @@ export function problemOf(draft, saved) {
   const savedShapes = draftOf(saved).shapes.map(geometry);
   const usedNames = new Set();
   for (const shape of draft.shapes) {
+    if (isGround(shape)) {
+      if (shape.points.length > 0 && !isComplete(shape)) return "The ground needs four corners.";
+      if (isComplete(shape) && lacksSides(shape)) return "Enter the ground's sides A and B in metres, such as 3.5.";
+      continue; // the node checks the rest
+    }
     const name = shape.name.trim();
     const isNewPolygon = isComplete(shape) && !isLine(shape) && !savedShapes.includes(geometry(shape));
     if (name === "") return `Enter a name for the ${nounOf(shape)}.`;

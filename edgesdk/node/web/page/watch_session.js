@@ -21,8 +21,9 @@ export class WatchSession {
   isSaving = false;
   /** Whether the settings are on display. */
   isOpen = false;
+  /** Whether the application is a custom one, which passes the params on to watch. */
+  isCustom = false;
 
-  #path;
   #onChange;
   #revision = "";
   /** Those that no attempt to save has reported yet. @type {string[]} */
@@ -49,7 +50,7 @@ export class WatchSession {
     this.params = known.params;
     this.hasWatch = known.hasWatch;
     this.draft = draftOf(known.params);
-    this.#path = `/cameras/${encodeURIComponent(camera)}/watch`;
+    this.path = `/cameras/${encodeURIComponent(camera)}/watch`;
     this.#onChange = onChange;
   }
 
@@ -106,7 +107,7 @@ export class WatchSession {
     const body = JSON.stringify({ revision, params: edits, new_counters: names });
     const headers = { "Content-Type": "application/json" };
     try {
-      const settings = await readJson(this.#path, { method: "PUT", headers, body, signal: AbortSignal.timeout(SAVE_TIMEOUT_MS) });
+      const settings = await readJson(this.path, { method: "PUT", headers, body, signal: AbortSignal.timeout(SAVE_TIMEOUT_MS) });
       this.#confirm(edits, settings.warnings);
       this.#adopt(settings);
     } catch (error) {
@@ -121,7 +122,7 @@ export class WatchSession {
 
   /** Reads the settings, and finds out what became of an unconfirmed save. Throws. */
   async #load(isCurrent = () => true) {
-    const settings = await readJson(this.#path).catch((error) => {
+    const settings = await readJson(this.path).catch((error) => {
       if (isCurrent()) this.refusal = sentence(error.message);
       throw error;
     });
@@ -153,7 +154,7 @@ export class WatchSession {
 
   /**
    * Takes the node's settings, and keeps the draft's changes.
-   * @param {{app: string, node: string, params: Params, all_params: Params | null, revision: string, refusal: string}} settings
+   * @param {{app: string, node: string, params: Params, all_params: Params | null, revision: string, refusal: string, is_custom: boolean}} settings
    */
   #adopt(settings) {
     this.refusal = sentence(settings.refusal);
@@ -164,6 +165,7 @@ export class WatchSession {
     this.hasWatch = true;
     this.params = settings.all_params ?? withChanges(this.params, changedParams(draftOf(settings.params), this.params));
     this.app = settings.app;
+    this.isCustom = settings.is_custom;
     this.#revision = settings.revision;
   }
 }
