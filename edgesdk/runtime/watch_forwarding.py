@@ -15,10 +15,10 @@ from edgesdk.config.watch_settings import EDITABLE_KEYS
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.graph.application import Application, BuiltApplication
 from edgesdk.graph.application_params import keyword_parameters
-from edgesdk.programs.watching import watch
 from edgesdk.runtime.isolation.applications import ApplicationWorkers, IsolatedApplication
-from edgesdk.runtime.loader import load_entry, with_params
+from edgesdk.runtime.loader import load_application, load_entry, with_params
 
+_WATCH = "edgesdk.programs:watch"
 _AREA_KEYS = {"ignore": "ignore", "ignore_motion": "ignore_until_entered"}  # in watch, in its gate
 _TRIAL_LINES = {"line": [[0.5, 0.0], [0.5, 1.0]]}
 
@@ -38,7 +38,8 @@ def forwarded_params(application: Application[Any], camera: str) -> dict[str, An
         for key in ("ground", *_AREA_KEYS):
             if application.params.get(key):
                 params[key] = application.params[key]
-        watch.with_params(**params)  # the application may give these keys another meaning
+        # The application may give these keys another meaning.
+        load_application(_WATCH).with_params(**params)
     except EdgeError:
         return None
     return params
@@ -56,7 +57,7 @@ def check_forwarded(
     if "ground" in keys and not wanted.get("lines"):
         wanted = {**wanted, "lines": _TRIAL_LINES}
         entry = with_params(entry, {"lines": _TRIAL_LINES})
-    expected = _params_in(watch.with_params(**wanted).build(camera))
+    expected = _params_in(load_application(_WATCH).with_params(**wanted).build(camera))
 
     remedy = f"change {entry.app}, or the values in its code"
     try:
@@ -70,7 +71,8 @@ def check_forwarded(
 
 def _params_in(built: BuiltApplication) -> dict[str, Any]:
     """Reads the editable parameters from the operators that ``watch`` has added to a graph."""
-    own_nodes = [node for node in built.nodes() if node.place.file == watch.place.file]
+    watch_file = load_application(_WATCH).place.file
+    own_nodes = [node for node in built.nodes() if node.place.file == watch_file]
     params: dict[str, Any] = {}
     for node in own_nodes:
         if node.kind == "filter" and node.params["classes"]:

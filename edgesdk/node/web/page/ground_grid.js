@@ -99,7 +99,7 @@ function gridOf(rows, fit) {
  * @returns {Point[]}
  */
 function visiblePart(ends, minDepth) {
-  const [near, far] = ends.toSorted((a, b) => a[2] - b[2]);
+  const [near, far] = [...ends].sort((a, b) => a[2] - b[2]);
   if (far[2] <= minDepth) return [];
   const hidden = near[2] < minDepth ? (minDepth - near[2]) / (far[2] - near[2]) : 0;
   const start = near.map((value, index) => value + hidden * (far[index] - value));
