@@ -282,6 +282,9 @@ def request_edit(contract: Contract, folder: Path) -> None:
         revision = client.get("/cameras/door/watch").json()["revision"]
         edit = {"revision": revision, "params": {"score": 0.6}}
         client.put("/cameras/door/watch", json=edit).raise_for_status()
+        ground = [[0, 0, 0, 0], [1, 0, 8, 0], [1, 1, 8, 8], [0, 1, 0, 8]]
+        trial = {"revision": "", "params": {"ground": ground}, "dry_run": True}
+        client.put("/cameras/door/watch", json=trial).raise_for_status()
 
 
 @pytest.mark.slow

@@ -85,6 +85,7 @@ NAMED_ON_PURPOSE = {
     # Names of loggers, not imports.
     "support.log": {"cluster", "integrations", "models", "node.web"},
     # Recognises a built-in application by its address.
+    "runtime.watch_forwarding": {"programs"},
     "site.edits.overlay": {"programs"},
     "history.replay.segment_applications": {"programs"},
 }
