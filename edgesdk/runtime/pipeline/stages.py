@@ -469,12 +469,19 @@ class StageGraph:
             return stage.planned.key, stage.planned.exact, stage.planned.owner
 
         other_stages = {identity(stage): stage for stage in other.stages.values()}
-        pairs = []
+        partners: dict[int, Stage] = {}
         for stage in self.stages.values():
-            other_stage = other_stages.get(identity(stage))
-            if other_stage is not None:
-                pairs.append((stage, other_stage))
-        return pairs
+            if other_stage := other_stages.pop(identity(stage), None):
+                partners[stage.index] = other_stage
+
+        for stage in self.stages.values():
+            if stage.planned.counts != "line" or stage.index in partners:
+                continue
+            for key, other_stage in other_stages.items():
+                if _differ_only_in_ground(stage.planned, other_stage.planned, partners):
+                    partners[stage.index] = other_stages.pop(key)
+                    break
+        return [(self.stages[index], partners[index]) for index in sorted(partners)]
 
     def feeding_inferences(self) -> set[int]:
         """Returns the indices of the stages on whose values an inference depends."""
@@ -622,3 +629,19 @@ class StageClock:
     kind: str
     id: str
     latency: LatencyHistogram = field(default_factory=LatencyHistogram)
+
+
+def _differ_only_in_ground(
+    line: PlannedOperator, other: PlannedOperator, partners: Mapping[int, Stage]
+) -> bool:
+    """Returns whether *line* counts as *other* did. *partners* has the others of its inputs."""
+
+    def others_of(indices: Iterable[int]) -> list[int]:
+        return [partners[index].index if index in partners else -1 for index in indices]
+
+    return (
+        line.params.get("ground") != other.params.get("ground")
+        and {**line.params, "ground": None} == {**other.params, "ground": None}
+        and others_of(line.inputs) == list(other.inputs)
+        and set(others_of(line.selectors)) == other.selectors
+    )
