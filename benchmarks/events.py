@@ -34,11 +34,11 @@ import duckdb
 import httpx
 import numpy as np
 import psutil
+from msgspec.structs import replace
 from playwright.sync_api import Page, sync_playwright
 
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.counts.days import count_day, save_day
-from edgesdk.history.counts.logs import SlotCounts
 from edgesdk.history.events.cache import read_cache, updated
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
@@ -209,7 +209,7 @@ def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
 
         day = count_day(str(folder), lambda _: ({}, ""), lambda _: {})
         analysed = [(start_ns // 1000, (start_ns + DAY) // 1000)]
-        day.counters["people"]["line"] = SlotCounts("line", line.counts, analysed, [])
+        day.counters["people"]["line"] = replace(line, analysed=analysed, unreliable=[])
         save_day(str(folder), day)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -18,6 +18,12 @@ from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.counts.copies import CounterId, SourcedLog, by_counter, read_copies
+from edgesdk.history.counts.day_states import (
+    READ_IN_CHILD,
+    DayState,
+    current_cache,
+    modification_times,
+)
 from edgesdk.history.counts.histograms import added
 from edgesdk.history.counts.logs import (
     HOUR_US,
@@ -42,7 +48,6 @@ from edgesdk.support.files import write_atomically
 from edgesdk.support.time_units import DAY, HOUR, MICROSECOND
 
 _TAG = COUNTS_TAG + b"2\n"
-_MAX_BYTES = 64 << 20
 _MAX_DAYS_IN_PROCESS = 400
 _DAYS_PER_CHILD = 8000
 
@@ -56,32 +61,21 @@ DayCounters = dict[str, dict[str, SlotCounts]]
 _HourCounts = tuple[int, str, str, SlotCounts]  # with the hour's start, the application and key
 
 
-class DayCounts(msgspec.Struct, frozen=True):
+class DayCounts(DayState, frozen=True):
     """Holds a day's *counters*, which have each object once, in a folder of the node *source*.
 
-    *hours* has the modification time of each hour's folder. *sizes* has the bytes of each file of
-    JSON lines, which grow without changing that time. *errors* name unreadable files. *origins*
-    has what each node has counted, and None if that is all of it.
+    *errors* name unreadable files. *origins* has what each node has counted, and None if that is
+    all of it.
     """
 
-    hours: dict[str, int]
-    sizes: dict[str, int]
     counters: DayCounters
     errors: list[str]
     source: str = ""
-    origins: dict[str, DayCounters | None] = {}
+    origins: dict[str, DayCounters | None] = msgspec.field(default_factory=dict)
 
     def counters_of(self, origin: str) -> DayCounters:
         counters = self.origins.get(origin, {})
         return self.counters if counters is None else counters
-
-    def is_current(self, folder: str) -> bool:
-        """Returns whether the day's *folder* still has the results that were counted."""
-        try:
-            sizes = {name: os.stat(f"{folder}/{name}").st_size for name in self.sizes}
-            return sizes == self.sizes and _modification_times(folder) == self.hours
-        except OSError:
-            return False
 
 
 _DECODER = msgspec.json.Decoder(DayCounts)
@@ -93,7 +87,7 @@ def count_day(folder: str, read_hour: HourReader, read_logs: LogReader) -> DayCo
     Raises HistoryError, and what the two readers raise.
     """
     # The state is taken first, so that a change during the reading makes the result outdated.
-    day = DayCounts(_modification_times(folder), {}, {}, [], source_of(Path(folder).parent))
+    day = DayCounts(modification_times(folder), {}, {}, [], source_of(Path(folder).parent))
     hours: list[_HourCounts] = []
     shared_hours: dict[int, list[SourcedLog]] = {}
     for hour_ns, hour_folder in sorted(hours_of(day_start_ns(folder), folder)):
@@ -185,43 +179,26 @@ def _with_hour(day: SlotCounts | None, hour: SlotCounts, hour_of_day: int) -> Sl
     return SlotCounts(hour.kind, day.counts, analysed, unreliable, day.values + hour.values)
 
 
-def _modification_times(folder: str) -> dict[str, int]:
-    times = {}
-    with suppress(OSError), ExitStack() as stack:  # the day has just expired
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)  # saves resolving 24 paths
-        stack.callback(os.close, descriptor)
-        for name in os.listdir(descriptor):
-            if name.isdigit():
-                times[name] = os.stat(name, dir_fd=descriptor).st_mtime_ns
-    return times
-
-
 def read_days(folders: Sequence[str]) -> dict[str, DayCounts | None]:
     """Returns the cache in each day's folder; None if it is missing, damaged or outdated.
 
     Raises HistoryError.
     """
     if len(folders) <= _MAX_DAYS_IN_PROCESS:
-        return {folder: _read_day(folder) for folder in folders}
+        return {folder: _decoded(current_cache(folder, COUNTS_FILE, _TAG)) for folder in folders}
 
     # A year of 16 cameras takes 170,000 system calls. In a node, each would then wait for the GIL.
     days: dict[str, DayCounts | None] = {}
     for start in range(0, len(folders), _DAYS_PER_CHILD):
         batch = folders[start : start + _DAYS_PER_CHILD]
-        days |= ask_reader(f"{__name__}:_read_in_child", batch, dict[str, DayCounts | None])
+        caches = ask_reader(READ_IN_CHILD, (batch, COUNTS_FILE, _TAG), list[msgspec.Raw])
+        days.update(zip(batch, map(_decoded, caches), strict=True))
     return days
 
 
-def _read_in_child(request: bytes) -> bytes:
-    folders = msgspec.json.decode(request, type=list[str])
-    return msgspec.json.encode({folder: _read_day(folder) for folder in folders})
-
-
-def _read_day(folder: str) -> DayCounts | None:
-    with suppress(OSError, msgspec.DecodeError), open(f"{folder}/{COUNTS_FILE}", "rb") as stream:
-        if stream.read(len(_TAG)) == _TAG and os.fstat(stream.fileno()).st_size <= _MAX_BYTES:
-            day = _DECODER.decode(stream.read())
-            return day if day.is_current(folder) else None
+def _decoded(data: bytes | msgspec.Raw) -> DayCounts | None:
+    with suppress(msgspec.DecodeError, UnicodeError):
+        return _DECODER.decode(data)
     return None
 
 
