@@ -32,6 +32,8 @@ nav:
       - start/watch-cameras.md
       - start/camera-placement.md
       - start/counts.md
+      - start/traffic-study.md
+      - start/queue.md
       - start/occupancy.md
       - start/notifications.md
       - start/second-machine.md

@@ -6,8 +6,10 @@ import pytest
 
 import edgesdk as edge
 from edgesdk.errors import EdgeError
+from edgesdk.graph.compiler import compile_applications
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.programs import watch
+from edgesdk.runtime.pipeline.stages import StageGraph
 from edgesdk.testing import ScriptedDetector
 from tests.graph.scripted_tracks import SIZE, detected, glide, play, zone_at
 from tests.graph.test_tracking import OPTIONS, frame
@@ -115,3 +117,17 @@ def test_an_interrupted_stay_is_not_reported(interruption):
         tracks = tracker.step(detected(objects), info)
         exits += zone.step(tracks, info, tracker.context).fields["exits"]
     assert exits == []
+
+
+def test_a_line_keeps_its_state_when_only_its_ground_changes():
+    def graph(line, **params):
+        app = ScriptedDetector([[]]).replace_in(watch.with_params(lines={"a": line}, **params))
+        return StageGraph(compile_applications([(app, "door")], resolve=None), "door")
+
+    def is_continued(new):
+        pairs = new.common_stages(graph(upright(0.5)))
+        return any(stage.planned.kind == "line_count" for stage, _ in pairs)
+
+    assert is_continued(graph(upright(0.5), ground=GROUND))
+    assert not is_continued(graph(upright(0.6), ground=GROUND))
+    assert not is_continued(graph(upright(0.5), ground=GROUND, fps=10))

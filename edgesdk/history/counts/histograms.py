@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 import numpy as np
 from msgspec import Meta
 
-from edgesdk.history.events.summary import Column
+if TYPE_CHECKING:
+    from edgesdk.history.events.summary import Column
 
 ROWS = 4096
 BINS = 16_384

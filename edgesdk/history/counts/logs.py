@@ -12,8 +12,14 @@ import msgspec
 import numpy as np
 
 from edgesdk.history.counts.histograms import Histograms, Series, bin_of, histograms_of
-from edgesdk.history.events.summary import Column, CounterKind, EventSummary, ResultColumns, row_of
-from edgesdk.history.events.zones import Measured
+from edgesdk.history.events.summary import (
+    Column,
+    CounterKind,
+    EventSummary,
+    Measured,
+    ResultColumns,
+    row_of,
+)
 from edgesdk.support.speeds import METRES_PER_SECOND
 
 SECOND_US = 1_000_000
@@ -51,7 +57,7 @@ class ObjectValues(NamedTuple):
 _Logged = TypeVar("_Logged", tuple[int, str, str], ObjectValues)
 
 
-class CounterLog(msgspec.Struct, frozen=True, array_like=True):
+class CounterLog(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Holds the time, class and direction of each object that one output has *counted*.
 
     An entry into a zone has the direction ``in``. It is empty where an old result leaves it open.
@@ -64,7 +70,7 @@ class CounterLog(msgspec.Struct, frozen=True, array_like=True):
     values: list[ObjectValues] = []
 
 
-class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
+class SlotCounts(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Holds the counts of one output in an hour or a day of UTC.
 
     *counts* has, by class, ``in`` and ``out`` of the first slot, then of the second, and so on.

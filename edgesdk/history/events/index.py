@@ -40,10 +40,10 @@ from edgesdk.history.events.summary import (
     HIDDEN_US,
     Box,
     EventSummary,
+    Measured,
     StoredEvent,
     longest_stays,
 )
-from edgesdk.history.events.zones import Measured
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.time_units import MICROSECOND
 

@@ -15,11 +15,12 @@ from edgesdk.history.events.summary import (
     Box,
     Column,
     CounterKind,
+    Measured,
     Mention,
     ResultColumns,
     Sightings,
 )
-from edgesdk.history.events.zones import Measured, TrackerOutputs, ZoneExit, ZoneReport, zone_visits
+from edgesdk.history.events.zones import TrackerOutputs, ZoneExit, ZoneReport, zone_visits
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -31,6 +31,8 @@ _BEYOND_RESTART = -1  # in place of a frame count
 Box = tuple[float, float, float, float]
 Column = NDArray[Any]
 CounterKind = Literal["line", "zone"]
+Measured = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+"""A speed or a stay."""
 
 
 class Sightings(NamedTuple):

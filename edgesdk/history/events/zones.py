@@ -8,12 +8,12 @@ releases lack them, and are interpreted only as far as their other outputs agree
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import numpy as np
 
-from edgesdk.history.events.summary import ResultColumns, ZoneVisits
+from edgesdk.history.events.summary import Measured, ResultColumns, ZoneVisits
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
@@ -29,10 +29,6 @@ class TrackerOutputs(msgspec.Struct, frozen=True):
 
     outputs: tuple[str, ...]
     zones: tuple[str, ...]
-
-
-Measured = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
-"""A speed or a stay."""
 
 
 class ZoneExit(msgspec.Struct, gc=False):

@@ -18,7 +18,7 @@ _REAPPEARANCE_NS = SECOND
 
 @dataclass(slots=True)
 class _Stay:
-    """Holds when a track came inside, and when it was *last* seen there.
+    """Holds when a track came inside, and when it was last seen there.
 
     Attributes:
         absent_ns: Since when it has been outside or unseen; None while it is inside.
