@@ -47,7 +47,7 @@ COMMANDS = {
     "apps": ("deploy:apps", "Show each application's version and state on each node."),
     "cameras": ("cameras:cameras", "List and select the cameras of a cluster."),
     "graph": ("graph:graph", "Show the operator graph of applications."),
-    "counts": ("counts:counts", "Show the counts of lines and zones by hour or day."),
+    "counts": ("counts:counts", "Show the counts of lines and zones, by period."),
     "survey": ("survey:survey", "Count video files at the times when they were filmed."),
     "search": ("search:search", "Find recorded events by describing them."),
     "query": ("history:query", "Query stored results with SQL."),

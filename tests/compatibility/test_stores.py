@@ -6,6 +6,7 @@ the archive records.
 
 import functools
 import hashlib
+import itertools
 import json
 import os
 import sqlite3
@@ -514,7 +515,10 @@ def test_web_accounts_keep_the_right_to_edit(written) -> None:
 @since_0169e1ae
 def test_copied_counts_and_forgotten_spans(written) -> None:
     was = written["copied_counts"]
-    assert_whole({hour: read_copies(hour) for hour in was["hours"]}, was["hours"])
+    copies = {hour: msgspec.to_builtins(read_copies(hour)) for hour in was["hours"]}
+    for *_, log in itertools.chain(*copies.values()):
+        assert log.pop() == []  # the values, which those releases did not measure
+    assert_whole(copies, was["hours"])
     assert_whole(read_sharing(Path("shared/standby/history/door")), was["sharing"])
 
 

@@ -52,8 +52,12 @@ def test_no_module_outside_the_graph_lists_counters_by_name():
         if "graph" not in file.relative_to(package).parts
         and re.search(f'"({names})"', file.read_text())
     ]
-    # They read stored results, including the files of release 0.3.
-    assert naming == ["history/events/packed_results.py", "history/events/result_columns.py"]
+    # The core lies below the graph. The others read stored results, also those of release 0.3.
+    assert naming == [
+        "core/results.py",
+        "history/events/packed_results.py",
+        "history/events/result_columns.py",
+    ]
 
 
 @pytest.mark.slow

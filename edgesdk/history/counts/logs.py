@@ -57,7 +57,7 @@ class ObjectValues(NamedTuple):
 _Logged = TypeVar("_Logged", tuple[int, str, str], ObjectValues)
 
 
-class CounterLog(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class CounterLog(msgspec.Struct, frozen=True, array_like=True):
     """Holds the time, class and direction of each object that one output has *counted*.
 
     An entry into a zone has the direction ``in``. It is empty where an old result leaves it open.
@@ -70,7 +70,7 @@ class CounterLog(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     values: list[ObjectValues] = []
 
 
-class SlotCounts(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
     """Holds the counts of one output in an hour or a day of UTC.
 
     *counts* has, by class, ``in`` and ``out`` of the first slot, then of the second, and so on.

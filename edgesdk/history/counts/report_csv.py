@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from edgesdk.history.counts.distributions import Distribution
 from edgesdk.history.counts.logs import DIRECTIONS
-from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
 from edgesdk.history.places.report import places_csv
 from edgesdk.support.web.spreadsheet import csv_chunks
+
+if TYPE_CHECKING:
+    from edgesdk.history.counts.report import CounterReport, CountFigures, CountReport
 
 _COUNT_COLUMNS = ("start", "end", "camera", "name", "class", "in", "out", "status")
 

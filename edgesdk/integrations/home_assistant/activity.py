@@ -124,7 +124,7 @@ class ActivityTracker:
             when_detailed(view, partial(self._queue_events, camera, events, view))
 
         occupied = {stage.index for stage in origin.stages if _shows_occupant(stage, origin)}
-        kinds = {stage.index: stage.planned.kind for stage in origin.stages}
+        counted = {stage.index: stage.planned.counts for stage in origin.stages}
         with self._lock:
             now_s = self._clock()
             for output, index in origin.outputs.items():
@@ -135,10 +135,11 @@ class ActivityTracker:
                     self._empty[name].extend(now_s)
 
                 value = origin.values.get(index)
-                if isinstance(value, Measurement) and kinds.get(index) == "zone_count":
-                    self._measures.take_zone(name, value.fields, now_s)
-                elif isinstance(value, Measurement) and kinds.get(index) == "line_count":
-                    self._measures.take_line(name, value.fields)
+                fields = value.fields if isinstance(value, Measurement) else {}
+                if counted.get(index) == "zone" and "exits" in fields:
+                    self._measures.take_zone(name, fields, now_s)
+                elif counted.get(index) == "line" and fields:
+                    self._measures.take_line(name, fields)
 
     def _queue_events(
         self, camera: str, events: Sequence[ObjectEvent], view: FrameView | None

@@ -56,9 +56,9 @@ def planned_measures(
         for output, index in outputs.items():
             operator = plan.operators[index]
             prefix = output_name(stream, output)
-            if operator.kind == "line_count" and "ground" in operator.params:
+            if operator.counts == "line" and "ground" in operator.params:
                 measures[f"{prefix} {LAST_SPEED}"] = stream, unit
-            elif operator.kind == "zone_count":
+            elif operator.counts == "zone" and "exits" in OPERATORS[operator.kind].fields:
                 measures[f"{prefix} {LAST_STAY}"] = stream, "duration"
                 measures[f"{prefix} {LONGEST_STAY}"] = stream, "duration"
     return measures
