@@ -58,7 +58,7 @@ def test_a_crossing_counts_with_one_frame_on_each_side():
     results = play([[], [], [car(115)], [car(165)], [], []])
     assert totals(results) == (1, 1, 0)
     crossings = [(r.index, r["line"].fields["crossings"]) for r in results]
-    expected = [{"track_id": 1, "label": "car", "direction": "in"}]
+    expected = [{"track_id": 1, "label": "car", "direction": "in", "origin": None}]
     assert [pair for pair in crossings if pair[1]] == [(3, expected)]
 
 
