@@ -184,6 +184,6 @@ def _counters(
     if not counting_apps:
         raise UsageError(
             f"there is no line or zone on the camera {camera!r}; name a file that has one with "
-            "--config, or add --param 'lines.NAME=[[0.5, 0], [0.5, 1]]'"
+            f"--config, or add --app {_DEFAULT_APP} --param 'lines.NAME=[[0.5, 0], [0.5, 1]]'"
         )
     return counting_apps, recount

@@ -26,8 +26,10 @@ _TRIAL_LINES = {"line": [[0.5, 0.0], [0.5, 1.0]]}
 def forwarded_params(application: Application[Any], camera: str) -> dict[str, Any] | None:
     """Returns the editable parameters with which *application* runs ``watch``, including its own
     defaults. None if it does not run ``watch``, or takes none of them."""
-    takes_any = keyword_parameters(application.function).keys() & {"**", *EDITABLE_KEYS}
-    if not takes_any and not isinstance(application, IsolatedApplication):
+    names = set(keyword_parameters(application.function))
+    if isinstance(application, IsolatedApplication):
+        names = set(application.supervisor.described.parameter_names)
+    if names.isdisjoint({"**", *EDITABLE_KEYS}):
         return None
 
     try:
@@ -38,6 +40,10 @@ def forwarded_params(application: Application[Any], camera: str) -> dict[str, An
         for key in ("ground", *_AREA_KEYS):
             if application.params.get(key):
                 params[key] = application.params[key]
+        # An output may have been replaced, and a save must not delete its shape.
+        for key in ("zones", "lines"):
+            if isinstance(shapes := application.params.get(key), Mapping):
+                params[key] = {**params.get(key, {}), **shapes}
         # The application may give these keys another meaning.
         load_application(_WATCH).with_params(**params)
     except EdgeError:
@@ -86,9 +92,12 @@ def _params_in(built: BuiltApplication) -> dict[str, Any]:
 
     for name, output in built.outputs.items():
         node = output.node
-        if node in own_nodes and node.kind == "zone_count":
+        if node not in own_nodes:
+            continue
+        own_nodes.remove(node)  # a second name for it is no further shape
+        if node.kind == "zone_count":
             params.setdefault("zones", {})[name] = node.params["polygon"]
-        elif node in own_nodes and node.kind == "line_count":
+        elif node.kind == "line_count":
             params.setdefault("lines", {})[name] = node.params["line"]
             if "ground" in node.params:
                 params["ground"] = node.params["ground"]

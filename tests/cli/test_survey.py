@@ -140,3 +140,15 @@ def test_a_survey_has_its_true_times_and_leaves_nothing_behind(edgesdk, tmp_path
     assert not {"history", "state", "live.jsonl", "sink.jsonl"} & {
         p.name for p in tmp_path.iterdir()
     }
+
+
+def test_a_segment_lasts_from_its_own_first_frame(tmp_path):
+    with av.open(str(tmp_path / "PXL_20270103_070000123.mkv"), "w") as container:
+        stream = container.add_stream("mpeg4", rate=FPS, width=160, height=96)
+        for number in range(390, 420):
+            frame = av.VideoFrame.from_ndarray(np.zeros((96, 160, 3), np.uint8))
+            frame.pts = number
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    (video,) = dated(tmp_path, "name")
+    assert (video.start_ns, video.end_ns) == (ns("2027-01-03 07:00"), ns("2027-01-03 07:00:03"))

@@ -131,3 +131,55 @@ def test_a_line_keeps_its_state_when_only_its_ground_changes():
     assert is_continued(graph(upright(0.5), ground=GROUND))
     assert not is_continued(graph(upright(0.6), ground=GROUND))
     assert not is_continued(graph(upright(0.5), ground=GROUND, fps=10))
+
+
+def timed_stays(zone, frames):
+    """Returns the stays in *frames*, each of which is a time, an incarnation and its objects."""
+    tracker = ByteTrack(**OPTIONS)
+    exits = []
+    for seconds, incarnation, objects in frames:
+        info = replace(frame(seconds), incarnation=incarnation)
+        tracks = tracker.step(detected(objects), info)
+        exits += zone.step(tracks, info, tracker.context).fields["exits"]
+    return [stay["seconds"] for stay in exits]
+
+
+def timed(script, start_s=0, incarnation=1):
+    return [(start_s + i / FPS, incarnation, objects) for i, objects in enumerate(script)]
+
+
+def test_a_stay_includes_the_time_for_which_a_gate_held_the_frames():
+    frames = timed(away(1) + stand(3)) + timed(away(4), start_s=12)
+    assert timed_stays(zone_at(400, 200, 900, 600), frames) == [11]
+
+
+def test_an_outage_does_not_join_two_objects_on_one_spot():
+    frames = timed(away(1) + stand(3)) + timed(stand(3) + away(4), start_s=25, incarnation=2)
+    assert timed_stays(zone_at(400, 200, 900, 600), frames) == []
+
+
+def test_an_object_that_has_arrived_before_a_restart_has_no_stay():
+    zone = zone_at(400, 200, 900, 600)
+    zone.counted_before.expect(0)
+    assert timed_stays(zone, timed(stand(3) + away(4) + stand(2) + away(4))) == [2]
+
+
+@pytest.mark.slow
+def test_the_same_line_on_a_filtered_stream_is_no_origin():
+    @edge.app
+    def by_class(camera):
+        tracks = camera.detect("objects").track()
+        streams = {"all": tracks, "cars": tracks.filter(classes=["car"])}
+        return {
+            f"{name}_{arm}": stream.line_count(line=upright(x))
+            for name, stream in streams.items()
+            for arm, x in (("west", 0.3), ("east", 0.7))
+        }
+
+    detector = ScriptedDetector(drive(8))
+    origins = {}
+    for result in edge.run(detector.replace_in(by_class), detector.frames(*SIZE), fps=FPS):
+        for name in ("all_west", "all_east", "cars_west", "cars_east"):
+            for crossing in result[name].fields["crossings"]:
+                origins[name] = crossing["origin"]
+    assert list(origins.values()) == [None, None, "all_west", "cars_west"]

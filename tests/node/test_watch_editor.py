@@ -321,6 +321,14 @@ def test_an_edit_must_reach_watch(tmp_path, parameters, returned, verdict):
         check_forwarded("door", edited, "door", wanted, wanted)
 
 
+def test_the_editor_gets_the_configured_shapes_whatever_the_outputs_are_called(tmp_path):
+    renamed = "{**(old := watch(camera, **params)), 'queue': old['objects'], 'busy': old['porch']}"
+    (tmp_path / "own.py").write_text(CUSTOM.format("**params", renamed))
+    zones = {name: [[0, 0], [x, 0], [1, 1]] for name, x in (("queue", 0.5), ("porch", 1))}
+    entry = ApplicationConfig(app=f"{tmp_path}/own.py:app", params={"zones": zones})
+    assert forwarded_params(load_entry("door", entry), "door")["zones"] == zones
+
+
 def test_only_a_new_polygon_needs_an_area():
     row = [(0.1, 0.1), (0.2, 0.2), (0.3, 0.3)]
     bow_tie = [(0.0, 0.0), (1.0, 1.0), (1.0, 0.0), (0.0, 1.0)]

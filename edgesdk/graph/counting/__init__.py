@@ -1,1 +1,1 @@
-"""What the lines of one tracker measure together: origins and speeds."""
+"""What the lines of one stream of tracks measure together: origins and speeds."""

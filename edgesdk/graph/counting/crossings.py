@@ -1,4 +1,4 @@
-"""Runs the lines of one tracker together, because a crossing depends on those of other lines."""
+"""Runs the lines of one stream together, because a crossing depends on those of other lines."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class LineFrame(NamedTuple):
 
 
 class CrossingValues:
-    """Gives the crossings of one tracker's lines their origins and speeds. For one thread."""
+    """Gives the crossings of one stream's lines their origins and speeds. For one thread."""
 
     def __init__(self) -> None:
         self._origins: dict[str, Origins] = {}  # by application

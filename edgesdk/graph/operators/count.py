@@ -73,6 +73,7 @@ class CountedBefore:
     """
 
     def __init__(self) -> None:
+        self.is_restarted = False
         self._exemptions_left = 0
         self._frame_count = 0
         # The first frame, or the last one of a search that is spread over several.
@@ -82,11 +83,13 @@ class CountedBefore:
     def expect(self, objects: int) -> None:
         """Sets the number of tracks to exempt. It has no effect after the first frame."""
         if not self._frame_count:
+            self.is_restarted = True
             self._exemptions_left = objects
 
     def expect_none(self) -> None:
         """Exempts nothing from now on, because the counter knows its objects by their track ids."""
         self._exemptions_left = 0
+        self.is_restarted = True
         self._frame_count = max(1, self._frame_count)
 
     def remove_from(self, tracks: list[int], info: FrameInfo, context: TrackContext) -> list[int]:
@@ -380,14 +383,13 @@ class ZoneCount:
         sightings = self._memory.observe(ids, info.capture_mono_ns, context.unobserved_ids)
         observations = self._zone.observations(objects, info, context)
         self._share_entries(objects)
-        self._stays.begin_frame(info, context)
+        self._stays.begin_frame(info, context, is_restarted=self.counted_before.is_restarted)
 
         inside_ids = []
         passed_ids = []
         entered_labels = {}
         for sighting, estimate, inside_flags in zip(sightings, objects, observations, strict=True):
             visit = sighting.entry.visit
-            was_inside = visit.inside
             self._passages.follow(sighting.entry.path, estimate, sighting.missed, info, context)
             if sighting.missed > self._confirm:
                 visit.against = 0
@@ -404,7 +406,6 @@ class ZoneCount:
                     estimate,
                     context,
                     is_confirmed=visit.inside or has_passed,
-                    was_inside=was_inside,
                     began_inside=inside_flags[0],
                 )
 
@@ -429,8 +430,9 @@ class ZoneCount:
 
         inside_ids += self._zone.update_occupants(objects, inside_ids, context) + passed_ids
         fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
+        exits = self._stays.exits(context)  # first, because it completes the stays that end
         fields["stays"] = [self._stays.seconds_of(track) for track in inside_ids]
-        fields["exits"] = self._stays.exits(context)
+        fields["exits"] = exits
         return Measurement("zone_count", fields)
 
     def _share_entries(self, objects: list[ObjectEstimate]) -> None:

@@ -29,6 +29,7 @@ from edgesdk.history.counts.copies import (
     read_sharing,
 )
 from edgesdk.history.counts.days import DayCounters, DayCounts, own_logs
+from edgesdk.history.counts.histograms import summed_cells
 from edgesdk.history.counts.logs import HOUR_US, MAX_NAME_LENGTH, CounterLog, TimeSpan, within
 from edgesdk.history.events.cache import result_files
 from edgesdk.history.events.index import EventIndex
@@ -158,5 +159,7 @@ def _checksum(day: DayCounters) -> int:
     for app, counters in sorted(day.items()):
         for key, counts in sorted(counters.items()):
             minutes = [(start // _MINUTE_US, end // _MINUTE_US) for start, end in counts.analysed]
-            figures.append((app, key, sorted(counts.counts.items()), minutes))
+            # A copy that a node of release 0.10 has stored lacks the values.
+            sizes = [int(summed_cells([(one, None)]).counts.sum()) for one in counts.values]
+            figures.append((app, key, sorted(counts.counts.items()), minutes, *sizes))
     return zlib.crc32(msgspec.json.encode(figures))

@@ -318,7 +318,8 @@ class _Views:
                     exits = f"json_transform(to_json({exits}), {structure})"
                 parts.append(
                     f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, item.* FROM (SELECT "
-                    f"time, camera, unnest({exits}) AS item FROM ({table}) results)"
+                    f"time, camera, unnest({exits}) AS item FROM ({table}) results) "
+                    "WHERE item.seconds NOT NULL"
                 )
         return union_all([_NO_STAYS, *parts])
 

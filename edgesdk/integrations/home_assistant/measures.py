@@ -10,6 +10,10 @@ from edgesdk.integrations.object_events import seconds_inside
 from edgesdk.support.speeds import SpeedUnit, in_unit
 
 _ABSENCE_S = 2.5  # a stay outlasts this, so a missed detection must not reset the sensor
+# Each change of the longest stay causes a message, which Home Assistant records.
+_FINE_STEP_S = 30
+_FINE_UNTIL_S = 600
+_COARSE_STEP_S = 300
 
 
 class _Occupant(NamedTuple):
@@ -49,6 +53,7 @@ class Measures:
             return in_unit(self._last_speeds[sensor], unit)
         if sensor in self._occupants:
             present = [one for one in self._occupants[sensor].values() if one.is_present(now_s)]
-            # Whole seconds, or each frame would cause a message.
-            return int(max((one.seconds for one in present), default=0))
+            seconds = int(max((one.seconds for one in present), default=0))
+            step_s = _FINE_STEP_S if seconds < _FINE_UNTIL_S else _COARSE_STEP_S
+            return seconds - seconds % step_s
         return self._last_stays.get(sensor)

@@ -13,9 +13,10 @@ if TYPE_CHECKING:
     from edgesdk.integrations.object_events import ObjectEvent, TrackKey
     from edgesdk.runtime.accounting.problem_log import ProblemLog
 
+    _StayKey = tuple[TrackKey, str]  # with the zone
+
 _GONE_NS = 25 * SECOND  # behind the gate of watch, an object that is missed once is unseen for 20 s
-# Follows a rule's name in the log's entry that is open while a reported object is still there.
-_STAY_SUFFIX = ":stay"
+_MAX_NOTED = 16  # reported objects per rule; with that many, any number counts as reported
 
 
 @dataclass
@@ -31,14 +32,14 @@ class _Stay:
 class LongStays:
     """Reports each stay on one *camera* once per rule. Not thread-safe.
 
-    Stays begin anew after a restart or a failover. If *notified* shows that a reported object was
-    still there by then, the rule does not report those that were in view.
+    Stays begin anew with the tracker. *notified* has an open entry for each reported object that is
+    still there, and as many of those that were in view count as reported.
     """
 
     def __init__(self, camera: str, notified: ProblemLog) -> None:
         self._camera = camera
         self._notified = notified
-        self._stays: dict[tuple[TrackKey, str], _Stay] = {}
+        self._stays: dict[_StayKey, _Stay] = {}
         self._last_ns: int | None = None
         self._resumed_ns = 0
 
@@ -52,8 +53,9 @@ class LongStays:
         self._last_ns = now_ns
 
         due = []
+        visible = set(map(_key_of, inside))
         for event in inside:
-            stay = self._stay_of(event, rules, app, now_ns)
+            stay = self._stay_of(event, rules, app, visible, now_ns)
             if stay.app != app:  # it shares the tracker and the zone's name
                 continue
             stay.seconds = event.attributes["seconds"]
@@ -69,13 +71,15 @@ class LongStays:
         self._note_reported(rules, now_ns)
         return due
 
-    def _stay_of(self, event: ObjectEvent, rules: Rules, app: str, now_ns: int) -> _Stay:
-        key = event.track, event.attributes["zone"]
+    def _stay_of(
+        self, event: ObjectEvent, rules: Rules, app: str, visible: set[_StayKey], now_ns: int
+    ) -> _Stay:
+        key = _key_of(event)
         stay = self._stays.get(key)
         if stay is None:
             done = set()
             for name, rule in rules.items():
-                if event.was_there and key[1] in rule.zones and self._is_open(name):
+                if event.was_there and key[1] in rule.zones and self._inherits(name, visible):
                     done.add(name)
             stay = self._stays[key] = _Stay(app, done)
         elif stay.app != app:
@@ -85,14 +89,34 @@ class LongStays:
             stay.done.clear()
         return stay
 
+    def _inherits(self, rule: str, visible: set[_StayKey]) -> bool:
+        """Returns whether a reported object is not among the *visible* ones, and forgets it."""
+        noted = sum(self._is_open(rule, number) for number in range(_MAX_NOTED))
+        reported = [key for key, stay in self._stays.items() if rule in stay.done]
+        if noted < _MAX_NOTED and len(visible.intersection(reported)) >= noted:
+            return False
+        if lost := [key for key in reported if key not in visible]:
+            self._stays[lost[0]].done.remove(rule)
+        return True
+
     def _note_reported(self, rules: Rules, now_ns: int) -> None:
         # After a start or an outage, the tracker needs some frames to find the objects again.
         is_settled = now_ns - self._resumed_ns > _GONE_NS
         present = [stay for stay in self._stays.values() if abs(now_ns - stay.seen_ns) <= _GONE_NS]
         for name in rules:
-            is_there = any(name in stay.done for stay in present)
-            if is_there != self._is_open(name) and (is_there or is_settled):
-                self._notified.note_notification(name + _STAY_SUFFIX, self._camera)
+            count = sum(name in stay.done for stay in present)
+            for number in range(_MAX_NOTED):
+                is_there = number < count
+                if is_there != self._is_open(name, number) and (is_there or is_settled):
+                    self._notified.note_notification(_entry(name, number), self._camera)
 
-    def _is_open(self, rule: str) -> bool:
-        return self._notified.is_open(rule + _STAY_SUFFIX, self._camera)
+    def _is_open(self, rule: str, number: int) -> bool:
+        return self._notified.is_open(_entry(rule, number), self._camera)
+
+
+def _entry(rule: str, number: int) -> str:
+    return f"{rule}:stay{number}"
+
+
+def _key_of(event: ObjectEvent) -> _StayKey:
+    return event.track, event.attributes["zone"]

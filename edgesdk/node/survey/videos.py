@@ -21,7 +21,7 @@ from edgesdk.capture.source import Kind, Source, has_raw_suffix, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.loop.sources import is_video, natural_order
 from edgesdk.support.durations import format_time, parse_time
-from edgesdk.support.time_units import DAY, MICROSECOND, SECOND
+from edgesdk.support.time_units import DAY, SECOND
 
 OWN_TIMES = ("name", "metadata")
 """The values of ``--start`` with which each file states its own time."""
@@ -30,7 +30,8 @@ TOLERANCE_NS = 2 * SECOND
 
 _UNSET_CLOCK_NS = 2 * 365 * DAY
 _TIME_IN_NAME = re.compile(
-    r"(?<!\d)(20\d\d)[-_.]?(\d\d)[-_.]?(\d\d)[-_T ]?(\d\d)[-_.:]?(\d\d)[-_.:]?(\d\d)(?!\d)(Z\b)?"
+    r"(?<!\d)(20\d\d)[-_.]?(\d\d)[-_.]?(\d\d)[-_T ]?(\d\d)[-_.:]?(\d\d)[-_.:]?(\d\d)"
+    r"(?:\d{3})?(?!\d)(Z\b)?"
 )
 
 
@@ -67,7 +68,10 @@ def find_videos(arguments: Sequence[str], camera: Source | None) -> list[Source]
 
         paths = _paths_at(os.path.expanduser(source.location))
         if not paths:
-            raise CaptureError(f"{source.redacted}: no video is there; expected files such as .mp4")
+            raise CaptureError(
+                f"{source.redacted}: no video is there; expected files such as .mp4, or "
+                "'FOLDER/**' for subfolders"
+            )
         for path in paths:
             found[os.path.realpath(path)] = replace(source, location=path, redacted=path)
     return sorted(found.values(), key=lambda source: natural_order(Path(source.location)))
@@ -122,19 +126,23 @@ def _probe(source: Source) -> tuple[int, float, str]:
     if frame is None:
         raise CaptureError(f"{source.location}: no frame can be decoded; leave this file out")
     fps = frame.frame_rate or DEFAULT_FPS
+    counts_frames = bool(source.fps) or has_raw_suffix(source.location)
 
     with open_container(source) as container:
         stream = container.streams.best("video")
         assert stream is not None
-        duration_ns = (container.duration or 0) * MICROSECOND
-        if stream.duration and stream.time_base:  # the sound may last longer
+        # A container's own duration may be that of the sound, or the time of its end.
+        if stream.duration and stream.time_base and not counts_frames:
             duration_ns = round(stream.duration * stream.time_base * SECOND)
-        if duration_ns <= 0 or source.fps or has_raw_suffix(source.location):
-            frame_count = 0
+        else:
+            times: list[int | None] = []
             with suppress(FFmpegError):  # the analysis reports a damaged end
-                for packet in container.demux(stream):
-                    frame_count += packet.size > 0
-            duration_ns = round(frame_count * SECOND / fps)
+                times += (packet.pts for packet in container.demux(stream) if packet.size)
+            known = [time for time in times if time is not None]
+            seconds = len(times) / fps
+            if known and stream.time_base and not counts_frames:
+                seconds = float((max(known) - min(known)) * stream.time_base) + 1 / fps
+            duration_ns = round(seconds * SECOND)
         return duration_ns, fps, container.metadata.get("creation_time", "")
 
 

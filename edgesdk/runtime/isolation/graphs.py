@@ -10,6 +10,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from edgesdk.graph.application import Application, BuiltApplication, DeclaredOutput
+from edgesdk.graph.application_params import keyword_parameters
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.place import Place
@@ -52,6 +53,7 @@ class DescribedApplication(msgspec.Struct, frozen=True):
     rate: Annotated[float, msgspec.Meta(gt=0, le=1000)] | None
     keyframes: bool
     sources: Annotated[dict[str, str], msgspec.Meta(max_length=_MAX_PARTS)]
+    parameter_names: tuple[str, ...] = ()
 
 
 class DescribedOperator(msgspec.Struct, frozen=True):
@@ -150,6 +152,7 @@ def describe_application(
         application.rate,
         application.keyframes,
         dict(sources),
+        tuple(keyword_parameters(application.function)),
     )
 
 

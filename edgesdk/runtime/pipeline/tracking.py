@@ -101,7 +101,7 @@ class Tracking:
         self._groups = _counter_groups(graph)
         self._latest_crowds: dict[int, Crowd | None] = {}  # by the first counter of a group
         self._app = app
-        self._crossing_values: dict[int, CrossingValues] = defaultdict(CrossingValues)  # by tracker
+        self._crossing_values: dict[int, CrossingValues] = defaultdict(CrossingValues)  # by group
         self._line_names = _line_names(graph)
 
         self._view_motions: dict[int, ViewMotion] = {}
@@ -117,8 +117,9 @@ class Tracking:
         """Inherits from the pipeline that this one replaces. Call it after the stages have."""
         self._incarnation = previous._incarnation
         for stage, previous_stage in self._graph.common_stages(previous._graph):
-            if previous_stage.index in previous._crossing_values:
-                self._crossing_values[stage.index] = previous._crossing_values[previous_stage.index]
+            if stage.index in self._line_names:
+                values = previous._crossing_values[previous._groups[previous_stage.index][0].index]
+                self._crossing_values[self._groups[stage.index][0].index] = values
             if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
                 self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
                 self._own_motions[stage.index] = previous._own_motions[previous_stage.index]
@@ -220,7 +221,8 @@ class Tracking:
                 crossings = stage.step.find(tracks, info, context, crowd)
                 ground = stage.planned.params.get("ground")
                 found[stage.index] = LineFrame(crossings, self._line_names[stage.index], ground)
-        values = self._crossing_values[line.tracker].step(list(found.values()), info, context)
+        first = self._groups[line.index][0].index
+        values = self._crossing_values[first].step(list(found.values()), info, context)
         return dict(zip(found, values, strict=True))
 
     def _crowd(

@@ -154,9 +154,10 @@ def test_a_crossing_has_its_origin_and_speed_and_sets_the_sensor(watched):
     assert run.activity.measure("door road east last speed") == second[2]
 
 
+@pytest.mark.slow
 def test_the_longest_stay_outlasts_a_missed_detection(watched):
-    run = watched([[PERSON]] * 25 + [[]] * 5, porch)
-    assert run.activity.measure("door porch longest stay") == 2
+    run = watched([[PERSON]] * 320 + [[]] * 5, porch)
+    assert run.activity.measure("door porch longest stay") == 30
     assert run.activity.measure("door porch last stay") is None
     run.clock.now += 3
     assert run.activity.measure("door porch longest stay") == 0

@@ -230,12 +230,12 @@ def test_an_unanswered_message_is_sent_three_times(service, rule_for, url, jpeg,
     rule = rule_for(url)
     rule.notify("first", jpeg)
     rule.retry_for(pause_s)
-    rule.notify("second", jpeg)
+    rule.notify("other", jpeg)
     rule.retry_for(1000)
     assert len(attempts) <= 6
     if jpeg is None or url.startswith("http"):  # ntfy takes the text of an image in its URL
         assert sum(b"first" in body for body in attempts) == 3
-        assert sum(b"second" in body for body in attempts) == 3
+        assert sum(b"other" in body for body in attempts) == 3
     assert "notifications.phone: giving up" in caplog.text
 
     service.status = lambda topic, body: 200
@@ -345,10 +345,10 @@ def test_silent_peers_use_up_all_attempts_but_the_last(service, rule_for, monkey
     peers = relay.Relay(None, lambda peer, body: asked.append(body) or "unanswered")
     service.status = lambda topic, body: 503
     rule = rule_for("http://{}/owner", relay=peers.send)
-    for message in ("first", "second"):
+    for message in ("first", "other"):
         rule.notify(message)
         rule.retry_for(100)
-    assert [sum(word in body for body in asked) for word in (b"first", b"second")] == [2, 2]
+    assert [sum(word in body for body in asked) for word in (b"first", b"other")] == [2, 2]
 
     service.status = lambda topic, body: 200
     rule.retry()

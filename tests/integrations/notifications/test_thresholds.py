@@ -130,6 +130,20 @@ def test_each_long_stay_is_reported_once(notified, places, apps, count):
         assert re.match(r"Person in porch for 1(\.\d)? s at ", one.message)
 
 
+def test_a_new_tracker_loses_no_alarm_of_a_second_object(tmp_path):
+    stays = LongStays("door", ProblemLog(tmp_path))
+
+    def alarms(now_s, tracker, *lengths):
+        inside = []
+        for track, seconds in enumerate(lengths):
+            details = {"event_type": "entered", "class": "car", "zone": "porch", "seconds": seconds}
+            inside.append(ObjectEvent(details, BOX, (tracker, track), tracker == "new"))
+        return len(stays.update({"a": rule_with(STAY)}, "app", inside, now_s * SECOND))
+
+    assert [alarms(0, "old", 0), alarms(20, "old", 20, 0)] == [0, 1]
+    assert [alarms(21, "new", 0, 0), alarms(41, "new", 20, 20)] == [0, 1]
+
+
 def test_a_restart_repeats_no_alarm_and_loses_none(tmp_path):
     def run(*frames, was_there=True):
         """Returns the number of alarms of one process. Each frame has its stay so far, or None."""

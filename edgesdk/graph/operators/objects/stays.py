@@ -53,19 +53,27 @@ class Stays:
         self._seen_ids: set[int] = set()  # inside, in this frame
         self._info: FrameInfo | None = None
         self._now_ns = 0
-        self._interval_ns = 0
+        self._previous_ns = 0
+        self._interval_ns = 0  # between two frames, unless a gate holds them
         self._interrupted_ns: int | None = None
 
-    def begin_frame(self, info: FrameInfo, context: TrackContext) -> None:
+    def begin_frame(self, info: FrameInfo, context: TrackContext, *, is_restarted: bool) -> None:
+        """Begins a frame. The counter *is_restarted* if it continues the work of an earlier one."""
         self._seen_ids.clear()
         previous, self._info = self._info, info
         elapsed_ns = 0 if previous is None else info.capture_mono_ns - previous.capture_mono_ns
         # This clock of its own never goes back, as capture times do after a reboot in a recount.
+        self._previous_ns = self._now_ns
         self._now_ns += max(elapsed_ns, 0)
-        self._interval_ns = min(max(elapsed_ns, 0), _MAX_FRAME_INTERVAL_NS)
+        if 0 < elapsed_ns <= _MAX_FRAME_INTERVAL_NS:
+            self._interval_ns = elapsed_ns
+        elif elapsed_ns > 0 and not self._interval_ns:
+            self._interval_ns = _MAX_FRAME_INTERVAL_NS
 
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
-        if has_reconnected or context.view_moves:
+        if has_reconnected and not 0 <= elapsed_ns < _GRACE_NS:  # another object may be there now
+            self._stays.clear()
+        if has_reconnected or context.view_moves or (previous is None and is_restarted):
             self._interrupted_ns = self._now_ns
             for track, stay in self._stays.items():
                 is_carried = context.motion_of(track) is not TrackMotion.OWN
@@ -78,11 +86,10 @@ class Stays:
         context: TrackContext,
         *,
         is_confirmed: bool,
-        was_inside: bool,
         began_inside: bool,
     ) -> None:
-        """Notes an object inside. It *was_inside* if the counter had confirmed that earlier, and a
-        new track *began_inside* if it was there before the tracker confirmed it."""
+        """Notes an object inside. A new track *began_inside* if it was there before the tracker
+        confirmed it."""
         is_own_motion = context.motion_of(estimate.track) is TrackMotion.OWN
         stay = self._stays.get(estimate.track)
         if stay is None:
@@ -93,11 +100,9 @@ class Stays:
                 first_ns -= max(self._info.capture_mono_ns - arrival.first_ns, 0)
             stay = self._stays[estimate.track] = _Stay(estimate.label, first_ns, self._now_ns)
             since_ns = self._interrupted_ns
-            is_calm = since_ns is None or self._now_ns - since_ns > _REAPPEARANCE_NS
+            is_calm = since_ns is None or first_ns - since_ns > _REAPPEARANCE_NS
             outruns_view = is_own_motion and estimate.track in context.motions
-            # A track that was inside without a stay has come with another node's state.
-            is_imported = was_inside and self._now_ns <= _GRACE_NS
-            stay.has_start = (is_calm or outruns_view) and not is_imported
+            stay.has_start = is_calm or outruns_view
 
         self._seen_ids.add(estimate.track)
         stay.label = estimate.label
@@ -123,7 +128,9 @@ class Stays:
             if track in self._seen_ids or track in context.unobserved_ids:
                 continue
             if stay.absent_ns is None:
-                stay.absent_ns = self._now_ns - self._interval_ns
+                stay.absent_ns = max(self._now_ns - self._interval_ns, self._previous_ns)
+                if stay.last_ns == self._previous_ns:  # it stood there while a gate held the frames
+                    stay.last_ns = stay.absent_ns
             if stay.is_confirmed and self._now_ns - stay.absent_ns < _GRACE_NS:
                 continue
 

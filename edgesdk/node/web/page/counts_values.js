@@ -104,7 +104,7 @@ function histogramTable(title, distribution, format) {
   for (const [start, objects] of histogram.slice(histogram.findIndex(([, objects]) => objects))) {
     const bar = element("i");
     bar.style.width = `${(100 * objects) / highest}%`;
-    const cells = [element("th", "", `from ${format(start)}`), element("td", "number", numberText(objects)), element("td", "bar")];
+    const cells = [element("th", "", `from ${format(start)}`), element("td", "number", numberText(objects)), element("td", "share")];
     cells[2].append(bar);
     table.appendChild(element("tr")).append(...cells);
   }
