@@ -95,9 +95,9 @@ def _params_in(built: BuiltApplication) -> dict[str, Any]:
         if node not in own_nodes:
             continue
         own_nodes.remove(node)  # a second name for it is no further shape
-        if node.kind == "zone_count":
+        if "polygon" in node.params:
             params.setdefault("zones", {})[name] = node.params["polygon"]
-        elif node.kind == "line_count":
+        elif "line" in node.params:
             params.setdefault("lines", {})[name] = node.params["line"]
             if "ground" in node.params:
                 params["ground"] = node.params["ground"]
