@@ -374,7 +374,9 @@ class WatchEditor(NodeService):
         after = edited_params(before, edit.params, keeps_empty=settings.is_custom)
         params_edit = ParamsEdit(settings.app, before, after)
         if settings.is_custom:
-            _check_custom(settings, entry, camera, edit.params, after)
+            plan = self._agent.node.plan
+            outputs = plan.outputs.get((settings.app, camera), {}) if plan else {}
+            _check_custom(settings, entry, camera, edit.params, after, outputs)
         elif params_edit.keys:
             load_application(entry.app).with_params(**after).build()
         if not params_edit.keys:
@@ -431,8 +433,10 @@ def _check_custom(
     camera: str,
     edit: WatchParams,
     after: Mapping[str, Any],
+    outputs: Collection[str],
 ) -> None:
-    """Raises UsageError unless *edit* reaches ``watch`` when *entry* has the parameters *after*."""
+    """Raises UsageError unless *edit* reaches ``watch`` when *entry* has the parameters *after*,
+    or if it loses one of the present *outputs* without deleting a shape or a class."""
     from edgesdk.runtime.watch_forwarding import check_forwarded
 
     params = copy.copy(entry.params or {})  # a table from a file keeps its location
@@ -440,7 +444,10 @@ def _check_custom(
     params.update(after)
     wanted = edited_params(settings.params, edit)
     keys = list(msgspec.to_builtins(edit))
-    check_forwarded(settings.app, replace(entry, params=params), camera, wanted, keys)
+    for key in ("zones", "lines", "classes"):
+        if set(settings.params.get(key, ())).difference(wanted.get(key, ())):
+            outputs = ()  # any of them may derive from what is deleted
+    check_forwarded(settings.app, replace(entry, params=params), camera, wanted, keys, outputs)
 
 
 def _how_to_allow(node: str) -> str:

@@ -43,7 +43,9 @@ def forwarded_params(application: Application[Any], camera: str) -> dict[str, An
         # An output may have been replaced, and a save must not delete its shape.
         for key in ("zones", "lines"):
             if isinstance(shapes := application.params.get(key), Mapping):
-                params[key] = {**params.get(key, {}), **shapes}
+                found = params.get(key, {})
+                own = {name: found[name] for name in found if found[name] not in shapes.values()}
+                params[key] = {**own, **shapes}
         # The application may give these keys another meaning.
         load_application(_WATCH).with_params(**params)
     except EdgeError:
@@ -57,9 +59,10 @@ def check_forwarded(
     camera: str,
     wanted: Mapping[str, Any],
     keys: Collection[str],
+    kept_outputs: Collection[str] = (),
 ) -> None:
     """Raises UsageError unless the application of *entry* runs ``watch`` with the *wanted* values
-    of the parameters *keys*."""
+    of the parameters *keys*, and has the *kept_outputs*."""
     if "ground" in keys and not wanted.get("lines"):
         wanted = {**wanted, "lines": _TRIAL_LINES}
         entry = with_params(entry, {"lines": _TRIAL_LINES})
@@ -68,9 +71,13 @@ def check_forwarded(
     remedy = f"change {entry.app}, or the values in its code"
     try:
         with ApplicationWorkers() as workers:
-            actual = _params_in(load_entry(name, entry, workers).build(camera))
+            built = load_entry(name, entry, workers).build(camera)
     except UsageError as error:
         raise UsageError(f"{name} does not take {', '.join(keys)} ({error}); {remedy}") from None
+    if missing := sorted(set(kept_outputs).difference(built.outputs)):
+        raise UsageError(f"{name} would lose its output {', '.join(missing)}; {remedy}")
+
+    actual = _params_in(built)
     if lost := [key for key in keys if actual.get(key) != expected.get(key)]:
         raise UsageError(f"{name} does not pass {', '.join(lost)} on to watch unchanged; {remedy}")
 

@@ -151,4 +151,5 @@ def test_a_segment_lasts_from_its_own_first_frame(tmp_path):
             container.mux(stream.encode(frame))
         container.mux(stream.encode())
     (video,) = dated(tmp_path, "name")
-    assert (video.start_ns, video.end_ns) == (ns("2027-01-03 07:00"), ns("2027-01-03 07:00:03"))
+    start_ns = ns("2027-01-03 07:00+00:00")
+    assert (video.start_ns, video.end_ns) == (start_ns, start_ns + 3 * SECOND)

@@ -153,6 +153,17 @@ def test_a_stay_includes_the_time_for_which_a_gate_held_the_frames():
     assert timed_stays(zone_at(400, 200, 900, 600), frames) == [11]
 
 
+def test_a_stay_excludes_the_time_for_which_the_stream_froze():
+    tracker, zone = ByteTrack(**OPTIONS), zone_at(400, 200, 900, 600)
+    exits = []
+    frames = timed(away(1) + stand(3)) + timed(away(4), start_s=12)
+    for number, (seconds, _, objects) in enumerate(frames):
+        info = replace(frame(seconds), sequence=6 * number)
+        tracks = tracker.step(detected(objects), info)
+        exits += zone.step(tracks, info, tracker.context).fields["exits"]
+    assert [stay["seconds"] for stay in exits] == [3]
+
+
 def test_an_outage_does_not_join_two_objects_on_one_spot():
     frames = timed(away(1) + stand(3)) + timed(stand(3) + away(4), start_s=25, incarnation=2)
     assert timed_stays(zone_at(400, 200, 900, 600), frames) == []

@@ -327,6 +327,8 @@ def test_the_editor_gets_the_configured_shapes_whatever_the_outputs_are_called(t
     zones = {name: [[0, 0], [x, 0], [1, 1]] for name, x in (("queue", 0.5), ("porch", 1))}
     entry = ApplicationConfig(app=f"{tmp_path}/own.py:app", params={"zones": zones})
     assert forwarded_params(load_entry("door", entry), "door")["zones"] == zones
+    with pytest.raises(UsageError, match="would lose its output wait"):
+        check_forwarded("door", entry, "door", {"zones": zones}, ["zones"], ["porch", "wait"])
 
 
 def test_only_a_new_polygon_needs_an_area():

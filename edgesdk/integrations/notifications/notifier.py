@@ -230,7 +230,8 @@ class Notifier:
         due = delay.update(rules, events, track_boxes(origin), record.captured.mono_ns)
         if stay_rules:
             stays = self._long_stays.setdefault(camera, LongStays(camera, self._notified))
-            due += stays.update(stay_rules, record.app, inside, record.captured.mono_ns)
+            now_ns = record.captured.mono_ns
+            due += stays.update(stay_rules, record.app, inside, now_ns, record.incarnation)
         for name, event in due:
             rule = rules[name]
             unix_s = record.captured.utc_ns / SECOND

@@ -151,6 +151,8 @@ def _own_start(path: str, kind: str, creation_time: str, now_ns: int) -> int:
     if kind == "name":
         match = _TIME_IN_NAME.search(Path(path).name)
         text = match.expand(r"\1-\2-\3 \4:\5:\6\7") if match else ""
+        if text and Path(path).name.startswith("PXL_"):  # Pixel phones name their files in UTC
+            text = text.removesuffix("Z") + "Z"
     if not text:
         example = ", such as 20270103_070000" if kind == "name" else ""
         raise UsageError(

@@ -144,6 +144,32 @@ def test_a_new_tracker_loses_no_alarm_of_a_second_object(tmp_path):
     assert [alarms(21, "new", 0, 0), alarms(41, "new", 20, 20)] == [0, 1]
 
 
+def test_the_reported_object_is_recognised_after_a_reload_a_restart_and_an_outage(tmp_path):
+    log = ProblemLog(tmp_path)
+    rules = {"a": rule_with(STAY + '\nclasses = ["person"]')}
+
+    def alarms(stays, now_s, *objects, incarnation=1):
+        inside = []
+        for track, label, left, seconds in objects:
+            details = {"event_type": "entered", "class": label, "zone": "porch", "seconds": seconds}
+            inside.append(ObjectEvent(details, [left, 0, left + 9, 20], ("t", track), track > 2))
+        due = stays.update(rules, "app", inside, now_s * SECOND, incarnation)
+        return [event.track[1] for _, event in due]
+
+    stays = LongStays("door", log)
+    assert alarms(stays, 20, (1, "person", 0, 20), (2, "person", 50, 0)) == [1]
+    assert alarms(stays, 21, (3, "person", 50, 0), (4, "person", 0, 0)) == []
+    assert alarms(stays, 41, (3, "person", 50, 20), (4, "person", 0, 20)) == [3]
+    assert alarms(stays, 90, incarnation=2) == []
+    assert alarms(stays, 91, (3, "person", 50, 0), incarnation=2) == []
+    assert alarms(stays, 111, (3, "person", 50, 20), incarnation=2) == []
+
+    stays = LongStays("door", log)
+    cars = [(track, "car", 99, 0) for track in (5, 6)]
+    assert alarms(stays, 112, *cars, (7, "person", 50, 0)) == []
+    assert alarms(stays, 132, (7, "person", 50, 20)) == []
+
+
 def test_a_restart_repeats_no_alarm_and_loses_none(tmp_path):
     def run(*frames, was_there=True):
         """Returns the number of alarms of one process. Each frame has its stay so far, or None."""

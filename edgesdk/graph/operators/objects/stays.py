@@ -54,6 +54,7 @@ class Stays:
         self._info: FrameInfo | None = None
         self._now_ns = 0
         self._previous_ns = 0
+        self._was_held = False
         self._interval_ns = 0  # between two frames, unless a gate holds them
         self._interrupted_ns: int | None = None
 
@@ -69,6 +70,11 @@ class Stays:
             self._interval_ns = elapsed_ns
         elif elapsed_ns > 0 and not self._interval_ns:
             self._interval_ns = _MAX_FRAME_INTERVAL_NS
+
+        # A gate holds frames that have arrived. In a stream that froze, the object was unseen.
+        captured = 0 if previous is None else info.sequence - previous.sequence
+        captured_ns = captured * SECOND / info.frame_rate if info.frame_rate else 0
+        self._was_held = elapsed_ns - captured_ns < _GRACE_NS
 
         has_reconnected = previous is not None and previous.incarnation != info.incarnation
         if has_reconnected and not 0 <= elapsed_ns < _GRACE_NS:  # another object may be there now
@@ -129,7 +135,7 @@ class Stays:
                 continue
             if stay.absent_ns is None:
                 stay.absent_ns = max(self._now_ns - self._interval_ns, self._previous_ns)
-                if stay.last_ns == self._previous_ns:  # it stood there while a gate held the frames
+                if self._was_held and stay.last_ns == self._previous_ns:  # it stood there meanwhile
                     stay.last_ns = stay.absent_ns
             if stay.is_confirmed and self._now_ns - stay.absent_ns < _GRACE_NS:
                 continue
