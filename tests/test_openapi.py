@@ -25,6 +25,7 @@ from edgesdk.support.snapshot import OwnerPeriod
 from tests.conftest import Cards
 from tests.fleet.portal.conftest import RunningPortal, demo_portal  # noqa: F401
 from tests.history.conftest import film, private_state  # noqa: F401
+from tests.history.counts.test_values import store_road
 from tests.history.test_web_view import page  # noqa: F401
 from tests.history.web_nodes import START, WebNodes, mark_of, store_report, store_visit
 from tests.integrations.home_assistant.mock_camera import MockCamera
@@ -230,6 +231,7 @@ def request_history(client: httpx.Client, record: dict[str, Any]) -> None:
 def request_from_peers(contract: Contract, folder: Path) -> None:
     for second in (0, 5):
         store_visit(folder / "north" / "door", second, "person", zones=["porch"])
+    store_road(folder / "north" / "road", START // 10**9 - 600)
     with WebNodes(folder) as nodes:
         nodes.start()
         client = contract.client(nodes.urls["south"])

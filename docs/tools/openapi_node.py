@@ -23,6 +23,7 @@ from edgesdk.site.search.messages import SearchAnswer
 from edgesdk.support.problems import NodeProblem
 from edgesdk.support.records import CameraFrames, SinkStats
 from edgesdk.support.snapshot import ApplicationHealth, CameraView, DeviceView, PoolDocument
+from edgesdk.support.speeds import SpeedUnit
 
 
 class NodeIdentity(Struct):
@@ -89,6 +90,7 @@ class EventPage(Struct):
     absent: dict[str, str]
     notes: list[str]
     missing: list[MissingPeriod]
+    speed_unit: SpeedUnit
 
 
 class ClipRequest(Struct):
