@@ -27,6 +27,8 @@ MAX_SUBJECT_LENGTH = 200
 
 _FORMAT = 1
 _MAX_ENTRIES = 4096
+DETAILS = 1 << 20
+"""The number of details that an entry can tell apart."""
 
 _Text = Annotated[str, Meta(max_length=MAX_SUBJECT_LENGTH)]
 
@@ -78,6 +80,18 @@ class ProblemLog:
         """Opens the problem, or closes it if it is open."""
         with self._lock:
             self._notifications[rule, subject] = self._notifications.get((rule, subject), 0) + 1
+
+    def detail_of(self, rule: str, subject: str) -> int | None:
+        """Returns what :meth:`note_detail` has noted; None if the problem is not open."""
+        turns, is_open = divmod(self._notifications.get((rule, subject), 0), 2)
+        return turns % DETAILS if is_open else None
+
+    def note_detail(self, rule: str, subject: str, detail: int) -> None:
+        """Opens the problem with a *detail* below :data:`DETAILS`. That is a part of its number,
+        which grows, so that the later entry wins on all nodes."""
+        with self._lock:
+            generation = self._notifications.get((rule, subject), 0) // 2 // DETAILS + 1
+            self._notifications[rule, subject] = 2 * (generation * DETAILS + detail) + 1
 
     def merge(self, entry: ProblemEntry) -> None:
         """Takes a peer's *entry*, if that is the later one."""

@@ -188,3 +188,26 @@ def test_a_restart_repeats_no_alarm_and_loses_none(tmp_path):
     assert run(None, 0, 10, 20, 30) == 0
     assert run(0, 10, None, None, None, None, was_there=False) == 1
     assert run(0, 10) == 1
+
+
+@pytest.mark.parametrize("is_new_process", [False, True])
+@pytest.mark.parametrize("lefts", [(100, 300), (300, 100), (300,), (140, 104)])
+def test_only_the_object_at_the_reported_place_is_exempt(tmp_path, lefts, is_new_process):
+    def alarms(stays, now_s, tracker, objects):
+        inside = []
+        for left, seconds in objects.items():
+            details = {"event_type": "entered", "class": "car", "zone": "porch", "seconds": seconds}
+            box = [left, 50, left + 90, 200]
+            inside.append(ObjectEvent(details, box, (tracker, left), tracker == "new"))
+        due = stays.update({"a": rule_with(STAY)}, "app", inside, now_s * SECOND)
+        return [event.track[1] for _, event in due]
+
+    log = ProblemLog(tmp_path)
+    stays = LongStays("door", log)
+    assert alarms(stays, 20, "old", {100: 20, lefts[0] + 1: 0}) == [100]
+    if is_new_process:
+        log.save()
+        stays = LongStays("door", ProblemLog(tmp_path))
+
+    assert alarms(stays, 22, "new", dict.fromkeys(lefts, 0)) == []
+    assert alarms(stays, 42, "new", dict.fromkeys(lefts, 20)) == [x for x in lefts if x > 110]
